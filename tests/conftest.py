@@ -85,7 +85,7 @@ def nothing_blocks_the_loop() -> Iterator[BlockBuster]:
         # `shoal.connect` is not a coroutine. It reads the CA file at once, so that it can refuse a file without
         # certificates.
         blockbuster.functions["io.BufferedReader.read"].can_block_in(
-            "shoal/client/http_request.py", {"trusting"}
+            "shoal/client/http_request.py", {"tls_context_for"}
         )
         # Coverage takes its own lock while it counts the lines of our code.
         for name in ("threading.Lock.acquire", "threading.Lock.acquire_lock"):

@@ -13,7 +13,7 @@ import shoal
 from shoal.config import CONFIG_FILE_VARIABLE, CONFIGURATION, Config, Key, load, unknown_variables
 from shoal.errors import ConfigError
 from shoal.server.signals import prepare_signals
-from shoal.system.safe_output import forget_unprinted, open_standard_files, print_line
+from shoal.system.safe_output import flush_or_discard, open_standard_files, print_line
 from shoal.system.text_files import read_text
 from shoal.system.utf8_mode import use_utf8
 
@@ -37,7 +37,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         return _run(None)
     finally:
-        forget_unprinted()
+        flush_or_discard()
 
 
 def _run(argv: Sequence[str] | None) -> int:

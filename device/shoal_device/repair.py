@@ -19,7 +19,7 @@ from shoal.http.protocol.auth import Authenticator
 from shoal.http.protocol.connections import Connections, Handler
 from shoal.http.tls import load_certificate
 from shoal.security.tokens import TokenFile
-from shoal.system.listening import take_address
+from shoal.system.listening import bind_address
 from shoal_device.paths import BoardPaths
 
 GRACE_S: Final = 60
@@ -80,7 +80,7 @@ class RepairPort:
         connections = Connections(handler, limit=32, header_timeout_s=10)
         async with AsyncExitStack() as stack:
             stack.push_async_callback(connections.drain, 2)
-            for each in await take_address(address):
+            for each in await bind_address(address):
                 server = await asyncio.get_running_loop().create_server(connections, sock=each, ssl=tls)
                 stack.callback(server.close)
             self._listening = stack.pop_all()

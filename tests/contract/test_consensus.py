@@ -21,7 +21,7 @@ from shoal.raft.messages import Entry
 from shoal.raft.state import Own
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.free_space import Reserve
-from shoal.storage.disk.generation import places_of
+from shoal.storage.disk.generation import layout_of
 from shoal.storage.disk.workers import run_job
 from shoal.storage.journal.cache import JournalCache
 from shoal.storage.recovery import recover
@@ -43,12 +43,12 @@ class Replica:
     def __init__(self, consensus, resources):
         self.consensus, self.resources = consensus, resources
         self.entries, self.sources, self.announced = [], [], None
-        self.has_room, self.refusals = True, 0
+        self.has_space, self.refusals = True, 0
         consensus.take, consensus.behind = self.entries.extend, self.sources.append
         consensus.accepts, consensus.changed = self._accepts, self._changed
 
     def _accepts(self, entries):
-        refused = bool(entries) and not self.has_room
+        refused = bool(entries) and not self.has_space
         self.refusals += refused
         return not refused
 
@@ -94,7 +94,7 @@ class Group:
         config.data_dir.mkdir()
         means = Dependencies(clock=self.clock)
         worker, reserve = means.workers("journal", 1), Reserve(means.files, config.data_dir, 0)
-        opened = await run_job(worker, partial(recover, config, means, places_of(config), reserve))
+        opened = await run_job(worker, partial(recover, config, means, layout_of(config), reserve))
         for job in (worker.close, opened.journal.close, opened.engine.close):
             self.stack.push_async_callback(run_job, worker, job)
         failed, own = self.failures.append, Own(name, opened.journal.identity.incarnation)
@@ -252,15 +252,15 @@ async def test_a_follower_cannot_write_but_its_reads_include_all_committed_entri
         await follower.consensus.read_index(confirmed=True)
 
 
-async def test_entries_wait_while_the_node_has_no_room(group):
+async def test_entries_wait_while_the_disk_is_full(group):
     late = await group.start("c")
     leader, *followers = await group.leader()
     full = late if late is not leader else followers[0]
-    full.has_room = False
+    full.has_space = False
     written = await leader.propose(b"waits")
     await until(lambda: full.refusals)
     assert full.payloads == []
-    full.has_room = True
+    full.has_space = True
     await group.delivered(written.index)
 
 
@@ -270,7 +270,7 @@ async def test_the_next_leader_has_a_later_term_and_all_committed_entries(group,
     old, *_ = await group.leader()
     before = await old.propose(b"before")
     if planned:
-        await old.consensus.hand_over(30)
+        await old.consensus.resign(30)
         assert isinstance(await old.propose(b"deposed"), Superseded)
     else:
         group.stop(old)

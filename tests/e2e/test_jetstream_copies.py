@@ -53,7 +53,7 @@ async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
         writing = asyncio.ensure_future(write([place.url for place in places], acknowledged))
         try:
             for _ in range(KILLS):
-                leader = int((await cluster.until_led())[1:]) - 1
+                leader = int((await cluster.until_leader_elected())[1:]) - 1
                 while not (places[leader].data_dir / "copy").exists():  # noqa: ASYNC110 - another process makes it
                     await asyncio.sleep(0.005)
                 await asyncio.sleep(random.uniform(0, 0.4))
@@ -61,7 +61,7 @@ async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
                 shutil.rmtree(places[leader].data_dir)
                 await cluster.restart(leader)
 
-            paused = cluster.nodes[int((await cluster.until_led())[1:]) % 3].child.process.pid
+            paused = cluster.nodes[int((await cluster.until_leader_elected())[1:]) % 3].child.process.pid
             os.kill(paused, signal.SIGSTOP)
             servers.kill()  # Otherwise NATS buffers the entries for the paused node.
             servers.start()
@@ -75,7 +75,7 @@ async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
             await asyncio.wait({writing})
 
             await until(lambda: logged("downloading the databases") > downloads, poll_s=0.1)
-            await cluster.until_led()
+            await cluster.until_leader_elected()
             for place in places:
                 async with shoal.connect(place.url, timeout_ms=30_000) as store:
                     read = await store.streams.read("s", count=10_000, consistency="linearizable")

@@ -52,7 +52,7 @@ async def test_a_paused_leader_serves_no_stale_read_when_it_resumes(
     running: tuple[LocalCluster, NatsServers],
 ) -> None:
     cluster, servers = running
-    leader = int((await cluster.until_led())[1:]) - 1
+    leader = int((await cluster.until_leader_elected())[1:]) - 1
     old, new = cluster.places[leader].url, cluster.places[1 - leader].url
     pid = cluster.nodes[leader].child.process.pid
     await append(old, 0)
@@ -76,7 +76,7 @@ async def test_a_lost_stream_is_restored_from_a_cache(
     running: tuple[LocalCluster, NatsServers], tmp_path: Path
 ) -> None:
     cluster, servers = running
-    await cluster.until_led()
+    await cluster.until_leader_elected()
     await append(cluster.places[0].url, 0)
     await cluster.stop()
     servers.kill()
@@ -96,6 +96,6 @@ async def test_a_lost_stream_is_restored_from_a_cache(
     for place in cluster.places:
         shutil.rmtree(place.data_dir)
     await cluster.start()
-    await cluster.until_led()
+    await cluster.until_leader_elected()
     await append(cluster.places[0].url, 1)
     assert await numbers(cluster.places[1].url) == [0, 1]

@@ -18,7 +18,6 @@ from shoal.peers.frames import ControlMessage, FrameError, encode, pack
 from shoal.security.certificates import (
     CertificateError,
     check_issued,
-    check_vouched,
     cluster_of,
     fingerprint,
     make_ca,
@@ -28,6 +27,7 @@ from shoal.security.certificates import (
     roots,
     sign,
     subject_of,
+    verify_statement,
 )
 
 # A corrupted serial number may be negative, which cryptography reads with a warning.
@@ -96,7 +96,7 @@ def test_certificates_and_requests_are_read_or_refused(
         lambda: roots(ca_pem),
         lambda: cluster_of(ca_pem),
         lambda: fingerprint(ca_pem),
-        lambda: check_vouched(ca_pem, b"", certificate),
+        lambda: verify_statement(ca_pem, b"", certificate),
         lambda: subject_of(certificate),
         lambda: check_issued(certificate, AUTHORITY.certificate),
         lambda: request_key_hash(request),

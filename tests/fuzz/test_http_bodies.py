@@ -72,7 +72,7 @@ class NoTokens:
     def tokens(self) -> tuple[()]:
         return ()
 
-    def guards(self) -> bool:
+    def requires_token(self) -> bool:
         return False
 
 

@@ -25,7 +25,7 @@ def test_a_record_round_trips_and_requires_authentication_once_tokens_have_exist
 ) -> None:
     save_record(tmp_path, record)
     assert load_record(tmp_path) == record
-    assert TokenFile(tmp_path).guards() is (record.index > 0)
+    assert TokenFile(tmp_path).requires_token() is (record.index > 0)
 
 
 @same_directory
@@ -40,4 +40,4 @@ def test_any_bytes_are_a_record_or_an_error_that_says_what_to_do(tmp_path: Path,
     except ConfigError as error:
         assert "Remove it" in str(error)
         with pytest.raises(ConfigError):
-            TokenFile(tmp_path).guards()
+            TokenFile(tmp_path).requires_token()

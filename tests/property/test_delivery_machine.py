@@ -64,7 +64,7 @@ class DeliveryMachine(ConsumersMachine):
         (settlement, positions, leases), self.proposal_in_flight = self.proposal_in_flight, None
         if outcome != "revert":
             before = self.replica.state.checkpoint
-            self.replica.settle(settlement, self.delivery.life)
+            self.replica.settle(settlement, self.delivery.generation)
             assert self.replica.state.checkpoint >= before
         if outcome == "confirm":
             self.delivery.confirm()
@@ -84,7 +84,7 @@ class DeliveryMachine(ConsumersMachine):
         self.replica.replay()
         self.delivery.replay()
         self.leader.stopped.clear()
-        self.suspect_replays_through = 0
+        self.maybe_poison_replays_through = 0
 
     @rule(changed=some_options)
     def change(self, changed: dict[str, Any]) -> None:
@@ -109,7 +109,7 @@ class DeliveryMachine(ConsumersMachine):
         proposal_in_flight = self.proposal_in_flight
         new = old.next_generation(self.replica.state)
         new.block(self.replica.blocked() if self.ordered else {})
-        self._lead(new, suspects_through=0)
+        self._lead(new, maybe_poison_through=0)
         for name in before.consumers:
             self.leader.enter(name, pushed=before.calls[name].pushed)
         if proposal_in_flight is not None:
@@ -120,16 +120,16 @@ class DeliveryMachine(ConsumersMachine):
         if not really:
             return
         if self.proposal_in_flight is not None and decided:
-            self.replica.settle(self.proposal_in_flight[0], self.delivery.life)
+            self.replica.settle(self.proposal_in_flight[0], self.delivery.generation)
         self._restart()
 
     def _restart(self) -> None:
         self.term += 1
         head = self.replica.position
         blocked = self.replica.blocked() if self.ordered else {}
-        delivery = Delivery(self.replica.state, self.term, suspects_through=head, blocked=blocked)
+        delivery = Delivery(self.replica.state, self.term, maybe_poison_through=head, blocked=blocked)
         self.first_deliveries.clear()
-        self._lead(delivery, suspects_through=head)
+        self._lead(delivery, maybe_poison_through=head)
 
     # -- invariants ------------------------------------------------------------------------------
 

@@ -113,7 +113,7 @@ async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older
             await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
             await last.run(release).launch()  # This node's data does not record the new level yet.
             await last.until_logged("old-release")
-            assert (await last.ask("/v1/cluster"))["leader"] is None
+            assert (await last.get_json("/v1/cluster"))["leader"] is None
         finally:
             await asyncio.gather(*(member.node.close() for member in members))
 

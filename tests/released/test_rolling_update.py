@@ -135,7 +135,7 @@ async def roll(directory: Path, release: Path) -> Outcome:
                         gaps.append(silence(seen.acknowledged, began, time.monotonic()))
                 load.check()
             final, differences = await read_final(members)
-            timed = (await members[0].ask(f"/v1/stores/{TIMED}/events?limit=1"))["head"]
+            timed = (await members[0].get_json(f"/v1/stores/{TIMED}/events?limit=1"))["head"]
             async with (
                 in_background(consume(urls, seen)),
                 shoal.connect(*urls) as store,

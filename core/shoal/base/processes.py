@@ -27,7 +27,7 @@ def own(instance: ForkAware) -> None:
     _registered.add(instance)
 
 
-def not_ours(what: str) -> OtherProcess:
+def inherited_error(what: str) -> OtherProcess:
     """Return the error to raise when a forked child uses an object that belongs to its parent."""
     return OtherProcess(
         f"{what} was opened before this process was forked, and belongs to its parent: open or connect a store here, "

@@ -7,7 +7,7 @@ from typing import TypeVar
 import msgspec
 
 from shoal.client.problems import is_unknown_route
-from shoal.client.selections import BOUNDLESS, path_segment, require_int
+from shoal.client.selections import UNLIMITED, path_segment, require_int
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model.encoding.names import check_stream_id
@@ -122,7 +122,7 @@ class RemoteCausation(Causation):
 def _of_event(event_id: str, part: str, stream_id: str | None, consistency: Consistency | None) -> Request:
     params = {}
     if stream_id is not None:
-        check_stream_id(stream_id, BOUNDLESS, "stream")
+        check_stream_id(stream_id, UNLIMITED, "stream")
         params["stream"] = stream_id
     return Request(
         "GET", f"/events/{path_segment(event_id, 'event_id')}/{part}", params=params, consistency=consistency

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakSet
 
-from shoal.base.processes import not_ours, own
+from shoal.base.processes import inherited_error, own
 from shoal.client.problems import error_of
 from shoal.errors import ConfigError, Outcome, ShoalError, ShuttingDown, Timeout, Unreachable
 from shoal.system.text_files import read_text
@@ -37,7 +37,7 @@ _OTHER_HOST = frozenset({62, 64})
 """OpenSSL's error codes for a host name mismatch and an IP address mismatch in a certificate."""
 
 
-class Outgoing(NamedTuple):
+class HttpRequest(NamedTuple):
     """A request to a node. `path` is already percent-encoded.
 
     `history` is the store's history id, or "". A restore or recovery changes this id, which lets the node reject event
@@ -72,7 +72,7 @@ class SendState:
             self.post = None
 
 
-class Reply(NamedTuple):
+class Response(NamedTuple):
     """A successful response."""
 
     status: int
@@ -116,7 +116,9 @@ class HttpExchange:
         if self._session is not None:
             await self._session.close()
 
-    async def try_post(self, url: str, outgoing: Outgoing, wait_ms: int, sending: SendState) -> Reply | None:
+    async def try_post(
+        self, url: str, outgoing: HttpRequest, wait_ms: int, sending: SendState
+    ) -> Response | None:
         """Send a small POST on an idle connection, and return the response if it succeeds within `wait_ms`.
 
         Otherwise return None. `send` with the same `sending` then continues the request, and does not send it twice.
@@ -132,11 +134,16 @@ class HttpExchange:
         await post.wait(wait_ms / 1000)
         if post.outcome is None:
             sending.waited_ms = wait_ms
-        return post.outcome if isinstance(post.outcome, Reply) and post.outcome.status < 300 else None
+        return post.outcome if isinstance(post.outcome, Response) and post.outcome.status < 300 else None
 
     async def send(
-        self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: SendState | None = None
-    ) -> Reply:
+        self,
+        url: str,
+        outgoing: HttpRequest,
+        timeout_ms: int,
+        connect_ms: int,
+        sending: SendState | None = None,
+    ) -> Response:
         """Send a request to the node at `url`, and record in `sending` whether a connection was obtained.
 
         Raises the error that the node returns, Timeout after `timeout_ms`, or Unreachable.
@@ -171,7 +178,9 @@ class HttpExchange:
             self._posts[url] = PostPool(connector, url, self._headers, tls=self._tls)
         return self._posts.get(url)
 
-    async def _post(self, pool: PostPool, outgoing: Outgoing, connect_ms: int, sending: SendState) -> Reply:
+    async def _post(
+        self, pool: PostPool, outgoing: HttpRequest, connect_ms: int, sending: SendState
+    ) -> Response:
         if sending.post is None:
             self._open()  # raises if this exchange is closed or inherited
             sending.post = pool.send_if_idle(outgoing) or await pool.connect_and_send(outgoing, connect_ms)
@@ -187,8 +196,8 @@ class HttpExchange:
         return outcome
 
     async def _request(
-        self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: SendState
-    ) -> Reply:
+        self, url: str, outgoing: HttpRequest, timeout_ms: int, connect_ms: int, sending: SendState
+    ) -> Response:
         import aiohttp
 
         headers = {**self._headers, **_history_header(outgoing.history), **outgoing.headers}
@@ -211,11 +220,11 @@ class HttpExchange:
             middlewares=None if outgoing.method == "POST" else (_send_once,),
             trace_request_ctx=sending,
         ) as response:
-            return Reply(response.status, response.headers, await response.read())
+            return Response(response.status, response.headers, await response.read())
 
     @asynccontextmanager
     async def stream(
-        self, url: str, outgoing: Outgoing, headers: Mapping[str, str], connect_ms: int, silence_ms: int
+        self, url: str, outgoing: HttpRequest, headers: Mapping[str, str], connect_ms: int, silence_ms: int
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Open a streaming response. Raises the errors of `send`, and Timeout if no data arrives for `silence_ms`."""
         import aiohttp
@@ -251,7 +260,7 @@ class HttpExchange:
         if self._closed:
             raise ShuttingDown("this connection is closed; open a new one with shoal.connect")
         if self.is_inherited:
-            raise not_ours("this connection")
+            raise inherited_error("this connection")
         if self._session is None:
             import aiohttp
 
@@ -265,7 +274,7 @@ class HttpExchange:
         return self._session
 
 
-def _is_small_post(outgoing: Outgoing) -> bool:
+def _is_small_post(outgoing: HttpRequest) -> bool:
     """Whether the request is a POST with a small body, in which nothing needs to be escaped."""
     return (
         outgoing.method == "POST"
@@ -358,7 +367,7 @@ def _refused_certificate(url: str, error: Exception) -> Unreachable:
     )
 
 
-def trusting(ca_file: Path) -> ssl.SSLContext:
+def tls_context_for(ca_file: Path) -> ssl.SSLContext:
     """Return a TLS context that trusts only the CAs in `ca_file`. Blocks. Raises ConfigError."""
     from shoal.system.tls import client_context
 

@@ -18,7 +18,7 @@ from shoal.base.tagged import read_tag
 from shoal.client import wire
 from shoal.client.causation import RemoteCausation
 from shoal.client.environment import token_of, urls_of
-from shoal.client.http_request import HttpExchange, trusting
+from shoal.client.http_request import HttpExchange, tls_context_for
 from shoal.client.members import is_node_url
 from shoal.client.retention import RemoteRetention
 from shoal.client.retry import RetryPolicy
@@ -188,7 +188,7 @@ def connect(
             raise ConfigError(
                 "ca_file", "pass only one of ca_file and tls: both set the trusted certificates"
             )
-        tls = trusting(Path(ca_file))
+        tls = tls_context_for(Path(ca_file))
     clock = clock or SystemClock()
     options = Options(
         timeout_ms=timeout_ms,

@@ -10,7 +10,7 @@ import msgspec
 
 from shoal.client import wire
 from shoal.client.retry import Effect
-from shoal.client.selections import BOUNDLESS, path_segment
+from shoal.client.selections import UNLIMITED, path_segment
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
 from shoal.model.machine.retention_policies import check_policy, with_archive, with_conflicts
@@ -60,7 +60,7 @@ class RemoteRetention(Retention):
         named = pattern if name is None else name
         policy = check_policy(
             with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive),
-            BOUNDLESS,
+            UNLIMITED,
         )
         fields = msgspec.structs.asdict(policy)
         del fields["name"]

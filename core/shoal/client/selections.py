@@ -10,7 +10,7 @@ from shoal.model.encoding.names import check_stream_id
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.types import EventFilter, Limits, Moment, Query, QueryItem
 
-BOUNDLESS = Limits(
+UNLIMITED = Limits(
     body_bytes=2**31,
     event_bytes=2**31,
     events_per_append=2**31,
@@ -33,7 +33,7 @@ def stream_path(stream_id: str) -> str:
 
 def path_segment(name: Any, pointer: str = "name") -> str:
     """Percent-encode an id or a name for a URL path. Raises InvalidRequest if a path cannot contain it."""
-    check_stream_id(str(name) if isinstance(name, str) else name, BOUNDLESS, pointer)  # accepts a StrEnum
+    check_stream_id(str(name) if isinstance(name, str) else name, UNLIMITED, pointer)  # accepts a StrEnum
     return quote(name, safe="")
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from shoal.base import futures
 from shoal.client import wire
-from shoal.client.http_request import Reply
+from shoal.client.http_request import Response
 from shoal.client.node_selection import Endpoint
 from shoal.client.problems import error_of
 from shoal.client.retry import Effect
@@ -44,9 +44,9 @@ class _Append:
         self.body = body
         self.skip_known = skip_known
         self.began_ms = began_ms
-        self.first: asyncio.Future[Reply | Attempt | None] = asyncio.Future()
+        self.first: asyncio.Future[Response | Attempt | None] = asyncio.Future()
         """The response, or an attempt that failed or is overdue, or None if the append has yet to be sent alone."""
-        self.late: asyncio.Future[Reply] | None = None
+        self.late: asyncio.Future[Response] | None = None
         """Receives the result of an attempt that was handed to the transport."""
         self.request: _SharedRequest | None = None
 
@@ -56,13 +56,13 @@ class _Append:
         path, body = stream_path(self.stream_id), self.body
         return Request("POST", path, Effect.KEYED, params, body.raw, body.content_type)
 
-    def hand_over(self, node: Endpoint) -> None:
+    def resume_caller(self, node: Endpoint) -> None:
         """Let the caller continue with the transport's retries, unless it has already continued or was cancelled."""
         if not self.first.done():
             self.late = asyncio.Future()
             self.first.set_result(Attempt(node, self.late))
 
-    def succeed(self, reply: Reply) -> None:
+    def succeed(self, reply: Response) -> None:
         """Deliver the response."""
         if not self.first.done():
             self.first.set_result(reply)
@@ -71,7 +71,7 @@ class _Append:
 
     def fail(self, node: Endpoint, error: Exception) -> None:
         """Deliver the error of the attempt."""
-        self.hand_over(node)
+        self.resume_caller(node)
         if self.late is not None:
             futures.fail(self.late, error)
 
@@ -87,7 +87,7 @@ class SharedAppends:
         self._in_flight: set[asyncio.Task[None]] = set()
         self._refused_ms: int | None = None
 
-    async def send(self, stream_id: str, body: wire.Body, *, skip_known: bool) -> Reply:
+    async def send(self, stream_id: str, body: wire.Body, *, skip_known: bool) -> Response:
         """Send an append with retries, and return the response to it. Raises the errors of `HttpTransport.call`."""
         append = _Append(stream_id, body, self._now_ms(), skip_known=skip_known)
         refused = self._refused_ms is not None and append.began_ms < self._refused_ms + REFUSED_MS
@@ -97,7 +97,7 @@ class SharedAppends:
         try:
             await self._gather(append)
             first = await append.first
-            if isinstance(first, Reply):
+            if isinstance(first, Response):
                 return first
             return await self._transport.resume(append.alone(), append.began_ms, first)
         finally:
@@ -207,13 +207,13 @@ class _SharedRequest:
             if outcome.problem:
                 append.fail(self._node, error_of(500, bytes(outcome.problem)))
             else:
-                append.succeed(Reply(reply.status, reply.headers, bytes(outcome.appended)))
+                append.succeed(Response(reply.status, reply.headers, bytes(outcome.appended)))
 
     def _hedge(self) -> None:
         """Let each append also try another node, because this one has not responded in time."""
         if self._transport.has_several_nodes:
             for append in self._appends:
-                append.hand_over(self._node)
+                append.resume_caller(self._node)
 
     def _fail(self, error: Exception) -> None:
         """Handle a failure of the whole request."""

@@ -15,7 +15,7 @@ from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http import HttpProcessingError, HttpResponseParser, RawResponseMessage
 from yarl import URL
 
-from shoal.client.http_request import HISTORY, Outgoing, Reply
+from shoal.client.http_request import HISTORY, HttpRequest, Response
 
 if TYPE_CHECKING:
     import ssl
@@ -47,7 +47,7 @@ class PostPool:
         self._headers = "".join(f"{name}: {value}\r\n" for name, value in self._template.headers.items())
         self._idle: list[PostConnection] = []
 
-    def send_if_idle(self, outgoing: Outgoing) -> PostConnection | None:
+    def send_if_idle(self, outgoing: HttpRequest) -> PostConnection | None:
         """Send the request on an idle connection, and return that connection. Return None if there is none."""
         while self._idle:
             connection = self._idle.pop()
@@ -55,7 +55,7 @@ class PostPool:
                 return connection
         return None
 
-    async def connect_and_send(self, outgoing: Outgoing, connect_ms: int) -> PostConnection:
+    async def connect_and_send(self, outgoing: HttpRequest, connect_ms: int) -> PostConnection:
         """Send the request on a further connection. If this raises one of aiohttp's errors, nothing was sent."""
         timeout = aiohttp.ClientTimeout(sock_connect=connect_ms / 1000, ceil_threshold=inf)
         try:
@@ -69,7 +69,7 @@ class PostPool:
         opened.close()
         raise aiohttp.ServerDisconnectedError
 
-    def _encode(self, outgoing: Outgoing) -> bytes:
+    def _encode(self, outgoing: HttpRequest) -> bytes:
         body = outgoing.body or b""
         history = f"{HISTORY}: {outgoing.history}\r\n" if outgoing.history else ""
         return (
@@ -84,7 +84,7 @@ class PostConnection(BaseProtocol):
     def __init__(self, opened: Connection, idle: list[PostConnection]) -> None:
         loop = asyncio.get_running_loop()
         super().__init__(loop)
-        self.outcome: Reply | Exception | None = None
+        self.outcome: Response | Exception | None = None
         """The complete response or the failure, or None while the request is in flight."""
         self._responses = HttpResponseParser(
             self, loop, 2**18, payload_exception=aiohttp.ClientPayloadError, read_until_eof=True
@@ -177,7 +177,7 @@ class PostConnection(BaseProtocol):
         if (error := body.exception()) is not None:
             self._fail(aiohttp.ClientPayloadError(f"the response cannot be decoded: {error}"))
         elif body.is_eof():
-            self.outcome = Reply(message.code, message.headers, body.read_nowait())
+            self.outcome = Response(message.code, message.headers, body.read_nowait())
             self._wake()
             if message.should_close:
                 self._abort()

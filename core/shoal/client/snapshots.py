@@ -9,7 +9,7 @@ from typing import Any
 
 from shoal.client import wire
 from shoal.client.retry import Effect
-from shoal.client.selections import BOUNDLESS, require_int, stream_path
+from shoal.client.selections import UNLIMITED, require_int, stream_path
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model import event_json
@@ -33,7 +33,7 @@ class RemoteSnapshots(Snapshots):
     ) -> None:
         path = _one(stream_id, version)
         body = wire.snapshot_body(
-            *encode_value(data, BOUNDLESS, "/data"), *encode_metadata(metadata, BOUNDLESS, "/metadata")
+            *encode_value(data, UNLIMITED, "/data"), *encode_metadata(metadata, UNLIMITED, "/metadata")
         )
         await self._transport.call(
             Request("PUT", path, Effect.ONCE, body=body.raw, content_type=body.content_type)

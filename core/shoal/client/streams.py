@@ -12,7 +12,7 @@ from shoal.client import wire
 from shoal.client.retention import explain_missing_archives
 from shoal.client.retry import Effect
 from shoal.client.selections import (
-    BOUNDLESS,
+    UNLIMITED,
     as_query,
     filter_params,
     fits_parameters,
@@ -90,7 +90,7 @@ class RemoteStreams(Streams):
         reuse_ids: int | None = None,
         skip_known: bool = False,
     ) -> Appended:
-        check_writable_stream_id(stream_id, BOUNDLESS)
+        check_writable_stream_id(stream_id, UNLIMITED)
         write = Write(
             stream_id, require_int(expected_version, "expected_version"), self._prepare(events, "/events")
         )
@@ -117,11 +117,11 @@ class RemoteStreams(Streams):
     ) -> AppendedMany:
         check_each(writes, StreamWrite, "/writes")
         if condition is not None:
-            condition = check_condition(condition, BOUNDLESS)
+            condition = check_condition(condition, UNLIMITED)
         prepared: list[Write] = []
         reuse_ids: list[int | None] = []
         for index, write in enumerate(writes):
-            check_writable_stream_id(write.stream_id, BOUNDLESS, f"/writes/{index}/stream_id")
+            check_writable_stream_id(write.stream_id, UNLIMITED, f"/writes/{index}/stream_id")
             events = self._prepare(write.events, f"/writes/{index}/events")
             expected = require_int(write.expected_version, f"/writes/{index}/expected_version")
             prepared.append(Write(write.stream_id, expected, events))
@@ -197,7 +197,7 @@ class RemoteStreams(Streams):
         archive: str | None = None,
     ) -> ScavengedStreams:
         require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
-        check_stream_id(pattern, BOUNDLESS, "pattern")
+        check_stream_id(pattern, UNLIMITED, "pattern")
         fields = _removal_fields(before_version, before, keep_versions)
         fields |= {
             "require_snapshot": require_snapshot,
@@ -282,7 +282,7 @@ class RemoteStreams(Streams):
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
-        query = check_query(query, BOUNDLESS)
+        query = check_query(query, UNLIMITED)
         body = wire.query_body(query, _optional_int(after, "after"), require_int(count, "count"))
         params = time_params(since, until)
         return await self._page(
@@ -299,7 +299,7 @@ class RemoteStreams(Streams):
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
-        selection = check_filter(selection, BOUNDLESS)
+        selection = check_filter(selection, UNLIMITED)
         if not fits_parameters(selection):
             if direction != "forward":
                 raise InvalidRequest("a query cannot read backward over HTTP", pointer="direction")
@@ -329,7 +329,7 @@ class RemoteStreams(Streams):
         *,
         history: str | None = None,
     ) -> AsyncIterator[Event | CaughtUp]:
-        selection = check_filter(selection, BOUNDLESS)
+        selection = check_filter(selection, UNLIMITED)
         return RemoteTail(self._transport, self.head, selection, stream_id, history).run(after)
 
     async def head(self) -> int:
@@ -367,7 +367,7 @@ class RemoteStreams(Streams):
 
     def _prepare(self, events: Sequence[NewEventLike], pointer: str) -> list[ProposedEvent]:
         """Validate the events, and assign missing ids on the client so that a retry carries the same ids."""
-        return prepare_all(events, BOUNDLESS, self._ids, pointer)
+        return prepare_all(events, UNLIMITED, self._ids, pointer)
 
     async def _get(
         self, path: str, params: dict[str, str], consistency: Consistency | None, shape: type[wire.T]

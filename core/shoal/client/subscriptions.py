@@ -12,7 +12,7 @@ from typing import Any
 from shoal import response_json
 from shoal.client import wire
 from shoal.client.retry import Effect
-from shoal.client.selections import BOUNDLESS, path_segment, require_int
+from shoal.client.selections import UNLIMITED, path_segment, require_int
 from shoal.client.transport import HttpTransport, Options, Request
 from shoal.errors import AlreadyExists, Forbidden, InvalidRequest, NotFound, ShoalError
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
@@ -245,7 +245,7 @@ class RemoteSubscriptions(Subscriptions):
         return await self._settle(f"{_path(name)}/ack", {"position": require_int(position, "position")})
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:
-        check_events(events, BOUNDLESS)
+        check_events(events, UNLIMITED)
         named = [{"stream_id": stream_id, "version": int(version)} for stream_id, version in events]
         return await self._settle(f"{_path(name)}/ack", {"events": named})
 
@@ -331,7 +331,7 @@ def _change_parked(name: str, action: str, **numbers: int | None) -> Request:
 
 def _definition(kind: Any, selector: Any) -> Definition:
     """Build a subscription's definition in a normal form that is the same for nodes of every release."""
-    return round_numbers(make_definition(kind, selector, None, BOUNDLESS))
+    return round_numbers(make_definition(kind, selector, None, UNLIMITED))
 
 
 def _is_position(start: Beginning | int | None) -> bool:

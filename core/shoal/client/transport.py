@@ -12,7 +12,7 @@ import msgspec
 
 from shoal.base.clock import Clock
 from shoal.client import wire
-from shoal.client.http_request import HISTORY, HttpExchange, Outgoing, Reply, SendState
+from shoal.client.http_request import HISTORY, HttpExchange, HttpRequest, Response, SendState
 from shoal.client.liveness import LivenessCheck
 from shoal.client.members import MemberDiscovery, all_tls
 from shoal.client.node_selection import Endpoint, NodePool
@@ -71,7 +71,7 @@ class Attempt(NamedTuple):
     """A request that was sent to `node` with `send_once`, and the future for its result."""
 
     node: Endpoint
-    reply: asyncio.Future[Reply]
+    reply: asyncio.Future[Response]
 
 
 class HttpTransport:
@@ -111,7 +111,7 @@ class HttpTransport:
         """Record that the client has seen `position`. Later reads from any node include all events up to it."""
         self.seen_position = max(self.seen_position, position)
 
-    async def call(self, request: Request) -> Reply:
+    async def call(self, request: Request) -> Response:
         """Send a request, retrying as its `Effect`, the timeout and the retry policy allow. Raises ShoalError."""
         return await self.resume(request, self.options.clock.monotonic_ms(), None)
 
@@ -119,7 +119,7 @@ class HttpTransport:
         """Like `call`, but return the body of the response, decoded as `shape`."""
         return wire.decode((await self.call(request)).body, shape)
 
-    async def resume(self, request: Request, began_ms: int, first: Attempt | None) -> Reply:
+    async def resume(self, request: Request, began_ms: int, first: Attempt | None) -> Response:
         """Like `call`, for a call that began at `began_ms`. `first` is its attempt that has failed or is overdue."""
         outgoing = self._outgoing(request)
         if request.wait_ms:  # `MAX_CONCURRENT_CALLS` does not limit long polls: a consumer has only one
@@ -148,7 +148,7 @@ class HttpTransport:
             sending.release()
             self._slots.release()
 
-    def _attempts(self, request: Request, outgoing: Outgoing, began_ms: int) -> _Attempts:
+    def _attempts(self, request: Request, outgoing: HttpRequest, began_ms: int) -> _Attempts:
         return _Attempts(
             self.nodes,
             self.options,
@@ -159,15 +159,15 @@ class HttpTransport:
             began_ms,
         )
 
-    async def send_once(self, node: Endpoint, request: Request, timeout_ms: int) -> Reply:
+    async def send_once(self, node: Endpoint, request: Request, timeout_ms: int) -> Response:
         """Make one attempt, which does not count towards `MAX_CONCURRENT_CALLS`. Raises ShoalError."""
         return await self._send(self._outgoing(request), node, timeout_ms, SendState())
 
-    def _outgoing(self, request: Request) -> Outgoing:
+    def _outgoing(self, request: Request) -> HttpRequest:
         """Prepare a request, and refresh the member list if that is due."""
         self.members.refresh_if_due()
         reads = request.effect in _READS and not request.of_node
-        return Outgoing(
+        return HttpRequest(
             request.method,
             request.path if request.of_node else f"{self._path}{request.path}",
             self._params(request),
@@ -176,7 +176,7 @@ class HttpTransport:
             self._history_of(request.history) if reads or request.needs_history else "",
         )
 
-    async def _wait_for_slot(self, effect: Effect, began_ms: int, first: Attempt | None) -> Reply | None:
+    async def _wait_for_slot(self, effect: Effect, began_ms: int, first: Attempt | None) -> Response | None:
         """Take a slot once fewer than `MAX_CONCURRENT_CALLS` calls are in progress.
 
         If the call times out before that, return the response to `first` if there is one, or raise the final error.
@@ -218,7 +218,7 @@ class HttpTransport:
         self.members.refresh_if_due()
         async with self._exchange.stream(
             node.url,
-            Outgoing("GET", f"{self._path}{path}", params, history=self._history_of(history)),
+            HttpRequest("GET", f"{self._path}{path}", params, history=self._history_of(history)),
             {"Accept": "text/event-stream", "Last-Event-ID": last_id},
             options.connect_timeout_ms,
             options.heartbeat_timeout_ms,
@@ -233,7 +233,7 @@ class HttpTransport:
         limit_ms = self.options.attempt_ms
         try:
             if self.has_several_nodes:
-                await self._exchange.send(node.url, Outgoing("GET", "/livez"), limit_ms, limit_ms)
+                await self._exchange.send(node.url, HttpRequest("GET", "/livez"), limit_ms, limit_ms)
         except (Timeout, Unreachable):
             return False
         except ShoalError:
@@ -242,10 +242,12 @@ class HttpTransport:
 
     async def _cluster(self, node: Endpoint) -> bytes:
         limit_ms = self.options.attempt_ms
-        reply = await self._exchange.send(node.url, Outgoing("GET", "/v1/cluster"), limit_ms, limit_ms)
+        reply = await self._exchange.send(node.url, HttpRequest("GET", "/v1/cluster"), limit_ms, limit_ms)
         return reply.body
 
-    async def _send(self, outgoing: Outgoing, node: Endpoint, timeout_ms: int, sending: SendState) -> Reply:
+    async def _send(
+        self, outgoing: HttpRequest, node: Endpoint, timeout_ms: int, sending: SendState
+    ) -> Response:
         connect_ms = self.options.connect_timeout_ms
         try:
             reply = await self._exchange.send(node.url, outgoing, timeout_ms, connect_ms, sending)
@@ -256,7 +258,7 @@ class HttpTransport:
             raise
         return self._accept(node, outgoing, reply)
 
-    def _accept(self, node: Endpoint, outgoing: Outgoing, reply: Reply) -> Reply:
+    def _accept(self, node: Endpoint, outgoing: HttpRequest, reply: Response) -> Response:
         self._record_response(node, reply.headers)
         if not self.history and outgoing.path.startswith(self._path):
             self.history = reply.headers.get(HISTORY, "")
@@ -300,7 +302,7 @@ class _Attempts:
         self,
         nodes: NodePool,
         options: Options,
-        send: Callable[[Endpoint, int, SendState], Awaitable[Reply]],
+        send: Callable[[Endpoint, int, SendState], Awaitable[Response]],
         on_failure: Callable[[], None],
         closed: Callable[[], bool],
         request: Request,
@@ -322,28 +324,28 @@ class _Attempts:
         self._attempt_count = 0
         self._failures = 0
         self._tried: set[Endpoint] = set()
-        self._open: dict[asyncio.Future[Reply], _InFlight] = {}
+        self._open: dict[asyncio.Future[Response], _InFlight] = {}
         self._unknown = False
         self._returned_error: ShoalError | None = None
 
-    async def run(self) -> Reply:
+    async def run(self) -> Response:
         """Returns the response. Raises ShoalError, with an outcome that takes all attempts into account."""
         self._start()
         return await self._continue()
 
-    async def take_over(self, node: Endpoint, timeout_ms: int, sending: SendState) -> Reply:
+    async def take_over(self, node: Endpoint, timeout_ms: int, sending: SendState) -> Response:
         """Like `run`, for a first attempt at `node` that `HttpExchange.try_post` may have begun."""
         self._add(asyncio.ensure_future(self._send(node, timeout_ms, sending)), node, sending)
         return await self._continue(overdue=self._options.attempt_ms <= sending.waited_ms < timeout_ms)
 
-    async def resume(self, first: Attempt) -> Reply:
+    async def resume(self, first: Attempt) -> Response:
         """Like `run`, after a first attempt that has failed or is overdue."""
         sending = SendState()
         sending.connected = True  # this is not known, so assume that the node has the request
         self._add(first.reply, first.node, sending)
         return await self._continue(overdue=not first.reply.done())
 
-    async def _continue(self, *, overdue: bool = False) -> Reply:
+    async def _continue(self, *, overdue: bool = False) -> Response:
         """Wait for the attempts in flight and start further ones, until the call succeeds or fails."""
         try:
             if overdue and self._hedge_after_s() is not None:
@@ -372,7 +374,7 @@ class _Attempts:
         sending = SendState()
         self._add(asyncio.ensure_future(self._send(node, timeout_ms + self._wait_ms, sending)), node, sending)
 
-    def _add(self, reply: asyncio.Future[Reply], node: Endpoint, sending: SendState) -> None:
+    def _add(self, reply: asyncio.Future[Response], node: Endpoint, sending: SendState) -> None:
         self._tried.add(node)
         self._attempt_count += 1
         self._open[reply] = _InFlight(node, sending)
@@ -383,7 +385,7 @@ class _Attempts:
             return None
         return (self._options.attempt_ms + self._wait_ms) / 1000
 
-    async def _wait_for_attempt(self) -> asyncio.Future[Reply] | None:
+    async def _wait_for_attempt(self) -> asyncio.Future[Response] | None:
         """Return a finished attempt, preferably a successful one, or None when it is time to try another node too."""
         done, _ = await asyncio.wait(
             self._open, timeout=self._hedge_after_s(), return_when=asyncio.FIRST_COMPLETED
@@ -402,7 +404,7 @@ class _Attempts:
                 self._nodes.failed(node, now_ms)
         self._on_failure()
 
-    async def _handle_failure(self, ended: asyncio.Future[Reply]) -> bool:
+    async def _handle_failure(self, ended: asyncio.Future[Response]) -> bool:
         """Handle a failed attempt, and return whether to start a new attempt now.
 
         Raises the call's final error if no further attempt is allowed.

@@ -15,7 +15,7 @@ from msgspec import Raw
 
 from shoal.base.decimals import exact_value
 from shoal.base.ids import unpack
-from shoal.client.selections import BOUNDLESS
+from shoal.client.selections import UNLIMITED
 from shoal.errors import InternalError, InvalidRequest
 from shoal.model.encoding.values import encode_value
 from shoal.model.event_json import ReadEvent, ReadSnapshot, microseconds
@@ -264,7 +264,7 @@ def snapshot_body(
 def plain_body(fields: dict[str, Any]) -> bytes:
     """Encode a JSON body without event payloads. Raises InvalidRequest for values that JSON cannot express."""
     for name, value in fields.items():
-        _, content_type = encode_value(value, BOUNDLESS, f"/{name}")
+        _, content_type = encode_value(value, UNLIMITED, f"/{name}")
         if content_type is not None:
             raise InvalidRequest(f"/{name} must not contain bytes", pointer=f"/{name}")
     return _encode(fields)

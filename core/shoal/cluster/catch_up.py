@@ -20,7 +20,7 @@ from shoal.errors import DiskFull, ShoalError, TransferRefused
 from shoal.node.node import Node
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.transfer.exporter import Exporter
-from shoal.storage.transfer.importer import Importer, ManifestOnly, for_a_witness
+from shoal.storage.transfer.importer import Importer, ManifestOnly, witness_receiver
 
 WINDOW_CHUNKS: Final = 16
 RATE_BYTES_S: Final = 16 * 1024 * 1024
@@ -137,7 +137,9 @@ class CatchUp:
             if message.number != number:
                 raise ConnectionError("a chunk was lost")
             if number == 0:
-                manifest = for_a_witness(message.data, self._node.config.cluster_id, self._node.consensus.own)
+                manifest = witness_receiver(
+                    message.data, self._node.config.cluster_id, self._node.consensus.own
+                )
                 if manifest is not None:
                     return manifest
             await run_job(self._thread(), partial(importer.feed, message.data))

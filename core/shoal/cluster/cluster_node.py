@@ -48,7 +48,7 @@ INTERFACES_S: Final = 3.0
 This is below the five-second connection timeout, so the node knows its new address by the time it reconnects.
 """
 DEFAULT_PEER_LISTEN: Final = "0.0.0.0:4590"
-HAND_OVER_S: Final = 2.0
+TRANSFER_TIMEOUT_S: Final = 2.0
 
 _log: Final = logging.getLogger("shoal.cluster")
 
@@ -181,7 +181,7 @@ class ClusterNode:
         find_addresses = partial(
             find_advertised, peer, url, advertise=config.advertise, advertise_peer=config.advertise_peer
         )
-        self.members.place = await asyncio.to_thread(find_addresses)
+        self.members.advertised = await asyncio.to_thread(find_addresses)
         driver, node = self._driver, self.node
         driver.peers = _Wire(self.transport)
         driver.behind = self._copies.fetch
@@ -190,7 +190,7 @@ class ClusterNode:
         node.archives.others = self.members.archives
         node.leadership.why_leaderless = self._why_leaderless
         if not self.members.configuration.members:
-            await self._bootstrap.begin(self._hello(), self.config.begins_with)
+            await self._bootstrap.begin(self._hello(), self.config.initial_cluster_size)
         self._on_change()
         self._tasks.start(self._tick())
         self._tasks.start(self._follow_interfaces(find_addresses))
@@ -207,7 +207,7 @@ class ClusterNode:
 
     async def close(self) -> None:
         """Transfer leadership, finish pending requests, and close everything."""
-        await self._driver.hand_over(HAND_OVER_S)
+        await self._driver.resign(TRANSFER_TIMEOUT_S)
         self._tasks.cancel()
         if self._enroller is not None:
             await self._enroller.close()
@@ -226,8 +226,8 @@ class ClusterNode:
             self.transport.identity.cluster_id,
             own.node_id,
             own.incarnation,
-            self.members.place.addresses,
-            self.members.place.url,
+            self.members.advertised.addresses,
+            self.members.advertised.url,
             empty,
             LATEST_LEVEL,
             self.members.known_addresses(),
@@ -269,9 +269,9 @@ class ClusterNode:
         return self.transport.address_of(node_id)
 
     def _why_leaderless(self) -> Unavailable:
-        return self.monitor.obstacle() or NoLeader("no leader is known at the moment: try again")
+        return self.monitor.why_unavailable() or NoLeader("no leader is known at the moment: try again")
 
-    async def until_other(self, node_id: str) -> None:
+    async def wait_for_leader_change(self, node_id: str) -> None:
         """Wait until `node_id` is no longer the leader or can no longer be reached."""
         while True:
             try:
@@ -341,7 +341,7 @@ class ClusterNode:
         missing = [m for m in self.members.configuration.members if m.node_id != self._driver.own.node_id]
         if not missing or any(not self.transport.connected(m.node_id) for m in missing):
             hints = dict.fromkeys((*self.hints(), *self.members.shared_addresses()))
-            self.transport.probe([a for a in hints if a not in self.members.place.addresses])
+            self.transport.probe([a for a in hints if a not in self.members.advertised.addresses])
 
     async def _follow_interfaces(self, find_addresses: Callable[[], Advertised]) -> None:
         """Poll this node's addresses and announce changes. While the network is down, keep the previous addresses."""
@@ -349,7 +349,7 @@ class ClusterNode:
         while True:
             await asyncio.sleep(INTERFACES_S)
             try:
-                place, before = await asyncio.to_thread(find_addresses), self.members.place
+                place, before = await asyncio.to_thread(find_addresses), self.members.advertised
             except OSError as error:  # listing the interfaces needs a file descriptor, and none may be free
                 if not failing:
                     _log.warning("cannot list the network interfaces, so the addresses are kept: %s", error)
@@ -361,12 +361,12 @@ class ClusterNode:
                     "the addresses of this node have changed to %s (previously %s)",
                     *map(" ".join, (place.addresses, before.addresses)),
                 )
-                self.members.place = place
+                self.members.advertised = place
                 self.on_moved(place.addresses)
 
     def _announce_changes(self) -> None:
         """Reconnect to the leader if this node's key or addresses have changed, so that the leader records them."""
-        own, place = self.members.find(self._driver.own.node_id), self.members.place
+        own, place = self.members.find(self._driver.own.node_id), self.members.advertised
         leader = self._driver.leader
         if own is None or leader is None:
             return
@@ -378,7 +378,7 @@ class ClusterNode:
             self.transport.probe([] if address is None else [address])
 
     def _on_moved(self) -> None:
-        """Wake the callers of `until_other`, because the leader or the connection to the leader may have changed."""
+        """Wake the callers of `wait_for_leader_change`. The leader, or the connection to it, may have changed."""
         moved, self._moved = self._moved, asyncio.Event()
         moved.set()
 
@@ -394,14 +394,14 @@ class ClusterNode:
 
     # -- shoal.http.protocol.context.ServedCluster --------------------------------------------------------
 
-    def obstacle(self) -> Unavailable | None:
+    def why_unavailable(self) -> Unavailable | None:
         """Return an error that says why this node cannot serve requests, or None if it can serve them."""
-        return self.monitor.obstacle()
+        return self.monitor.why_unavailable()
 
     @property
     def peer_port(self) -> int | None:
         """The port on which this node listens for peers, or None if it is not listening yet."""
-        addresses = self.members.place.addresses
+        addresses = self.members.advertised.addresses
         return split_address(addresses[0])[1] if addresses else None
 
     @property

@@ -69,7 +69,7 @@ class Membership:
         self._discovered_ms: dict[str, int] = {}
         self._former_members: set[str] = set()
         self._warned_key = b""
-        self.place = Advertised((), "")
+        self.advertised = Advertised((), "")
         self.is_reported_removed: Callable[[], bool] = lambda: False
         """Whether the other members report that this node was removed."""
         self.waiting_member: Callable[[], str] = lambda: ""
@@ -317,7 +317,11 @@ class Membership:
     def _updated(self, member: Member) -> Member:
         """Return `member` updated with the key and addresses that the node currently uses."""
         if member.node_id == self.own_id:
-            key_hash, addresses, url = self._transport.identity.key_hash, self.place.addresses, self.place.url
+            key_hash, addresses, url = (
+                self._transport.identity.key_hash,
+                self.advertised.addresses,
+                self.advertised.url,
+            )
         elif (seen := self.latest_hello(member)) is None:
             return member
         else:
@@ -437,7 +441,7 @@ class Membership:
         except ChangeRefused as error:
             raise InvalidRequest(str(error), pointer="node_id") from error
         core = self._driver.core
-        while core.handing_over:  # noqa: ASYNC110 - the Raft core has no callback for this, and it ends by a timeout
+        while core.transferring:  # noqa: ASYNC110 - the Raft core has no callback for this, and it ends by a timeout
             await asyncio.sleep(POLL_S)
         if core.role == "leader":
             raise Unavailable(

@@ -189,7 +189,7 @@ class ClusterMonitor:
             return True
         return self._driver.leader is None and bool(self._refusers(NOT_A_MEMBER))
 
-    def obstacle(self) -> Unavailable | None:
+    def why_unavailable(self) -> Unavailable | None:
         """Return an error that says why this node cannot serve requests and what to do, or None if it can serve."""
         members = self._members
         if not members.configuration.members:
@@ -304,7 +304,7 @@ class ClusterMonitor:
         - `conflict`: a description of other nodes that share this node's identity, or "".
         - `status`: a description of what is wrong with this node, or "".
         """
-        core, info, obstacle = self._driver.core, self._node.info(), self.obstacle()
+        core, info, obstacle = self._driver.core, self._node.info(), self.why_unavailable()
         voting = voters(core.configuration)
         reachable = sum(map(self._transport.responds, voting))
         size = core.configuration.quorum if voting else 0

@@ -348,7 +348,7 @@ class StaleMemberDetector:
         if not self.instance.hardware.waits:
             return ""
         own = self._members.find(self._members.own_id)
-        now = next(iter(self._members.place.addresses), "an address that is not known yet")
+        now = next(iter(self._members.advertised.addresses), "an address that is not known yet")
         return hardware_change_message(self._members.own_id, now, () if own is None else own.addresses)
 
     # -- time ------------------------------------------------------------------------------------

@@ -154,7 +154,7 @@ class Config(msgspec.Struct, frozen=True):
         )
 
     @property
-    def begins_with(self) -> int:
+    def initial_cluster_size(self) -> int:
         """The initial size of the cluster that this node forms, or 0 if the node waits to be added to a cluster.
 
         The default is 0 for a node with seeds or a join token, and otherwise 1.

@@ -276,7 +276,7 @@ class RaftDriver:
         self._next_full_transfer_ms = now_ms + FULL_TRANSFER_INTERVAL_MS
         return True
 
-    async def hand_over(self, timeout_s: float) -> None:
+    async def resign(self, timeout_s: float) -> None:
         """Transfer leadership before a shutdown, if this node is the leader and another member can take over."""
         try:
             self.transfer(None)

@@ -40,7 +40,6 @@ from shoal.security.certificates import (
     CertificateError,
     Subject,
     check_issued,
-    check_vouched,
     cluster_of,
     fingerprint,
     is_host_name,
@@ -48,6 +47,7 @@ from shoal.security.certificates import (
     make_request,
     roots,
     subject_of,
+    verify_statement,
 )
 from shoal.security.identity import (
     CERTIFICATE_FILE,
@@ -216,7 +216,7 @@ def _check_offer(offer: Offer, pinned: bytes, tls_certificate: bytes) -> None:
     )
     if root is None:
         raise CertificateError("the server does not belong to the token's cluster; nothing was sent to it")
-    check_vouched(root, offered(subject_of(tls_certificate).key_hash, offer.ca_pem), offer.voucher)
+    verify_statement(root, offered(subject_of(tls_certificate).key_hash, offer.ca_pem), offer.voucher)
 
 
 def _check_given(certificate: bytes, ca_pem: bytes, request: _Request) -> None:

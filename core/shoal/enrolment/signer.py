@@ -28,7 +28,7 @@ from shoal.enrolment.messages import (
 from shoal.errors import ConfigError, EnrolmentRefused
 from shoal.peers.frames import FrameError
 from shoal.security.authority import CA_KEY_FILE, Authorities, load_authority
-from shoal.security.certificates import CertificateError, request_key_hash, sign, vouch
+from shoal.security.certificates import CertificateError, request_key_hash, sign, sign_statement
 
 AGE_S: Final = 60
 """Every `AGE_S` seconds, this many seconds are deducted from the remaining lifetime of each join token."""
@@ -147,7 +147,7 @@ class Enroller:
         return True
 
     def _offer(self, authorities: Authorities) -> Offer:
-        voucher = vouch(authorities.signing, offered(self._key_hash(), authorities.ca_pem))
+        voucher = sign_statement(authorities.signing, offered(self._key_hash(), authorities.ca_pem))
         return Offer(ENROLMENT_VERSION, authorities.ca_pem, voucher)
 
     async def _enrol(self, authorities: Authorities, join: Join) -> tuple[JoinToken, bytes]:

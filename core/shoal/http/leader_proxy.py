@@ -59,7 +59,7 @@ class Leader(Protocol):
     def address_of(self, node_id: str) -> str | None:
         """Return the peer address of a member, or None if the member cannot be reached."""
 
-    async def until_other(self, node_id: str) -> None:
+    async def wait_for_leader_change(self, node_id: str) -> None:
         """Wait until the node `node_id` is not the leader any more."""
 
 
@@ -191,7 +191,7 @@ class LeaderProxy:
         Raises the same errors as `forward`.
         """
         copying = asyncio.ensure_future(self._copy(call, body, node_id, address))
-        moved = asyncio.ensure_future(self._leader.until_other(node_id))
+        moved = asyncio.ensure_future(self._leader.wait_for_leader_change(node_id))
         try:
             await asyncio.wait({copying, moved}, return_when=asyncio.FIRST_COMPLETED)
             await asyncio.wait({copying}, timeout=GRACE_S)

@@ -46,7 +46,7 @@ class SingleNode:
             "status": "",
         }
 
-    def obstacle(self) -> Unavailable | None:
+    def why_unavailable(self) -> Unavailable | None:
         """Return None: a standalone node is never unavailable because of other nodes."""
         return None
 

@@ -30,12 +30,12 @@ from shoal.jetstream.connection import Connection
 from shoal.jetstream.objects import Objects, Stored
 from shoal.jetstream.records import decode
 from shoal.jetstream.streams import StreamState, get_message
-from shoal.model.machine.feature_levels import understood
+from shoal.model.machine.feature_levels import require_supported
 from shoal.node.node import Node
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import make_directory
 from shoal.storage.disk.free_space import Reserve, is_disk_full
-from shoal.storage.disk.generation import current_generation, next_generation, places_of
+from shoal.storage.disk.generation import current_generation, layout_of, next_generation
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.recovery import Lock, recover
 from shoal.storage.transfer.chunk_format import TransferState
@@ -274,7 +274,7 @@ class _Cache:
         self._config = config
         self._dependencies = dependencies
         self._files = dependencies.files
-        self._places = places_of(config)
+        self._places = layout_of(config)
         self._opened = ExitStack()
         self.close = self._opened.close
 
@@ -296,7 +296,7 @@ class _Cache:
 
     async def fill(self, copy: Copy, objects: Objects, worker: Worker) -> None:
         """Download the copy beside the present databases, and then switch to it."""
-        understood(copy.state.configuration.feature_level)
+        require_supported(copy.state.configuration.feature_level)
         files, places = self._files, self._places
         directories = [places.of_store(self._next, store.name) for store in copy.state.stores]
         directories.append(places.directory(self._next))

@@ -40,7 +40,7 @@ from shoal.node.resources import Resources
 from shoal.raft.entries import encode_configuration
 from shoal.raft.log import Configuration, Kind
 from shoal.raft.messages import Entry
-from shoal.storage.disk.generation import write_whole
+from shoal.storage.disk.generation import write_atomically
 from shoal.storage.disk.workers import run_job
 from shoal.store.common.ports import Proposed, Superseded
 
@@ -136,7 +136,8 @@ class JetStreamDriver:
 
         async def remember(created: str) -> None:
             await run_job(
-                worker, partial(write_whole, dependencies.files, data_dir / STREAM_FILE, created.encode())
+                worker,
+                partial(write_atomically, dependencies.files, data_dir / STREAM_FILE, created.encode()),
             )
 
         if (created := await remembered(data_dir)) is None:
@@ -220,7 +221,7 @@ class JetStreamDriver:
         """The highest index that the stream is known to have reached."""
         return self._log.known
 
-    def obstacle(self) -> Unavailable | None:
+    def why_unavailable(self) -> Unavailable | None:
         """Return what keeps this node from using the stream, if anything is known to."""
         problem = self._connection.problem or self._watch.problem or self._log.refusal
         if problem is not None and self._server_full is not None:
@@ -258,7 +259,7 @@ class JetStreamDriver:
         except Superseded:
             raise NoLeader("leadership has changed, and the copy was not recorded") from None
 
-    async def hand_over(self, timeout_s: float, successor: str | None = None) -> None:
+    async def resign(self, timeout_s: float, successor: str | None = None) -> None:
         """End this node's term, if it leads, so that `successor` or any other node takes over without a delay."""
         # If this fails, the others take over when they miss the heartbeats.
         with suppress(TimeoutError, Unavailable, Superseded):

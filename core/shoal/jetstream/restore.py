@@ -25,7 +25,7 @@ from shoal.node.restore import explaining, import_backups, require_restorable
 from shoal.raft.entries import encode_configuration
 from shoal.raft.history import MARK_BYTES, with_new_history
 from shoal.storage.dependencies import Dependencies
-from shoal.storage.disk.generation import FIRST_GENERATION, Places
+from shoal.storage.disk.generation import FIRST_GENERATION, DataLayout
 from shoal.storage.disk.workers import run_job
 from shoal.storage.engine.engine import CATALOG
 from shoal.storage.recovery import new_identity
@@ -83,7 +83,7 @@ async def _store(
     async with copy_thread(dependencies) as worker:
         temporary = await run_job(worker, partial(TemporaryDirectory, prefix="shoal-restore-"))
         try:
-            places, objects = Places(Path(temporary.name)), Objects(connection, worker)
+            places, objects = DataLayout(Path(temporary.name)), Objects(connection, worker)
             state = await run_job(
                 worker, partial(_build, backups, places, connection.config, dependencies, advance)
             )
@@ -100,7 +100,7 @@ async def _store(
 
 def _build(
     backups: Sequence[BackupFile],
-    places: Places,
+    places: DataLayout,
     config: Config,
     dependencies: Dependencies,
     progress: Callable[[int], None],

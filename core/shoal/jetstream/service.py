@@ -34,7 +34,7 @@ TICK_S: Final = 1.0
 POLL_S: Final = 0.02
 START_S: Final = 5.0
 """How long `start` waits until the node is ready, so that the first request after a normal start succeeds."""
-HAND_OVER_S: Final = 2.0
+TRANSFER_TIMEOUT_S: Final = 2.0
 LAG_MS_MAX: Final = 5_000
 """A node that lags by more than this is not ready."""
 TOKENS_TRUSTED_MS: Final = 300_000
@@ -114,7 +114,7 @@ class JetStreamNode:
         self._messaging.start(self.peers.run())
         for work in (self._tick, self._share_tokens, self._checks.run, self._copies.run):
             self._tasks.start(work())
-        await _until(lambda: self.obstacle() is None or self.node.failed.done(), START_S)
+        await _until(lambda: self.why_unavailable() is None or self.node.failed.done(), START_S)
 
     async def __aenter__(self) -> Self:
         """Return this node."""
@@ -132,7 +132,7 @@ class JetStreamNode:
             stack.push_async_callback(self._messaging.close)  # pending requests still need their messages
             stack.push_async_callback(self.node.close)
             await self._tasks.close()
-            await self._driver.hand_over(HAND_OVER_S, next(iter(self._successors()), None))
+            await self._driver.resign(TRANSFER_TIMEOUT_S, next(iter(self._successors()), None))
 
     # -- the other nodes -------------------------------------------------------------------------
 
@@ -205,11 +205,11 @@ class JetStreamNode:
     def _without_tokens(self, index: int) -> tuple[str, ...]:
         return tuple(sorted(name for name, each in self.peers.listed().items() if each.tokens_index < index))
 
-    def token_obstacle(self) -> Unavailable | None:
+    def why_tokens_unavailable(self) -> Unavailable | None:
         """Return an error unless this node has the log's tokens. Its own file may lack some, or hold revoked ones."""
         if self._tokens.is_current:
             return None
-        cause = self._log_obstacle()
+        cause = self._why_log_unavailable()
         why = "try again" if cause is None else cause.detail
         return Unavailable(f"this node must first read the current access tokens from the log: {why}")
 
@@ -230,7 +230,7 @@ class JetStreamNode:
         """The address of a node, or None while that node is silent."""
         return self.peers.address_of(node_id)
 
-    async def until_other(self, node_id: str) -> None:
+    async def wait_for_leader_change(self, node_id: str) -> None:
         """Wait until `node_id` is no longer the leader."""
         while self._driver.leader == node_id:
             await self._moved.wait()
@@ -250,22 +250,22 @@ class JetStreamNode:
         return 0 if self._applied >= index else self.node.clock.monotonic_ms() - at_ms
 
     def _why_leaderless(self) -> Unavailable:
-        return self._driver.obstacle() or NoLeader("no leader is known at the moment: try again")
+        return self._driver.why_unavailable() or NoLeader("no leader is known at the moment: try again")
 
     def _conflict(self) -> str:
         if self.address_of(self._id) is None:
             return ""
         return f"two running nodes have the id {self._id}. Start one of them with another --node-id and an empty cache"
 
-    def obstacle(self) -> Unavailable | None:
+    def why_unavailable(self) -> Unavailable | None:
         """Return an error that says why this node cannot serve requests, or None if it can serve them."""
-        return self._log_obstacle() or self.token_obstacle()
+        return self._why_log_unavailable() or self.why_tokens_unavailable()
 
-    def _log_obstacle(self) -> Unavailable | None:
+    def _why_log_unavailable(self) -> Unavailable | None:
         leader, follows = self._driver.leader, not self._driver.serves
         if follows and (conflict := self._conflict()):
             return Unavailable(conflict)
-        if leader is None or self._driver.obstacle() is not None:
+        if leader is None or self._driver.why_unavailable() is not None:
             return self._why_leaderless()
         if (lag_ms := self.lag_ms) > LAG_MS_MAX:
             return Unavailable(f"this node is catching up and is {lag_ms / 1000:.0f} s behind", lag_ms=lag_ms)
@@ -275,7 +275,7 @@ class JetStreamNode:
 
     def problems(self) -> list[str]:
         """Return what the operator should know about NATS, the log and its copies."""
-        of_log = [] if (obstacle := self._driver.obstacle()) is None else [obstacle.detail]
+        of_log = [] if (obstacle := self._driver.why_unavailable()) is None else [obstacle.detail]
         return list(dict.fromkeys([*of_log, *self._checks.warnings, *self._copies.problems]))
 
     async def accept(self, node_id: str) -> None:  # noqa: ARG002 - required by ServedCluster
@@ -300,7 +300,7 @@ class JetStreamNode:
 
         `lost` names the nodes that crashed and are no longer listed. Only the alarms use it.
         """
-        info, leader, obstacle = self.node.info(), self._driver.leader, self.obstacle()
+        info, leader, obstacle = self.node.info(), self._driver.leader, self.why_unavailable()
         members = [
             {
                 "id": name,
@@ -313,7 +313,7 @@ class JetStreamNode:
             }
             for name, each in sorted((self.peers.listed() | {self._id: self._status()}).items())
         ]
-        alive = sum(bool(each["alive"]) for each in members) if self._driver.obstacle() is None else 0
+        alive = sum(bool(each["alive"]) for each in members) if self._driver.why_unavailable() is None else 0
         keys = ("cluster_id", "node_id", "role", "term", "commit_index", "applied_index", "disk_full")
         return {key: info[key] for key in keys} | {
             "leader": leader,
@@ -358,8 +358,8 @@ class _Members:
             known = ", ".join(able) or "none"
             raise InvalidRequest(f"choose another node that is running and ready: {known}", pointer="node_id")
         chosen = target or able[0]
-        await driver.hand_over(HAND_OVER_S, chosen)
-        await _until(lambda: driver.leader == chosen, HAND_OVER_S)
+        await driver.resign(TRANSFER_TIMEOUT_S, chosen)
+        await _until(lambda: driver.leader == chosen, TRANSFER_TIMEOUT_S)
         if driver.leader != chosen:
             advice = "Check which node is the leader before you try again"
             raise Unavailable(f"{chosen} did not take over in time. {advice}", outcome="unknown")

@@ -36,7 +36,7 @@ from shoal.raft.log import level_at
 from shoal.raft.state import Own
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.free_space import FreeSpace, Reserve, is_disk_full
-from shoal.storage.disk.generation import places_of
+from shoal.storage.disk.generation import layout_of
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine, Report
 from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
@@ -71,7 +71,7 @@ class Node:
     def __init__(self, config: Config, dependencies: Dependencies) -> None:
         self.config = config
         self.dependencies = dependencies
-        self._places = places_of(config)
+        self._layout = layout_of(config)
         self._started_at = time.monotonic()
         self._readers: dict[str, StoreReaders] = {}
         self._closed = False
@@ -86,7 +86,7 @@ class Node:
         self._threads = Threads(config, dependencies)
         self.helper = self._threads.helper
         self._summaries_db = SummariesDb(
-            self._places.summaries,
+            self._layout.summaries,
             dependencies.files,
             dependencies.clock,
             spare_bytes=2 * (config.storage.reserve_bytes + config.storage.segment_bytes),
@@ -134,7 +134,7 @@ class Node:
             failed=self.fail,
         )
         opened: Opened = await run_job(
-            self._threads.writer, partial(recover, config, self.dependencies, self._places, self._reserve)
+            self._threads.writer, partial(recover, config, self.dependencies, self._layout, self._reserve)
         )
         self._opened, self.notes = opened, opened.notes
         self._journal, self._engine = opened.journal, opened.engine
@@ -186,7 +186,7 @@ class Node:
 
     def _take_locks(self) -> None:
         """Lock the data directory, and the directories outside it that are configured for single stores."""
-        for directory in self._places.data_dirs:
+        for directory in self._layout.data_dirs:
             self._locks.callback(Lock(directory, self.dependencies.files).close)
 
     def _make_pipeline(self, opened: Opened) -> None:
@@ -213,7 +213,7 @@ class Node:
         )
         self._compaction = Compaction(
             self.dependencies.files,
-            self._places,
+            self._layout,
             self._engine,
             self._journal,
             self._writer,
@@ -355,7 +355,7 @@ class Node:
         elif is_corrupt(error):
             self.helper.submit(partial(mark_damaged, self._engine.directory))
         error = for_operator(error, self._engine.directory)
-        self.sequencer.give_up(error)
+        self.sequencer.abort(error)
         fail(self.failed, error)
 
     @property
@@ -379,7 +379,7 @@ class Node:
         """
         self._compaction.stop_for_install()
         return Importer(
-            self.dependencies.files, self._places, self._journal.identity, vfs=self.dependencies.vfs
+            self.dependencies.files, self._layout, self._journal.identity, vfs=self.dependencies.vfs
         )
 
     async def hold(self, job: Callable[[], object] = lambda: None) -> None:

@@ -52,7 +52,7 @@ async def open_raft(resources: Resources) -> RaftDriver:
     journal, clock = opened.journal, resources.dependencies.clock
     if config.mode == "jetstream":
         raise ConfigError("mode", 'start a node of the mode "jetstream" with shoald or `shoal.open`')
-    if journal.last_index == 0 and (config.mode == "single" or config.begins_with == 1):
+    if journal.last_index == 0 and (config.mode == "single" or config.initial_cluster_size == 1):
         alone = [Member(own.node_id, own.incarnation)]
         await run_job(worker, partial(write_first_configuration, journal, alone))
     elif config.mode == "single" and not journal.configuration.members:

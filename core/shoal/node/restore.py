@@ -23,8 +23,8 @@ from shoal.storage.disk.generation import (
     FIRST_GENERATION,
     NO_GENERATION,
     RESTORING,
-    Places,
-    places_of,
+    DataLayout,
+    layout_of,
     write_current,
 )
 from shoal.storage.journal.journal import open_journal
@@ -49,14 +49,14 @@ def restore(
     ConfigError if the directory is not empty, DataDirLocked, DiskFull and StorageError.
     """
     require_restorable(backups)
-    places = places_of(config)
-    _require_empty(places)
+    layout = layout_of(config)
+    _require_empty(layout)
     with ExitStack() as stack:
-        for directory in places.data_dirs:
+        for directory in layout.data_dirs:
             stack.callback(Lock(directory).close)
-        _require_empty(places)
+        _require_empty(layout)
         with explaining(config.data_dir, dependencies.files):
-            return _fill(backups, config, places, dependencies, progress)
+            return _fill(backups, config, layout, dependencies, progress)
 
 
 @contextmanager
@@ -76,24 +76,24 @@ def explaining(directory: Path, files: Files) -> Iterator[None]:
 def _fill(
     backups: Sequence[BackupFile],
     config: Config,
-    places: Places,
+    layout: DataLayout,
     dependencies: Dependencies,
     progress: Callable[[int], None],
 ) -> Identity:
     files = dependencies.files
-    files.mkdir(places.root)
-    write_current(files, places.root, "\n".join([RESTORING, *map(str, places.other_directories)]))
+    files.mkdir(layout.root)
+    write_current(files, layout.root, "\n".join([RESTORING, *map(str, layout.other_directories)]))
     files.sync_dir(config.data_dir)
     identity = new_identity(config, dependencies.entropy)
-    state = import_backups(backups, places, identity, dependencies, progress)
+    state = import_backups(backups, layout, identity, dependencies, progress)
     _make_journal(config, dependencies, identity, state)
-    write_current(files, places.root, FIRST_GENERATION)
+    write_current(files, layout.root, FIRST_GENERATION)
     return identity
 
 
 def import_backups(
     backups: Sequence[BackupFile],
-    places: Places,
+    layout: DataLayout,
     identity: Identity,
     dependencies: Dependencies,
     progress: Callable[[int], None],
@@ -102,7 +102,7 @@ def import_backups(
 
     Only events are imported from the earlier files, because the last file contains all the other data.
     """
-    importer = Importer(dependencies.files, places, identity, vfs=dependencies.vfs, replaces=NO_GENERATION)
+    importer = Importer(dependencies.files, layout, identity, vfs=dependencies.vfs, replaces=NO_GENERATION)
     with closing(importer):
         importer.abandon()  # remove what an interrupted restore has left
         for backup in backups:
@@ -146,10 +146,10 @@ def require_restorable(backups: Sequence[BackupFile]) -> None:
             )
 
 
-def _require_empty(places: Places) -> None:
+def _require_empty(layout: DataLayout) -> None:
     """Raises ConfigError if a directory contains files that are not from an interrupted restore."""
-    begun = _restoring_directories(places)
-    for directory in (places.data_dir, *places.other_directories):
+    begun = _restoring_directories(layout)
+    for directory in (layout.data_dir, *layout.other_directories):
         held = any(not path.is_dir() and path.name not in _LEFTOVER_FILES for path in directory.rglob("*"))
         if held and str(directory) not in begun:
             raise ConfigError(
@@ -158,10 +158,10 @@ def _require_empty(places: Places) -> None:
             )
 
 
-def _restoring_directories(places: Places) -> set[str]:
+def _restoring_directories(layout: DataLayout) -> set[str]:
     """The directories that an interrupted restore was filling."""
     try:
-        first, *others = (places.root / CURRENT).read_text("utf-8", "replace").splitlines()
+        first, *others = (layout.root / CURRENT).read_text("utf-8", "replace").splitlines()
     except (OSError, ValueError):
         return set()
-    return {str(places.data_dir), *others} if first == RESTORING else set()
+    return {str(layout.data_dir), *others} if first == RESTORING else set()

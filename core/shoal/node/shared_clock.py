@@ -79,7 +79,7 @@ class SharedClock:
         if self._known is None:
             return own
         if own.quality == "ntp":
-            self._known = self._local_time(own.epoch_us, told=False)
+            self._known = self._local_time(own.epoch_us, from_operator=False)
             return own
         return WallReading(self._known.offset_us + self.monotonic_ms() * 1000, "ntp")
 
@@ -91,26 +91,34 @@ class SharedClock:
                 pointer="/time",
             )
         if self._clock.wall().quality != "ntp":
-            self._take(self._local_time(time_us, told=True))
+            self._take(self._local_time(time_us, from_operator=True))
 
     def time_message(self) -> TimeMessage:
         """Return the time report for other nodes. Without synchronisation, extrapolate from the last known time."""
         own = self._clock.wall()
         if own.quality == "ntp":
-            self._known = self._local_time(own.epoch_us, told=False)
+            self._known = self._local_time(own.epoch_us, from_operator=False)
         return self._own_message()
 
     def _own_message(self) -> TimeMessage:
         own = self._clock.wall()
-        known = self._local_time(own.epoch_us, told=False) if own.quality == "ntp" else self._known
+        known = self._local_time(own.epoch_us, from_operator=False) if own.quality == "ntp" else self._known
         if known is None:
             return TimeMessage(own.epoch_us, own.quality)
         now_ms = self.monotonic_ms()
         # Round the age up, so that forwarding never makes a time look more recent.
         age_s = -((known.since_ms - now_ms) // 1000)
-        source = "ntp" if own.quality == "ntp" else "peer" if known.hops else "told" if known.told else "held"
+        source = (
+            "ntp"
+            if own.quality == "ntp"
+            else "peer"
+            if known.hops
+            else "told"
+            if known.from_operator
+            else "held"
+        )
         time_us = known.offset_us + now_ms * 1000
-        return TimeMessage(time_us, source, known.known_by, known.told, age_s, known.hops)
+        return TimeMessage(time_us, source, known.known_by, known.from_operator, age_s, known.hops)
 
     def receive(self, node_id: str, message: TimeMessage, trip_ms: int) -> None:
         """Use the time from another node, received `trip_ms` after the request was sent."""
@@ -141,18 +149,23 @@ class SharedClock:
     def _forget_silent(self, now_ms: int) -> None:
         self._reports = {name: each for name, each in self._reports.items() if now_ms - each.at_ms < LIVE_MS}
 
-    def _local_time(self, time_us: int, *, told: bool) -> KnownTime:
+    def _local_time(self, time_us: int, *, from_operator: bool) -> KnownTime:
         now_ms = self.monotonic_ms()
-        return KnownTime(time_us - now_ms * 1000, self._own_id, told, now_ms)
+        return KnownTime(time_us - now_ms * 1000, self._own_id, from_operator, now_ms)
 
     def _take(self, known: KnownTime | None) -> None:
         before, self._known = self._known, known
         if known is None:
             return
-        if known.told and (before is None or before.offset_us != known.offset_us):
+        if known.from_operator and (before is None or before.offset_us != known.offset_us):
             self.event_time.allow(self.wall(), self.monotonic_ms())
-        is_other = before is None or (before.known_by, before.told) != (known.known_by, known.told)
-        if is_other or (before is not None and known.told and known.since_ms > before.since_ms + LATER_MS):
+        is_other = before is None or (before.known_by, before.from_operator) != (
+            known.known_by,
+            known.from_operator,
+        )
+        if is_other or (
+            before is not None and known.from_operator and known.since_ms > before.since_ms + LATER_MS
+        ):
             self.on_new(known)
             who = f"{known.known_by} reports" if known.hops else "an operator reports"
             _log.info(

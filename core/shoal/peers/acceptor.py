@@ -14,7 +14,7 @@ from typing import Final
 from shoal.base.address import join_address
 from shoal.base.futures import cancel_and_wait
 from shoal.peers.link import TLS_SHUTDOWN_S, Link
-from shoal.system.listening import take_address
+from shoal.system.listening import bind_address
 
 UNPROVEN_MAX: Final = 32
 """The limit on simultaneous connections that are not yet trusted."""
@@ -49,7 +49,7 @@ class Acceptor:
 
     async def listen(self, address: str) -> tuple[str, int]:
         """Listen on `HOST:PORT` until closed, and return the bound address. Raises OSError, ValueError."""
-        taken = await take_address(address)
+        taken = await bind_address(address)
         self._sockets += taken
         for listening in taken:
             listening.listen(_BACKLOG)

@@ -101,7 +101,7 @@ class Link(asyncio.Protocol):
         self.peer: PeerSeen | None = None
         self.ready = False
         self.was_ready = False
-        self.handed_over = False
+        self.switched_protocol = False
         """Whether the connection has been handed over to the HTTP or enrolment protocol."""
         self.age_ticks = 0
         self.silent_ticks = 0
@@ -133,7 +133,7 @@ class Link(asyncio.Protocol):
             self.end(str(error))
             return
         if self._protocol == ENROLMENT and not self.dialled:
-            self._hand_over()
+            self._switch_protocol()
         elif self.subject is None:
             self.end("the peer has no certificate")
         elif self.subject.cluster_id != self._owner.cluster_id:
@@ -141,7 +141,7 @@ class Link(asyncio.Protocol):
         elif self._protocol == PEERS:
             self._send_control(self._owner.link_hello())
         elif self._protocol == HTTP and not self.dialled:
-            self._hand_over()
+            self._switch_protocol()
         else:
             known = "no known protocol" if self._protocol is None else f"protocol {self._protocol!r}"
             self.end(f"the dialled port offers {known}" if self.dialled else f"the peer requested {known}")
@@ -162,7 +162,7 @@ class Link(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Clean up after either side has closed the connection."""
         del exc
-        self._ending, self.ready, self.handed_over = True, False, False
+        self._ending, self.ready, self.switched_protocol = True, False, False
         self._out.clear()
         if not self.ended.done():
             self.ended.set_result(None)
@@ -190,7 +190,7 @@ class Link(asyncio.Protocol):
             return
         if self._transport.is_closing():
             self._transport.abort()  # the graceful close has not finished by this tick, so force it
-            if self.handed_over:
+            if self.switched_protocol:
                 # asyncio calls this only on the protocol that replaced this link
                 self.connection_lost(None)
         elif self._protocol == HTTP:
@@ -280,7 +280,7 @@ class Link(asyncio.Protocol):
         self.ready = self.was_ready = True
         self._owner.link_ready(self)
 
-    def _hand_over(self) -> None:
+    def _switch_protocol(self) -> None:
         assert self._protocol is not None  # noqa: S101 - the callers have checked this
         assert self._transport is not None  # noqa: S101 - set when the connection was made
         make = self._owner.link_handler(self, self._protocol)
@@ -288,7 +288,7 @@ class Link(asyncio.Protocol):
             self.end(f"{self._protocol} is not available to this peer")
             return
         other = make()
-        self.handed_over = True
+        self.switched_protocol = True
         self._transport.set_protocol(other)
         other.connection_made(self._transport)
 

@@ -242,7 +242,7 @@ class PeerTransport:
     def recheck(self) -> None:
         """After a membership change, close the connections to nodes that are no longer trusted."""
         for link in list(self._links):
-            if link.peer is not None and (link.ready or link.handed_over):
+            if link.peer is not None and (link.ready or link.switched_protocol):
                 refusal = self._refusal(link.peer)
                 if refusal is not None and refusal.reason == OLD_KEY:
                     link.end()  # the peer reconnects with its new key
@@ -274,7 +274,7 @@ class PeerTransport:
         for link in list(self._links):
             link.end()
         await asyncio.gather(*tasks, *self._leaving, return_exceptions=True)
-        ending = [link.ended for link in self._links if not link.handed_over]
+        ending = [link.ended for link in self._links if not link.switched_protocol]
         if ending:
             await asyncio.wait(ending)
 

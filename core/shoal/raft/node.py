@@ -129,7 +129,7 @@ class RaftNode:
         return self._following.replicated if self._leading is None else self._leading.replicated
 
     @property
-    def handing_over(self) -> bool:
+    def transferring(self) -> bool:
         """Whether this node is the leader and is transferring leadership."""
         return self._leading is not None and self._leading.target is not None
 

@@ -206,7 +206,7 @@ class Replication:
             self._rejected(progress, response)
         elif progress.match(response.matched, self._state.now_ms):
             self.count_commit()
-        self._hand_over()
+        self._continue_transfer()
 
     def _rejected(self, progress: Progress, response: Appended) -> None:
         log = self._state.log
@@ -293,9 +293,9 @@ class Replication:
         self.target = target
         self._timeout_now_sent = False
         self._target_until_ms = self._state.now_ms + self._state.timeout_ms
-        self._hand_over()
+        self._continue_transfer()
 
-    def _hand_over(self) -> None:
+    def _continue_transfer(self) -> None:
         state = self._state
         if self.target is None or self._timeout_now_sent:
             return

@@ -40,7 +40,7 @@ ROOTS_MAX: Final = 4
 HOSTS_MAX: Final = 32
 """The maximum number of names and addresses in a certificate."""
 _STATEMENT: Final = b"shoal statement\0"
-"""The prefix of all data that `vouch` signs, so that its signature can never pass for that of a certificate."""
+"""The prefix of all data that `sign_statement` signs, so that a signed statement is never valid as a certificate."""
 
 
 class CertificateError(ValueError):
@@ -190,13 +190,13 @@ def check_issued(certificate: bytes, ca_pem: bytes) -> None:
     raise CertificateError(f"the certificate was not issued by this authority: {reason}")
 
 
-def vouch(authority: Authority, statement: bytes) -> bytes:
+def sign_statement(authority: Authority, statement: bytes) -> bytes:
     """Sign `statement` with the authority's key and return the signature. Raises CertificateError."""
     return _key(authority.key).sign(_STATEMENT + statement)
 
 
-def check_vouched(root: bytes, statement: bytes, signature: bytes) -> None:
-    """Verify a signature made by `vouch` against the authority's certificate `root`. Raises CertificateError."""
+def verify_statement(root: bytes, statement: bytes, signature: bytes) -> None:
+    """Verify a signature of `sign_statement` with the authority's certificate `root`. Raises CertificateError."""
     key = _certificate(root).public_key()
     if not isinstance(key, Ed25519PublicKey):
         raise CertificateError("the public key is not Ed25519")

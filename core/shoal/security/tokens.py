@@ -119,7 +119,7 @@ class TokenFile:
             self._seen = seen
         return self._tokens
 
-    def guards(self) -> bool:
+    def requires_token(self) -> bool:
         """Return whether requests need a token. Raises ConfigError.
 
         A token is needed if the token file exists, even when all tokens are revoked. A token is also needed if the

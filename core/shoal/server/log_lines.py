@@ -17,7 +17,7 @@ import msgspec
 from shoal.base.text import escape_controls, escape_json_controls
 from shoal.config import Config
 from shoal.observe.recent_log import RecentLog
-from shoal.system.log_rate_limit import CALM_S, LogRateLimiter
+from shoal.system.log_rate_limit import ENDED_AFTER_S, LogRateLimiter
 from shoal.system.safe_output import STDERR
 
 MAX_BUFFERED_LINES: Final = 1000
@@ -93,7 +93,7 @@ class PrintingHandler(logging.Handler):
             if record.levelno > logging.DEBUG:
                 message = f"{record.name} {record.getMessage()}"
                 with self._repeats_lock:
-                    was_idle = not self._repeats.leaves_out
+                    was_idle = not self._repeats.has_suppressed
                     suppressed = self._repeats.count(message, record)
                 if suppressed is None:
                     if was_idle:
@@ -150,11 +150,11 @@ class PrintingHandler(logging.Handler):
         """
         while True:
             with self._repeats_lock:
-                calm, waits = self._repeats.calm(), self._repeats.leaves_out
+                calm, waits = self._repeats.take_ended(), self._repeats.has_suppressed
             for record, suppressed in calm:
                 self._print(_with_count(record, suppressed) if suppressed else record)
             with suppress(queue.Empty):
-                return self._buffer.get(timeout=CALM_S if waits else None)
+                return self._buffer.get(timeout=ENDED_AFTER_S if waits else None)
 
     def _loss(self, count: int) -> str:
         text = "%d log lines before this one could not be written"

@@ -48,7 +48,7 @@ from shoal.storage.disk.files import FILES_PER_STORE, allow_files, read_past_cac
 from shoal.storage.disk.workers import run_job
 from shoal.storage.tables.oversized import notes_of
 from shoal.system.heap import HeapTrimmer, limit_heap
-from shoal.system.listening import take_address
+from shoal.system.listening import bind_address
 from shoal.system.safe_output import STDOUT, LogFiles, print_ready
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class _Mode(NamedTuple):
 
     sessions: Sessions
     join: Callable[[], Awaitable[None]]
-    token_obstacle: Callable[[], ShoalError | None] = lambda: None
+    why_tokens_unavailable: Callable[[], ShoalError | None] = lambda: None
     problems: Callable[[], Sequence[str]] = tuple
 
 
@@ -190,7 +190,7 @@ class Shoald:
             return _Mode(
                 TunnelSessions(nats.peers),
                 lambda: nats.start(self.urls[0]),
-                nats.token_obstacle,
+                nats.why_tokens_unavailable,
                 nats.problems,
             )
         self._node = await enter(await Node.open(config, dependencies=dependencies, clock=clock))
@@ -230,7 +230,7 @@ class Shoald:
                     backlog=1024,
                     start_serving=False,
                 )
-                for taken in await take_address(self._config.listen)
+                for taken in await bind_address(self._config.listen)
             ]
         except OSError as error:
             reason = error.strerror or str(error)
@@ -266,7 +266,7 @@ class Shoald:
         from shoal.http.leader_proxy import LeaderProxy
 
         context = self._service.context
-        context.authenticator.obstacle, context.problems = mode.token_obstacle, mode.problems
+        context.authenticator.why_unavailable, context.problems = mode.why_tokens_unavailable, mode.problems
         proxy = context.leader_proxy = LeaderProxy(cluster, mode.sessions)
         self._stack.push_async_callback(mode.sessions.close)
         forwarded = Connections(
@@ -309,7 +309,7 @@ class Shoald:
         own = Beacon(
             cluster_id=info["cluster_id"],
             node_id=info["node_id"],
-            addresses=cluster.members.place.addresses,
+            addresses=cluster.members.advertised.addresses,
             boot_counter=cluster.stale_members.instance.boot,
             sequence=0,
         )
@@ -336,7 +336,7 @@ class Shoald:
 
     def status(self) -> str:
         """A short status text for the service manager."""
-        obstacle = self._service.context.cluster.obstacle()
+        obstacle = self._service.context.cluster.why_unavailable()
         if obstacle is not None:
             return obstacle.detail
         info = self._node.info()

@@ -30,18 +30,18 @@ import msgspec
 from shoal.base.processes import own
 from shoal.config import Config
 from shoal.errors import ConfigError, DatabaseCorrupt, DataDirLocked, DiskFull, ShoalError, StorageError
-from shoal.model.machine.feature_levels import LATEST_LEVEL, understood
+from shoal.model.machine.feature_levels import LATEST_LEVEL, require_supported
 from shoal.raft.log import level_at
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files, RealFiles, make_directory
 from shoal.storage.disk.free_space import Reserve, is_disk_full
-from shoal.storage.disk.generation import Places, current_generation, next_generation, write_whole
+from shoal.storage.disk.generation import DataLayout, current_generation, next_generation, write_atomically
 from shoal.storage.engine.engine import CATALOG, Engine, Settings, open_engine, remove_database
 from shoal.storage.engine.store_db import is_corrupt
 from shoal.storage.journal.journal import Journal, open_journal
 from shoal.storage.journal.segment import Identity
 from shoal.storage.tables.database import open_connection, read_meta
-from shoal.storage.transfer.install import HOLLOW, complete, empty, pending_install
+from shoal.storage.transfer.install import AWAITING_COPY, complete, empty, pending_install
 from shoal.system.ownership import prepare_file
 
 CACHE = "CACHE"
@@ -120,7 +120,7 @@ class Opened(msgspec.Struct):
         return None if self.witness or self.rebuilding else self.engine.applied_index
 
 
-def recover(config: Config, dependencies: Dependencies, places: Places, reserve: Reserve) -> Opened:
+def recover(config: Config, dependencies: Dependencies, layout: DataLayout, reserve: Reserve) -> Opened:
     """Open a node's data directory. Raises the errors of `open_storage`, and DiskFull.
 
     If the disk is full, free space by deleting the preallocated `reserve` file, and try again.
@@ -129,7 +129,7 @@ def recover(config: Config, dependencies: Dependencies, places: Places, reserve:
     attempt: Callable[[], Opened] = partial(
         open_storage,
         dependencies.files,
-        places,
+        layout,
         Settings(
             storage.commit_rows,
             storage.commit_bytes,
@@ -143,7 +143,7 @@ def recover(config: Config, dependencies: Dependencies, places: Places, reserve:
     )
     try:
         if _is_cache(config, dependencies.files):
-            attempt = partial(_open_cache, attempt, dependencies.files, places)
+            attempt = partial(_open_cache, attempt, dependencies.files, layout)
         try:
             return attempt()
         except Exception as error:
@@ -180,7 +180,7 @@ def _is_cache(config: Config, files: Files) -> bool:
                 f"{data_dir} holds the data of a single node or a LAN cluster: choose an empty --data-dir. To move "
                 "the data to JetStream, make a backup and run `shoal restore FILE --nats URL`",
             )
-        write_whole(files, marker, owner)
+        write_atomically(files, marker, owner)
     elif (found := files.read(marker)) != owner:
         name = found.decode(errors="replace").strip()
         raise ConfigError(
@@ -190,7 +190,7 @@ def _is_cache(config: Config, files: Files) -> bool:
     return True
 
 
-def _open_cache(attempt: Callable[[], Opened], files: Files, places: Places) -> Opened:
+def _open_cache(attempt: Callable[[], Opened], files: Files, layout: DataLayout) -> Opened:
     """Open a cache with `attempt`. If it cannot be used, set it aside and begin with an empty one."""
     try:
         opened = attempt()
@@ -205,23 +205,23 @@ def _open_cache(attempt: Callable[[], Opened], files: Files, places: Places) -> 
         opened.journal.close()
         reason = "its databases differed from the leader's"
     # Keep one damaged cache at most. The parents of other directories may hold another node's files.
-    for earlier in sorted(places.data_dir.glob("quarantine-[0-9]*")):
+    for earlier in sorted(layout.data_dir.glob("quarantine-[0-9]*")):
         _remove_tree(files, earlier)
-    _remove_summaries(files, places)
+    _remove_summaries(files, layout)
     # The journal goes last. If this is interrupted, the next start rebuilds the rest from it or sets it aside too.
-    for directory in (*places.other_directories, places.root, places.data_dir / "journal"):
+    for directory in (*layout.other_directories, layout.root, layout.data_dir / "journal"):
         _quarantine(files, directory)
     opened = attempt()
     opened.notes.append(
         f"the cache could not be used ({reason}). No action is needed: it is filled again from JetStream. The old "
-        f"files are in {places.data_dir}/quarantine-*, which you can delete"
+        f"files are in {layout.data_dir}/quarantine-*, which you can delete"
     )
     return opened
 
 
 def open_storage(
     files: Files,
-    places: Places,
+    layout: DataLayout,
     settings: Settings,
     new_identity: Callable[[], Identity],
     *,
@@ -229,13 +229,13 @@ def open_storage(
     floor_bytes: int,
 ) -> Opened:
     """Recover the whole data directory. Raises StorageError or a subclass, with a message that says what to do."""
-    install = pending_install(files, places)
-    generation = current_generation(files, places) if install is None else install.generation
-    directory = places.directory(generation)
+    install = pending_install(files, layout)
+    generation = current_generation(files, layout) if install is None else install.generation
+    directory = layout.directory(generation)
     has_data = (directory / CATALOG).exists()
     journal = open_journal(
         files,
-        places.data_dir / "journal",
+        layout.data_dir / "journal",
         new_identity,
         segment_bytes=segment_bytes,
         floor_bytes=floor_bytes,
@@ -243,42 +243,42 @@ def open_storage(
     )
     notes = [*journal.notes]
     if (directory / DIVERGED).exists():
-        _quarantine_and_await_copy(files, places, generation)
+        _quarantine_and_await_copy(files, layout, generation)
         notes.append(
             f"{directory} differed from the leader's data; it was set aside and is copied again from the leader"
         )
     witness = _is_witness(journal)
     # A witness keeps no databases. Remove any that were created before the node learned of its role.
     if witness:
-        _remove_databases(files, [directory, *places.others(generation)])
+        _remove_databases(files, [directory, *layout.others(generation)])
     try:
         # Remove an interrupted copy of the databases first, because it may have filled the disk.
-        _remove_interrupted_copy(files, places, generation, journal)
-        understood(journal.configuration.feature_level)
+        _remove_interrupted_copy(files, layout, generation, journal)
+        require_supported(journal.configuration.feature_level)
         if install is not None:
-            complete(files, places, journal, install)
+            complete(files, layout, journal, install)
             notes.append(
                 f"the interrupted install of a Raft snapshot up to entry {install.index} was completed"
             )
         # Check only now whether the node awaits the leader's databases, because the install may have supplied them.
-        rebuilding = (places.root / HOLLOW).exists()
-        engine = open_databases(files, journal, places, generation, settings, bare=witness or rebuilding)
+        rebuilding = (layout.root / AWAITING_COPY).exists()
+        engine = open_databases(files, journal, layout, generation, settings, bare=witness or rebuilding)
     except DatabaseCorrupt as error:
         damage = f"the database was damaged ({error.detail}); it was set aside and"
         rebuilding = journal.first_index != 1
         if not rebuilding:
             notes.append(f"{damage} rebuilt from the journal")
-            _quarantine_all(files, places, generation)
+            _quarantine_all(files, layout, generation)
         elif _has_full_peer(journal):
             notes.append(f"{damage} is copied again from the leader")
-            _quarantine_and_await_copy(files, places, generation)
+            _quarantine_and_await_copy(files, layout, generation)
         else:
             journal.close()
             raise DatabaseCorrupt(
                 f"{error.detail}. The journal no longer holds everything needed to rebuild the database: "
                 "restore the data directory from a backup, or remove this node and add it again"
             ) from error
-        engine = open_databases(files, journal, places, generation, settings, bare=rebuilding)
+        engine = open_databases(files, journal, layout, generation, settings, bare=rebuilding)
     except BaseException:
         journal.close()
         raise
@@ -293,12 +293,12 @@ def _opened(journal: Journal, engine: Engine, notes: list[str], *, witness: bool
     return Opened(journal, engine, notes, witness, rebuilding, last_event_us, uuids)
 
 
-def _remove_interrupted_copy(files: Files, places: Places, generation: str, journal: Journal) -> None:
+def _remove_interrupted_copy(files: Files, layout: DataLayout, generation: str, journal: Journal) -> None:
     """Remove a partial local copy of the databases, but keep a partial Raft snapshot, which can be resumed."""
     later = next_generation(generation)
-    directory = places.directory(later)
+    directory = layout.directory(later)
     if _is_alone(journal) or not (directory / CATALOG).exists():
-        for each in (directory, *places.others(later)):
+        for each in (directory, *layout.others(later)):
             empty(files, each)
 
 
@@ -334,19 +334,19 @@ def _remove_databases(files: Files, directories: Sequence[Path]) -> None:
 
 
 def open_databases(
-    files: Files, journal: Journal, places: Places, generation: str, settings: Settings, *, bare: bool
+    files: Files, journal: Journal, layout: DataLayout, generation: str, settings: Settings, *, bare: bool
 ) -> Engine:
     """Open the database set `generation` and, unless `bare` is set, replay the journal. Raises StorageError."""
-    directory = places.directory(generation)
-    suspect = (directory / SUSPECT).exists()
+    directory = layout.directory(generation)
+    check_everything = (directory / SUSPECT).exists()
     engine = open_engine(
-        directory, settings, journal.identity, lambda name: places.of_store(generation, name), files
+        directory, settings, journal.identity, lambda name: layout.of_store(generation, name), files
     )
     try:
         if not bare:
-            cached = (places.data_dir / CACHE).exists()
-            _catch_up(journal, engine, directory, suspect=suspect, cached=cached)
-            remove_orphans(files, engine, places.others(generation))
+            cached = (layout.data_dir / CACHE).exists()
+            _catch_up(journal, engine, directory, check_everything=check_everything, cached=cached)
+            remove_orphans(files, engine, layout.others(generation))
     except BaseException as error:
         engine.close()
         # A constraint fails if the database already has rows of a replayed entry, which means it is corrupt.
@@ -356,9 +356,11 @@ def open_databases(
     return engine
 
 
-def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: bool, cached: bool) -> None:
+def _catch_up(
+    journal: Journal, engine: Engine, directory: Path, *, check_everything: bool, cached: bool
+) -> None:
     """Check the databases, and replay the journal entries that they lack. A cache has only committed entries."""
-    engine.quick_check(everything=suspect)
+    engine.quick_check(everything=check_everything)
     (directory / SUSPECT).unlink(missing_ok=True)
     if engine.newest_applied > journal.last_index:
         raise StorageError(
@@ -394,23 +396,23 @@ def _is_alone(journal: Journal) -> bool:
     return voters == [(journal.identity.node_id, journal.identity.incarnation)]
 
 
-def _quarantine_and_await_copy(files: Files, places: Places, generation: str) -> None:
+def _quarantine_and_await_copy(files: Files, layout: DataLayout, generation: str) -> None:
     """Record that the node must wait for a copy of the leader's databases, and then quarantine its own."""
-    write_whole(files, places.root / HOLLOW, b"")
-    _quarantine_all(files, places, generation)
+    write_atomically(files, layout.root / AWAITING_COPY, b"")
+    _quarantine_all(files, layout, generation)
 
 
-def _quarantine_all(files: Files, places: Places, generation: str) -> None:
-    _remove_summaries(files, places)
-    for directory in (*places.others(generation), places.directory(generation)):
+def _quarantine_all(files: Files, layout: DataLayout, generation: str) -> None:
+    _remove_summaries(files, layout)
+    for directory in (*layout.others(generation), layout.directory(generation)):
         _quarantine(files, directory)
 
 
-def _remove_summaries(files: Files, places: Places) -> None:
+def _remove_summaries(files: Files, layout: DataLayout) -> None:
     """Remove the summaries of series durably, because they may hold wrong values from unusable databases."""
-    if places.summaries.is_dir():
-        empty(files, places.summaries)
-        files.sync_dir(places.summaries)
+    if layout.summaries.is_dir():
+        empty(files, layout.summaries)
+        files.sync_dir(layout.summaries)
 
 
 def _quarantine(files: Files, directory: Path) -> None:
@@ -441,7 +443,7 @@ def mark_damaged(directory: Path) -> None:
 
 def mark_diverged(files: Files, directory: Path) -> None:
     """Record durably for the next start that these databases differ from the leader's."""
-    write_whole(files, directory / DIVERGED, b"")
+    write_atomically(files, directory / DIVERGED, b"")
 
 
 def for_operator(error: BaseException, directory: Path) -> BaseException:

@@ -10,7 +10,7 @@ import apsw
 
 from shoal.errors import StorageError
 from shoal.storage.disk.files import RealFiles
-from shoal.storage.disk.generation import CURRENT, Places, require_restored
+from shoal.storage.disk.generation import CURRENT, DataLayout, require_restored
 from shoal.storage.engine.engine import CATALOG, CHECKED_BYTES, STORES_DIGEST, store_file
 from shoal.storage.journal.segment import Scan, SegmentError, scan
 from shoal.storage.journal.segment_files import SegmentFiles
@@ -40,7 +40,7 @@ def verify(data_dir: Path, *, progress: Progress = _ignore_progress) -> Verifica
         raise StorageError(f"{data_dir} holds no store; pass the node's data directory")
     with closing(Lock(data_dir)):
         found = Verification()
-        install = pending_install(RealFiles(), Places(data_dir))
+        install = pending_install(RealFiles(), DataLayout(data_dir))
         name = current.read_text(encoding="utf-8", errors="replace").strip()
         require_restored(name, data_dir)
         directory = data_dir / "db" / (name if install is None else install.generation)

@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
 from shoal.base.caller_warnings import deferred, warn_caller
-from shoal.base.processes import not_ours, own
+from shoal.base.processes import inherited_error, own
 from shoal.errors import ShuttingDown
 from shoal.system.own_threads import work_for, works_for
 
@@ -114,7 +114,7 @@ class LoopThread:
         """
         if self._inherited:
             call.refuse()
-            raise not_ours("this store")
+            raise inherited_error("this store")
         if works_for(self._loop):
             call.refuse()
             raise RuntimeError("shoal.sync would deadlock on its own event loop; use the async store here")

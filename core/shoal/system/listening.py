@@ -20,7 +20,7 @@ _Endpoint = tuple[socket.AddressFamily, Any]
 _log: Final = logging.getLogger(__name__)
 
 
-async def take_address(address: str) -> list[socket.socket]:
+async def bind_address(address: str) -> list[socket.socket]:
     """Return sockets bound to `HOST:PORT`, one for each IP address of the host. `[::]` also accepts IPv4.
 
     If the machine has none of the addresses yet, a warning is logged, and the sockets become reachable once an address

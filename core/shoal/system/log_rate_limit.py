@@ -16,7 +16,7 @@ PAUSE_S_MIN: Final = 60.0
 PAUSE_S_MAX: Final = 86_400.0
 QUIET_S: Final = 600.0
 """A message that has not occurred for this long counts as new."""
-CALM_S: Final = 60.0
+ENDED_AFTER_S: Final = 60.0
 """After this long without a repeat, the last suppressed message is logged, so that the log shows the final state."""
 REMEMBERED_MAX: Final = 512
 
@@ -49,7 +49,7 @@ class LogRateLimiter(Generic[T]):
         """Count an occurrence of the message `line`, and return None if the message should be suppressed.
 
         Otherwise return how many repeats were suppressed since the message was last logged. A suppressed `record` is
-        kept, so that the `calm` method can return it later.
+        kept, so that the `take_ended` method can return it later.
         """
         now_s, kind = self._now_s(), _NUMBERS.sub("0", line)
         repeats = self._repeats.pop(kind, None)
@@ -71,18 +71,18 @@ class LogRateLimiter(Generic[T]):
         return suppressed
 
     @property
-    def leaves_out(self) -> bool:
+    def has_suppressed(self) -> bool:
         """Whether any message has a suppressed occurrence that has not been reported yet."""
         return any(repeats.last is not None for repeats in self._repeats.values())
 
-    def calm(self) -> list[tuple[T, int]]:
-        """Return the suppressed messages that have not recurred for `CALM_S`.
+    def take_ended(self) -> list[tuple[T, int]]:
+        """Return the suppressed messages that have not recurred for `ENDED_AFTER_S`.
 
         Each item is the message's last suppressed record, and the number of repeats suppressed before it.
         """
         found = []
         for repeats in self._repeats.values():
-            if repeats.last is not None and self._now_s() - repeats.last_s >= CALM_S:
+            if repeats.last is not None and self._now_s() - repeats.last_s >= ENDED_AFTER_S:
                 found.append((repeats.last, repeats.suppressed - 1))
                 repeats.suppressed, repeats.last = 0, None
         return found

@@ -53,7 +53,7 @@ def print_ready(line: str) -> None:
     print_line(line, sys.stdout)
 
 
-def forget_unprinted() -> None:
+def flush_or_discard() -> None:
     """Flush stdout and stderr before exit, dropping what cannot be written, so that the exit code is unaffected."""
     for stream in (sys.stdout, sys.stderr):
         try:

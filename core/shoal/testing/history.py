@@ -25,7 +25,7 @@ CONFLICT = "wrong-expected-version"
 """The value of `Operation.error` for an append that was refused with a version conflict."""
 
 
-class Placed(msgspec.Struct, frozen=True):
+class HistoryEvent(msgspec.Struct, frozen=True):
     """An event with its version (-1 if unknown) and its position (0 if unknown)."""
 
     stream_id: str
@@ -52,7 +52,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     completed_us: int | None = None
     outcome: Outcome = "unknown"
     stream_id: str = ""
-    events: tuple[Placed, ...] = ()
+    events: tuple[HistoryEvent, ...] = ()
     expected_version: int = ANY_VERSION
     version: int | None = None
     position: int | None = None
@@ -78,7 +78,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return f"#{self.number} of {self.client} ({what}, {self.invoked_us / 1e6:.6f} s to {end})"
 
 
-def placed(events: Sequence[Placed], first_version: int, position: int) -> tuple[Placed, ...]:
+def placed(events: Sequence[HistoryEvent], first_version: int, position: int) -> tuple[HistoryEvent, ...]:
     """Assign versions and positions to the events of one append. `position` is that of the last event."""
     first_position = position - len(events) + 1
     return tuple(
@@ -101,7 +101,7 @@ class AppendAttempts:
 class History:
     """A test run's operations, the events that the store held at the end (in read order), and indexes of both."""
 
-    def __init__(self, operations: Iterable[Operation], final: Iterable[Placed]) -> None:
+    def __init__(self, operations: Iterable[Operation], final: Iterable[HistoryEvent]) -> None:
         self.operations = sorted(operations, key=lambda operation: (operation.invoked_us, operation.number))
         self.final = list(final)
 
@@ -120,22 +120,22 @@ class History:
         return {event_id: AppendAttempts(operations) for event_id, operations in found.items()}
 
     @cached_property
-    def by_id(self) -> dict[str, Placed]:
+    def by_id(self) -> dict[str, HistoryEvent]:
         """Map each event id to the event in the store's final contents. If an id occurs twice, the first is used."""
-        found: dict[str, Placed] = {}
+        found: dict[str, HistoryEvent] = {}
         for event in self.final:
             found.setdefault(event.event_id, event)
         return found
 
     @cached_property
-    def by_position(self) -> dict[int, Placed]:
+    def by_position(self) -> dict[int, HistoryEvent]:
         """Map each position to the event that the store held there at the end of the test."""
         return {event.position: event for event in self.final}
 
     @cached_property
-    def streams(self) -> dict[str, dict[int, Placed]]:
+    def streams(self) -> dict[str, dict[int, HistoryEvent]]:
         """The events that the store held at the end of the test, keyed by stream id and then by version."""
-        found: defaultdict[str, dict[int, Placed]] = defaultdict(dict)
+        found: defaultdict[str, dict[int, HistoryEvent]] = defaultdict(dict)
         for event in self.final:
             found[event.stream_id][event.version] = event
         return dict(found)
@@ -149,7 +149,7 @@ class History:
                 found[operation.stream_id].append(operation)
         return dict(found)
 
-    def may_be_deleted(self, event: Placed) -> bool:
+    def may_be_deleted(self, event: HistoryEvent) -> bool:
         """Return whether the stream of `event` may have been deleted after `event` was appended."""
         sent = self.sent.get(event.event_id)
         begun_us = 0 if sent is None else sent.first.invoked_us

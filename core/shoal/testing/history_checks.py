@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from shoal.testing.history import DRAIN, History, Operation, Placed
+from shoal.testing.history import DRAIN, History, HistoryEvent, Operation
 from shoal.types import ANY_VERSION, NO_STREAM, STREAM_EXISTS
 
 _MAX_VIOLATIONS: Final = 20
@@ -305,7 +305,7 @@ def _gaps(history: History) -> Iterator[str]:
         yield f"nothing is at position {position}, but the store continues to {last}"
 
 
-def _range(history: History, operation: Operation) -> Iterator[Placed]:
+def _range(history: History, operation: Operation) -> Iterator[HistoryEvent]:
     """Return the stored events that a read could have returned: from its start to the head that it reported."""
     if operation.kind == "read":
         stream = history.streams.get(operation.stream_id, {})
@@ -321,7 +321,7 @@ def _only_sender(history: History, event_id: str) -> Operation | None:
     return operations[0] if len(operations) == 1 else None
 
 
-def _same(event: Placed, other: Placed) -> bool:
+def _same(event: HistoryEvent, other: HistoryEvent) -> bool:
     return (event.stream_id, event.event_id, event.content) == (
         other.stream_id,
         other.event_id,
@@ -334,11 +334,11 @@ def _senders(history: History, event_id: str) -> str:
     return "nobody" if sent is None else " and ".join(map(str, sent.operations))
 
 
-def _describe_event(event: Placed) -> str:
+def _describe_event(event: HistoryEvent) -> str:
     return f"event {event.event_id} ({event.stream_id}@{event.version}, position {event.position})"
 
 
-def _difference(event: Placed, kept: Placed) -> str:
+def _difference(event: HistoryEvent, kept: HistoryEvent) -> str:
     parts = [
         f"{name} {getattr(event, name)!r}, is {name} {getattr(kept, name)!r} now"
         for name in ("stream_id", "version", "position", "content")

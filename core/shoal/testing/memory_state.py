@@ -21,7 +21,7 @@ from shoal.model.machine.machine import (
     TimesCorrected,
     decide,
 )
-from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match, together
+from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match, merge_removed
 from shoal.model.machine.stored_ids import StoredId, decode_tags, stored_id_of
 from shoal.model.machine.subscriptions import (
     SubscriptionChanged,
@@ -123,7 +123,7 @@ class Memory:
                 self.forget(stream_id, None)
             case StreamCut(stream_id=stream_id, head=head, removed=removed):
                 self.heads[stream_id] = head
-                self.removed = together((self.removed, removed))
+                self.removed = merge_removed((self.removed, removed))
             case SnapshotSaved(command=saved, epoch_us=epoch_us):
                 self.saved[saved.stream_id, saved.version] = Snapshot(
                     saved.stream_id,

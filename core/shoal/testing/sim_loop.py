@@ -22,7 +22,7 @@ LATE_S: Final = 0.0005
 """The most by which a timer fires late. Like a real timer, a simulated one never fires early."""
 START_S: Final = 1_000.0
 
-_process: ContextVar[SimProcess | None] = ContextVar("life", default=None)
+_process: ContextVar[SimProcess | None] = ContextVar("process", default=None)
 
 
 class Stuck(Exception):

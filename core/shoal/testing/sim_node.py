@@ -273,7 +273,7 @@ class SimNode:
     async def stop(self) -> None:
         """Shut down gracefully: transfer leadership and close the node. Await this in the node's `SimProcess`."""
         if self.node is not None:
-            await self.node.driver.hand_over(2.0)
+            await self.node.driver.resign(2.0)
             await self.node.close()
 
     def closed(self) -> None:
@@ -306,10 +306,10 @@ class _Wire:
 
     def __init__(self, network: SimNetwork, process: SimProcess) -> None:
         self._network = network
-        self._life = process
+        self._process = process
 
     def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:
-        return self._network.send(self._life, node_id, encode(encode_message(value)), bulk=bulk)
+        return self._network.send(self._process, node_id, encode(encode_message(value)), bulk=bulk)
 
 
 def _ignore(_host: SimNode, _node: Node) -> None:

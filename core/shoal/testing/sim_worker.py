@@ -31,7 +31,7 @@ class SimWorker:
         written: Callable[[], int],
     ) -> None:
         self._loop = loop
-        self._life = process
+        self._process = process
         self._rng = rng
         self._free = threads
         self._written = written
@@ -48,7 +48,7 @@ class SimWorker:
         while self._queue and self._free:
             self._free -= 1
             job, done = self._queue.popleft()
-            self._loop.call_soon(self._run, job, done, context=self._life.context)
+            self._loop.call_soon(self._run, job, done, context=self._process.context)
 
     def _run(self, job: Job, done: Done | None) -> None:
         began, self._loop.spent_s = self._written(), self._rng.random() * JOB_S_MAX
@@ -56,7 +56,7 @@ class SimWorker:
         taken_s, self._loop.spent_s = self._loop.spent_s, 0.0
         self._number += 1
         self.running[self._number] = (began, self._written())
-        self._loop.call_later(taken_s, self._end, self._number, done, outcome, context=self._life.context)
+        self._loop.call_later(taken_s, self._end, self._number, done, outcome, context=self._process.context)
 
     def _end(self, number: int, done: Done | None, outcome: object) -> None:
         del self.running[number]
@@ -71,7 +71,7 @@ class SimWorker:
             job, done = self._queue.popleft()
             outcome = _outcome(job, must_work=done is None)
             if done is not None:
-                self._loop.call_soon(done, outcome, context=self._life.context)
+                self._loop.call_soon(done, outcome, context=self._process.context)
 
 
 def _outcome(job: Job, *, must_work: bool) -> object:

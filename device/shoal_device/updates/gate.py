@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from shoal.client.http_request import Outgoing
+from shoal.client.http_request import HttpRequest
 from shoal.errors import DiskFull, ShoalError, StreamTombstoned, Unavailable
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import Firmware
@@ -18,13 +18,13 @@ from shoal_device.updates.record import Connectivity, FailedCheck
 class Gate:
     """Runs the health checks for new firmware. `send` sends a request to the local store, and may raise ShoalError."""
 
-    def __init__(self, send: Callable[[Outgoing], Awaitable[Any]]) -> None:
+    def __init__(self, send: Callable[[HttpRequest], Awaitable[Any]]) -> None:
         self._send = send
 
     async def connectivity(self, system: SystemStatus) -> Connectivity:
         """Return the board's connectivity. If the store does not respond, report no peers instead of raising."""
         try:
-            return _connectivity(system, await self._send(Outgoing("GET", "/v1/cluster")))
+            return _connectivity(system, await self._send(HttpRequest("GET", "/v1/cluster")))
         except ShoalError:
             return Connectivity(network=_has_network(system))
 
@@ -38,7 +38,7 @@ class Gate:
                 " ".join(("The store is not ready.", *system.problems)), own_fault=system.data == "ok"
             )
         try:
-            cluster = await self._send(Outgoing("GET", "/v1/cluster"))
+            cluster = await self._send(HttpRequest("GET", "/v1/cluster"))
         except ShoalError as error:
             return FailedCheck(f"The store does not respond: {error}", own_fault=True)
         now = _connectivity(system, cluster)
@@ -72,7 +72,7 @@ class Gate:
         if firmware is None or firmware.feature_level >= running.feature_level:
             return None
         try:
-            level = (await self._send(Outgoing("GET", "/v1/cluster/level")))["confirmed"]
+            level = (await self._send(HttpRequest("GET", "/v1/cluster/level")))["confirmed"]
         except ShoalError:
             return None
         if firmware.feature_level >= level:
@@ -84,13 +84,13 @@ class Gate:
 
     async def _append_and_read(self, system: SystemStatus) -> None:
         """Append a test event, once per boot, and check with a linearizable read that the node has caught up."""
-        stores = (await self._send(Outgoing("GET", "/v1/info")))["stores"]
+        stores = (await self._send(HttpRequest("GET", "/v1/info")))["stores"]
         store = "main" if "main" in stores or not stores else stores[0]
         path = f"/v1/stores/{store}/streams/firmware-{system.name}"
         data = {"version": system.release.version, "slot": system.slot}
         event = {"event_id": system.boot_id, "event_type": "firmware_tried", "data": data}
-        await self._send(Outgoing("POST", path, body=msgspec.json.encode({"events": [event]})))
-        await self._send(Outgoing("GET", path, {"limit": "1", "consistency": "linearizable"}))
+        await self._send(HttpRequest("POST", path, body=msgspec.json.encode({"events": [event]})))
+        await self._send(HttpRequest("GET", path, {"limit": "1", "consistency": "linearizable"}))
 
 
 def _has_network(system: SystemStatus) -> bool:

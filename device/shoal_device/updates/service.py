@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.client.http_request import HttpExchange, Outgoing, trusting
+from shoal.client.http_request import HttpExchange, HttpRequest, tls_context_for
 from shoal.errors import InvalidRequest, Unreachable
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.delta import apply_delta, delta_target
@@ -95,7 +95,7 @@ class UpdateService:
         )
 
 
-async def request_local_store(environ: Mapping[str, str], request: Outgoing) -> Any:
+async def request_local_store(environ: Mapping[str, str], request: HttpRequest) -> Any:
     """Send a request to the node that SHOAL_URL in `environ` names, and decode the response. Raises ShoalError.
 
     An ordinary client would fail over to other members, which would hide that the local node is broken.
@@ -103,7 +103,7 @@ async def request_local_store(environ: Mapping[str, str], request: Outgoing) -> 
     if "SHOAL_URL" not in environ:
         raise Unreachable("this board runs no store")
     ca_file = environ.get("SHOAL_CA_FILE")
-    tls = await asyncio.to_thread(trusting, Path(ca_file)) if ca_file else None
+    tls = await asyncio.to_thread(tls_context_for, Path(ca_file)) if ca_file else None
     if tls is not None:  # ignore validity dates, so that a wrong clock cannot fail a health check
         tls.verify_flags |= ssl.VerifyFlags(_NO_CHECK_TIME)
     exchange = HttpExchange(environ.get("SHOAL_TOKEN"), tls)

@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from shoal.base.decimals import exact_value
-from shoal.client.http_request import Outgoing
+from shoal.client.http_request import HttpRequest
 from shoal.config import Config, StoreConfig
 from shoal.errors import AlreadyExists, InvalidRequest, StreamNotFound, StreamTombstoned
 from shoal.node.node import Node
@@ -26,10 +26,10 @@ from shoal.types import Consistency, Event, NewEvent, Snapshot
 from shoal_host.admin.cluster_client import open_cluster, views
 from shoal_host.admin.diagnosis import best_view, on_jetstream
 from shoal_host.arguments.options import Target, environment
-from shoal_host.local.data_dir import require_board
+from shoal_host.local.data_dir import require_node_data
 from shoal_host.terminal.exits import DAMAGED, Failure
 from shoal_host.terminal.output import note
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 
 PAGE: Final = 500
 MAX_CONFLICTS_SHOWN: Final = 10
@@ -53,7 +53,7 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
     Raises AlreadyExists, before writing any event, if a stream of the same id has different events in the cluster. Also
     raises NotFound, DataDirLocked, InvalidRequest and Failure.
     """
-    await asyncio.to_thread(require_board, data_dir)
+    await asyncio.to_thread(require_node_data, data_dir)
     # Open in cluster mode, so that a former member's data is read unchanged and the node does not make itself leader.
     config = Config(data_dir=data_dir, mode="cluster", telemetry_handlers=(), stores=(StoreConfig("main"),))
     digest = hashlib.sha256()
@@ -62,7 +62,7 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
         await _require_no_member(node, target)
         _warn_unconfirmed(node)
         copies: list[_StoreCopy] = []
-        work = stack.enter_context(LongWork("events copied to the cluster"))
+        work = stack.enter_context(ProgressBar("events copied to the cluster"))
         for name in sorted(name for name, store in node.stores.items() if store.head > 0):
             await _make_store(target, name)
             remote = await stack.enter_async_context(environment().connect(replace(target, store=name)))
@@ -88,7 +88,7 @@ async def _require_no_member(node: Node, target: Target) -> None:
     """
     info = node.info()
     async with open_cluster(target) as client:
-        view = best_view(views(await client.ask_all()))
+        view = best_view(views(await client.query_members()))
     if on_jetstream(view):
         raise InvalidRequest(
             "this cluster runs on JetStream and has no list of members: to bring the events in, use `shoal export` "
@@ -128,7 +128,7 @@ def _require_no_conflicts(conflicts: Sequence[str]) -> None:
 class _StoreCopy:
     """Copies one store into the cluster."""
 
-    def __init__(self, name: str, local: Store, remote: Store, work: LongWork) -> None:
+    def __init__(self, name: str, local: Store, remote: Store, work: ProgressBar) -> None:
         self._name = name
         self._local = local
         self._remote = remote
@@ -294,7 +294,7 @@ def _as_new_event(event: Event) -> NewEvent:
 
 async def _make_store(target: Target, name: str) -> None:
     async with open_cluster(target) as client:
-        await client.by_leader(Outgoing("PUT", f"/v1/stores/{name}"))
+        await client.send_to_leader(HttpRequest("PUT", f"/v1/stores/{name}"))
 
 
 def _move_aside(data_dir: Path) -> Path:

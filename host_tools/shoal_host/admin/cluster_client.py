@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from shoal.client.http_request import HttpExchange, Outgoing, Reply
+from shoal.client.http_request import HttpExchange, HttpRequest, Response
 from shoal.client.members import all_tls, is_node_url, is_usable_url
 from shoal.errors import ConfigError, InternalError, NoLeader, NotFound, ShoalError, Unavailable, Unreachable
 from shoal_host.admin.device_client import DeviceClient, open_exchange
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class NodeResponse:
     """A node's response to `GET /v1/cluster`, or the error that the request raised."""
 
     url: str
@@ -51,9 +51,11 @@ class ClusterClient:
         """The client of one board's agent."""
         return DeviceClient(url, self._exchange)
 
-    async def get(self, url: str, path: str) -> Reply:
+    async def get(self, url: str, path: str) -> Response:
         """Send a GET request to one node. Raises ShoalError."""
-        return await self._exchange.send(url, Outgoing("GET", path), RESPONSE_TIMEOUT_MS, CONNECT_TIMEOUT_MS)
+        return await self._exchange.send(
+            url, HttpRequest("GET", path), RESPONSE_TIMEOUT_MS, CONNECT_TIMEOUT_MS
+        )
 
     async def view(self, url: str) -> View:
         """The cluster as one node sees it. Raises ShoalError."""
@@ -66,7 +68,7 @@ class ClusterClient:
     @asynccontextmanager
     async def download(self, path: str, params: Mapping[str, str]) -> AsyncIterator[AsyncIterator[bytes]]:
         """Stream the response of the first available node in chunks. Raises the last node's ShoalError."""
-        outgoing, headers = Outgoing("GET", path, params), {"Accept": "*/*"}
+        outgoing, headers = HttpRequest("GET", path, params), {"Accept": "*/*"}
         async with AsyncExitStack() as stack:
             for url in self.urls:
                 stream = self._exchange.stream(url, outgoing, headers, CONNECT_TIMEOUT_MS, IDLE_TIMEOUT_MS)
@@ -78,7 +80,7 @@ class ClusterClient:
                         raise
             yield response.content.iter_any()
 
-    async def ask_all(self) -> list[Asked]:
+    async def query_members(self) -> list[NodeResponse]:
         """Query the given nodes, and then all other members that they report."""
         responses = list(await asyncio.gather(*(self._query(url) for url in self.urls)))
         known = {view["node_id"] for view in reported_views(responses)}
@@ -91,11 +93,11 @@ class ClusterClient:
                     others.setdefault(url, member["id"])
         return responses + list(await asyncio.gather(*(self._query(url) for url in others)))
 
-    async def _query(self, url: str) -> Asked:
+    async def _query(self, url: str) -> NodeResponse:
         try:
-            return Asked(url, await self.view(url))
+            return NodeResponse(url, await self.view(url))
         except ShoalError as error:
-            return Asked(url, error=error)
+            return NodeResponse(url, error=error)
 
     def _may_receive_token(self, url: str) -> bool:
         """Return whether the token may be sent to `url`. If all configured URLs use HTTPS, `url` must too."""
@@ -107,12 +109,12 @@ class ClusterClient:
         If the outcome is unknown, as when the leader removes itself, poll until `done` returns true for the status.
         """
         try:
-            return decode_response(await self.by_leader(_post(f"/v1/cluster/{what}", body)), "members")
+            return decode_response(await self.send_to_leader(_post(f"/v1/cluster/{what}", body)), "members")
         except Unavailable as error:
             if error.outcome != "unknown":
                 raise
             for _ in range(MAX_ATTEMPTS):
-                found = reported_views(await self.ask_all())
+                found = reported_views(await self.query_members())
                 leading = [view for view in found if view["role"] == "leader" and done(view)]
                 if leading:
                     return leading[0]
@@ -122,7 +124,7 @@ class ClusterClient:
     async def feature_level(self) -> dict[str, Any]:
         """Return the active feature level, and the changes that the latest level would bring. Raises ShoalError."""
         try:
-            level = await self.by_leader(Outgoing("GET", "/v1/cluster/level"))
+            level = await self.send_to_leader(HttpRequest("GET", "/v1/cluster/level"))
         except NotFound as error:
             raise Unavailable(
                 "the leader runs an earlier release, which does not support feature levels: update every node, then "
@@ -133,10 +135,10 @@ class ClusterClient:
     async def confirm(self, level: int) -> dict[str, Any]:
         """Activate a feature level. It is safe to repeat the call. Raises ShoalError."""
         return decode_response(
-            await self.by_leader(_post("/v1/cluster/confirm", {"level": level})), "confirmed"
+            await self.send_to_leader(_post("/v1/cluster/confirm", {"level": level})), "confirmed"
         )
 
-    async def by_leader(self, outgoing: Outgoing) -> bytes:
+    async def send_to_leader(self, outgoing: HttpRequest) -> bytes:
         """Send a request to the leader through any node, retrying temporary refusals. Raises ShoalError."""
         urls = list(self.urls)
         last: ShoalError | None = None
@@ -158,7 +160,7 @@ class ClusterClient:
 
     async def corrections(self, store: str) -> list[dict[str, Any]]:
         """The corrections of a store's event times. Raises ShoalError."""
-        body = await self.by_leader(Outgoing("GET", _corrections(store)))
+        body = await self.send_to_leader(HttpRequest("GET", _corrections(store)))
         found: list[dict[str, Any]] = decode_response(body, "corrections")["corrections"]
         return found
 
@@ -167,11 +169,13 @@ class ClusterClient:
 
         The call is safe to retry if `correction` has an `id`.
         """
-        return decode_response(await self.by_leader(_post(_corrections(store), correction)), "id")
+        return decode_response(await self.send_to_leader(_post(_corrections(store), correction)), "id")
 
     async def take_back(self, store: str, correction_id: str) -> None:
         """Undo a time correction. Does nothing if the correction does not exist. Raises ShoalError."""
-        await self.by_leader(Outgoing("DELETE", f"{_corrections(store)}/{quote(correction_id, safe='')}"))
+        await self.send_to_leader(
+            HttpRequest("DELETE", f"{_corrections(store)}/{quote(correction_id, safe='')}")
+        )
 
     async def post(self, url: str, what: str, body: dict[str, Any]) -> View:
         """Send a POST request to one node. Raises ShoalError."""
@@ -179,7 +183,7 @@ class ClusterClient:
             await self._send_change(url, _post(f"/v1/cluster/{what}", body)), "node_id", url
         )
 
-    async def _send_change(self, url: str, outgoing: Outgoing) -> bytes:
+    async def _send_change(self, url: str, outgoing: HttpRequest) -> bytes:
         return (await self._exchange.send(url, outgoing, CHANGE_TIMEOUT_MS, CONNECT_TIMEOUT_MS)).body
 
 
@@ -192,8 +196,8 @@ def decode_response(body: bytes, field: str, server: str = "the server at --url"
     raise InternalError(f"{server} did not send the expected response: is it a shoal node?")
 
 
-def _post(path: str, body: dict[str, Any]) -> Outgoing:
-    return Outgoing("POST", path, body=msgspec.json.encode(body))
+def _post(path: str, body: dict[str, Any]) -> HttpRequest:
+    return HttpRequest("POST", path, body=msgspec.json.encode(body))
 
 
 def _corrections(store: str) -> str:
@@ -227,12 +231,12 @@ def with_cluster(target: Target, use: Callable[[ClusterClient], Awaitable[T]]) -
     return asyncio.run(run())
 
 
-def reported_views(responses: Sequence[Asked]) -> list[View]:
+def reported_views(responses: Sequence[NodeResponse]) -> list[View]:
     """Return the cluster status that each responding node reported."""
     return [each.view for each in responses if each.view is not None]
 
 
-def views(responses: Sequence[Asked]) -> list[View]:
+def views(responses: Sequence[NodeResponse]) -> list[View]:
     """Like `reported_views`, but raise the first error if no node responded."""
     found = reported_views(responses)
     if not found:

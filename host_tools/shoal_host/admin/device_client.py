@@ -13,7 +13,7 @@ from urllib.parse import quote
 import msgspec
 
 from shoal.base.backoff import backoff
-from shoal.client.http_request import HttpExchange, Outgoing, trusting
+from shoal.client.http_request import HttpExchange, HttpRequest, tls_context_for
 from shoal.errors import BodyTooLarge, DiskFull, Unavailable, Unreachable
 from shoal.firmware.device import CHUNK_BYTES, SLOWEST_RESPONSE_S, DeviceStatus, LogText, Upload
 from shoal.firmware.status import REPAIR_PORT
@@ -48,11 +48,11 @@ class DeviceClient:
 
     async def get(self, path: str, shape: type[T], **query: str) -> T:
         """Send a GET request for `path`, and decode the response as `shape`."""
-        return await self._request(Outgoing("GET", _PREFIX + path, query), shape)
+        return await self._request(HttpRequest("GET", _PREFIX + path, query), shape)
 
     async def change(self, method: str, path: str, body: msgspec.Struct | None = None, **query: str) -> None:
         """Send a request that changes the board. The request is never retried."""
-        outgoing = Outgoing(
+        outgoing = HttpRequest(
             method, _PREFIX + path, query, None if body is None else msgspec.json.encode(body)
         )
         await self._exchange.send(self.url, outgoing, SLOWEST_RESPONSE_S * 1000 + _CONNECT_MS, _CONNECT_MS)
@@ -85,7 +85,7 @@ class DeviceClient:
 
     async def _put(self, path: str, chunk: bytes, start: int, total: int) -> Upload:
         headers = {"Content-Range": f"bytes {start}-{start + len(chunk) - 1}/{total}"}
-        outgoing = Outgoing("PUT", _PREFIX + path, {}, chunk, "application/octet-stream", headers=headers)
+        outgoing = HttpRequest("PUT", _PREFIX + path, {}, chunk, "application/octet-stream", headers=headers)
         for attempt in range(1, _CHUNK_TRIES):
             try:
                 return await self._request(outgoing, Upload)
@@ -95,7 +95,7 @@ class DeviceClient:
                 await asyncio.sleep(backoff(attempt, first=0.25, longest=16.0))
         return await self._request(outgoing, Upload)
 
-    async def _request(self, outgoing: Outgoing, shape: type[T]) -> T:
+    async def _request(self, outgoing: HttpRequest, shape: type[T]) -> T:
         reply = await self._exchange.send(self.url, outgoing, _RESPONSE_MS, _CONNECT_MS)
         try:
             return msgspec.json.decode(reply.body, type=shape)
@@ -121,7 +121,9 @@ def _read(file: Path, start: int, size: int) -> bytes:
 async def open_exchange(token: str | None, ca_file: Path | None) -> AsyncIterator[HttpExchange]:
     """Yield an HTTP session that sends `token` and trusts `ca_file`. Raises ConfigError."""
     check_sendable(token or "")
-    exchange = HttpExchange(token, None if ca_file is None else await asyncio.to_thread(trusting, ca_file))
+    exchange = HttpExchange(
+        token, None if ca_file is None else await asyncio.to_thread(tls_context_for, ca_file)
+    )
     try:
         yield exchange
     finally:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from shoal.errors import Forbidden, ShoalError, Unauthorized
-from shoal_host.admin.cluster_client import Asked, View, reported_views
+from shoal_host.admin.cluster_client import NodeResponse, View, reported_views
 
 MAX_LAG_ENTRIES = 1_000
 """A member that lags by more entries than this is reported."""
@@ -45,7 +45,7 @@ def on_jetstream(view: View) -> bool:
     return view.get("mode") == "jetstream"
 
 
-def diagnose(responses: Sequence[Asked]) -> list[Finding]:
+def diagnose(responses: Sequence[NodeResponse]) -> list[Finding]:
     """Return the findings for the responses of the queried nodes, the most severe first."""
     found = reported_views(responses)
     if not found:
@@ -135,7 +135,7 @@ def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
         )
 
 
-def _down(view: View, responses: Sequence[Asked]) -> Iterator[Finding]:
+def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
     responding = {each["node_id"]: each for each in reported_views(responses)}
     for member in view["members"]:
         name = member["id"]

@@ -17,7 +17,7 @@ from shoal.enrolment.signer import Enroller
 from shoal.errors import ConfigError
 from shoal.security.authority import load_authority
 from shoal.security.identity import ENROLMENT, TlsIdentity, issue, load_identity
-from shoal.system.listening import take_address
+from shoal.system.listening import bind_address
 
 NODE_ID: Final = "enrolment-desk"
 """The node id in the temporary certificate that the enrolment server issues to itself."""
@@ -71,7 +71,7 @@ def _own_identity(ca_dir: Path) -> TlsIdentity:
 
 async def _bind(listen: str) -> list[socket.socket]:
     try:
-        return await take_address(listen)
+        return await bind_address(listen)
     except (OSError, ValueError) as error:
         raise ConfigError("--listen", f"cannot listen on {listen}: {error}") from error
 

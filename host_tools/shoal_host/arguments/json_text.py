@@ -7,7 +7,7 @@ import re
 from typing import Any, Final
 
 from shoal.base.decimals import exact_value
-from shoal.client.selections import BOUNDLESS
+from shoal.client.selections import UNLIMITED
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.strict_json import check_json
 from shoal.system.text_files import foreign_character, not_utf8
@@ -33,7 +33,7 @@ def read_json(text: str | bytes, what: str) -> Any:
     """
     raw = os.fsencode(text) if isinstance(text, str) else text
     try:
-        check_json(raw, BOUNDLESS)
+        check_json(raw, UNLIMITED)
     except InvalidRequest as error:
         remedy = _remedy(raw, error.detail)
         detail = f"{what} is {error.detail}" + (f"; {remedy}" if remedy else "")

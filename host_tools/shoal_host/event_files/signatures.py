@@ -17,7 +17,7 @@ from shoal.accel import crypto
 from shoal_host.terminal.atomic_file import make_private, new_file
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure, one_line
 from shoal_host.terminal.output import note
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 
 _KEY_FILE_BYTES: Final = 16 * 1024
 _SIGNATURE_BYTES: Final = 64
@@ -60,7 +60,7 @@ def public_text(key: Ed25519PrivateKey) -> str:
 def digest_of(file: BinaryIO) -> bytes:
     """Return the SHA-256 digest of a whole file."""
     digest = hashlib.sha256()
-    with LongWork("hashing", in_bytes=True, total=os.fstat(file.fileno()).st_size) as work:
+    with ProgressBar("hashing", in_bytes=True, total=os.fstat(file.fileno()).st_size) as work:
         file.seek(0)
         while piece := file.read(1024 * 1024):
             digest.update(piece)

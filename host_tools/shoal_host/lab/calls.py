@@ -13,7 +13,7 @@ import msgspec
 
 from shoal.client.problems import error_of
 from shoal.errors import Outcome, ShoalError, StreamNotFound, WrongExpectedVersion
-from shoal.testing.history import Kind, Operation, Placed
+from shoal.testing.history import HistoryEvent, Kind, Operation
 from shoal_host.lab.cluster import LabNode
 from shoal_host.lab.recorder import OperationRecord, Recorder
 
@@ -29,14 +29,14 @@ def name_of(client: str, number: int) -> str:
     return f"{client}-{number}"
 
 
-def placed_event(event: dict[str, Any]) -> Placed:
-    """Convert an event from an HTTP response to a `Placed`, the form in which the lab records events."""
+def placed_event(event: dict[str, Any]) -> HistoryEvent:
+    """Convert an event from an HTTP response to a `HistoryEvent`, the form in which the lab records events."""
     name, data = event["event_id"], event["data"]
     # The lab identifies an event by its client-chosen id. If the store generated the id, rebuild the client's name for
     # the event from the event's data.
     if not name.startswith("client-") and "client" in data:
         name = name_of(data["client"], data["n"])
-    return Placed(
+    return HistoryEvent(
         event["stream_id"],
         name,
         content_of(event["event_type"], event["data"]),

@@ -107,7 +107,7 @@ class LabNode:
         """Return whether a linearizable read succeeds. Start the node first if it has stopped."""
         if not self.running:
             await self.start()
-        return await self.ask("/v1/events?limit=1&consistency=linearizable") is not None
+        return await self.get_json("/v1/events?limit=1&consistency=linearizable") is not None
 
     async def kill(self) -> None:
         """Send SIGKILL, and wait until the process has exited."""
@@ -142,7 +142,7 @@ class LabNode:
         """Set the faults that the node's disk simulates, replacing any previous faults."""
         await asyncio.to_thread(self._disk.set_faults, faults)
 
-    async def ask(self, path: str) -> dict[str, Any] | None:
+    async def get_json(self, path: str) -> dict[str, Any] | None:
         """GET `path` from the node, and return the response body, or None if the request fails."""
         with suppress(aiohttp.ClientError, TimeoutError):
             async with self._session.get(self.url + path, headers=self.headers, timeout=_TIMEOUT) as response:
@@ -152,7 +152,7 @@ class LabNode:
         return None
 
     async def _is_ready(self) -> bool:
-        return await self.ask("/readyz") is not None
+        return await self.get_json("/readyz") is not None
 
     async def _watch(self, child: Child) -> None:
         code = await child.ended()
@@ -249,7 +249,7 @@ class LabCluster:
 
     async def infos(self) -> list[dict[str, Any] | None]:
         """Return each node's `/v1/info` response, with None for a node that does not respond."""
-        return await asyncio.gather(*(node.ask("/v1/info") for node in self.nodes))
+        return await asyncio.gather(*(node.get_json("/v1/info") for node in self.nodes))
 
     def _options(self, number: int) -> list[str]:
         options = self.nats.node_options if self.nats else cluster_options

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from shoal.errors import Unavailable
-from shoal.testing.history import Placed
+from shoal.testing.history import HistoryEvent
 from shoal_host.lab.calls import placed_event
 from shoal_host.lab.cluster import LabNode
 from shoal_host.local.children import poll
@@ -18,7 +18,7 @@ _PAGE: Final = 1_000
 _POLL_S: Final = 0.2
 
 
-async def read_final(nodes: Sequence[LabNode]) -> tuple[list[Placed], list[str]]:
+async def read_final(nodes: Sequence[LabNode]) -> tuple[list[HistoryEvent], list[str]]:
     """Return the first node's events, and a message for each node whose events differ. Raises Unavailable."""
     found = await _converge(nodes)
     stores = await asyncio.gather(*(_events(node) for node in nodes))
@@ -47,12 +47,12 @@ async def _converge(nodes: Sequence[LabNode]) -> list[str]:
 
 
 async def _head(node: LabNode) -> int | None:
-    page = await node.ask("/v1/events?limit=1&consistency=local")
+    page = await node.get_json("/v1/events?limit=1&consistency=local")
     return None if page is None else page["head"]
 
 
-async def _events(node: LabNode) -> list[Placed]:
-    events: list[Placed] = []
+async def _events(node: LabNode) -> list[HistoryEvent]:
+    events: list[HistoryEvent] = []
     after = 0
     while True:
         page = await _page(node, f"/v1/events?after={after}&limit={_PAGE}&consistency=local")
@@ -65,11 +65,13 @@ async def _events(node: LabNode) -> list[Placed]:
 async def _page(node: LabNode, path: str) -> dict[str, Any]:
     """Retry a request until the node responds. Raises Unavailable."""
     with suppress(TimeoutError):
-        return await asyncio.wait_for(poll(lambda: node.ask(path), _POLL_S), CONVERGE_S)
+        return await asyncio.wait_for(poll(lambda: node.get_json(path), _POLL_S), CONVERGE_S)
     raise Unavailable(f"{node.node_id} does not return its events, although all faults are healed")
 
 
-def _difference(one: LabNode, store: Sequence[Placed], other: LabNode, others: Sequence[Placed]) -> str:
+def _difference(
+    one: LabNode, store: Sequence[HistoryEvent], other: LabNode, others: Sequence[HistoryEvent]
+) -> str:
     both = zip(store, others, strict=False)
     same = next((number for number, (a, b) in enumerate(both) if a != b), min(len(store), len(others)))
     shown = [f"{events[same]}" if same < len(events) else "nothing" for events in (store, others)]

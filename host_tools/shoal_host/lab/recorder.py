@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from shoal.errors import ConfigError
-from shoal.testing.history import Operation, Placed
+from shoal.testing.history import HistoryEvent, Operation
 
 
 class RunRecord(msgspec.Struct, frozen=True, tag_field="line", tag="run"):
@@ -44,7 +44,7 @@ class FaultRecord(msgspec.Struct, frozen=True, tag_field="line", tag="fault"):
 class FinalEventRecord(msgspec.Struct, frozen=True, tag_field="line", tag="final"):
     """An event that was in the store at the end of the run."""
 
-    event: Placed
+    event: HistoryEvent
 
 
 class ViolationRecord(msgspec.Struct, frozen=True, tag_field="line", tag="found"):

@@ -10,7 +10,7 @@ from typing import Any, Final
 import aiohttp
 
 from shoal.errors import ShoalError, StreamNotFound, WrongExpectedVersion
-from shoal.testing.history import DRAIN, Placed, placed
+from shoal.testing.history import DRAIN, HistoryEvent, placed
 from shoal.types import ANY_VERSION, NO_STREAM, Consistency
 from shoal_host.lab.calls import Caller, content_of, name_of, placed_event
 from shoal_host.lab.cluster import LabNode
@@ -88,7 +88,7 @@ class Client:
 
     async def _append(self, stream_id: str, events: list[dict[str, Any]], expected: int) -> bool:
         sent = tuple(
-            Placed(
+            HistoryEvent(
                 stream_id,
                 name_of(self._name, event["data"]["n"]),
                 content_of(event["event_type"], event["data"]),

@@ -14,7 +14,7 @@ from typing import Final
 from shoal.errors import ConfigError, ShoalError, Unauthorized
 from shoal.types import CaughtUp, Event, EventFilter
 from shoal_host.local.children import Child
-from shoal_host.local.node import STOP_S, Died, LocalNode, wait_token_accepted
+from shoal_host.local.node import STOP_S, LocalNode, ProcessExited, wait_token_accepted
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note, print_status
 from shoal_host.terminal.reading_line import reading_line
@@ -71,7 +71,9 @@ class LocalAgent:
         while self._child is not None:
             code = await self._child.ended()
             if not await _renewed(self._node, self._used_token):
-                note(f"shoal: {Died(self._child, code)}\n{self._node.node_id} continues without the agent")
+                note(
+                    f"shoal: {ProcessExited(self._child, code)}\n{self._node.node_id} continues without the agent"
+                )
                 return
             note("shoal: the node now requires tokens; the agent continues with its own token")
             await self.start()

@@ -12,7 +12,7 @@ from shoal.base.futures import cancel_and_wait
 from shoal.errors import Unavailable
 from shoal_host.local.children import poll
 from shoal_host.local.cluster_layout import Options, Place, cluster_options
-from shoal_host.local.node import READY_S, STOP_S, Died, LocalNode, info_of, start_node
+from shoal_host.local.node import READY_S, STOP_S, LocalNode, ProcessExited, info_of, start_node
 from shoal_host.local.own_token import OWN_NAME, OwnToken
 from shoal_host.terminal.output import note
 
@@ -34,7 +34,7 @@ class LocalCluster:
         self.nodes: dict[int, LocalNode] = {}
 
     async def start(self) -> None:
-        """Start all nodes concurrently, and wait until they are ready. Raises Died or Unavailable."""
+        """Start all nodes concurrently, and wait until they are ready. Raises ProcessExited or Unavailable."""
         numbers = range(len(self.places))
         starting = [asyncio.create_task(self._start(number)) for number in numbers]
         try:
@@ -48,7 +48,7 @@ class LocalCluster:
         """Return the leader's node id, or None if no responding node claims to be the leader."""
         return _leader_id(await self._infos())
 
-    async def until_led(self) -> str:
+    async def until_leader_elected(self) -> str:
         """Return the leader's id once there is a leader and every node lists its stores. Raises Unavailable."""
         try:
             return await asyncio.wait_for(poll(self._leader_when_ready, _POLL_S), READY_S)
@@ -113,7 +113,7 @@ class LocalCluster:
 
     async def _watch(self, node: LocalNode) -> None:
         code = await node.child.ended()
-        note(f"shoal: {Died(node.child, code)}\nthe other nodes continue")
+        note(f"shoal: {ProcessExited(node.child, code)}\nthe other nodes continue")
 
 
 def leader_index(infos: Sequence[dict[str, Any] | None]) -> int | None:

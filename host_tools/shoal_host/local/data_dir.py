@@ -20,24 +20,24 @@ def refuse_cluster(data_dir: Path) -> None:
         )
 
 
-def has_board(data_dir: Path) -> bool:
+def has_node_data(data_dir: Path) -> bool:
     """Return whether a node was ever started on this directory."""
     return (data_dir / "db" / "CURRENT").exists()
 
 
-def require_board(data_dir: Path) -> None:
+def require_node_data(data_dir: Path) -> None:
     """Check that `data_dir` is the data directory of one node.
 
     Raises NotFound if no node was ever started on it, and ConfigError if it contains several nodes.
     """
     refuse_cluster(data_dir)
-    if not has_board(data_dir):
+    if not has_node_data(data_dir):
         raise NotFound(f"no node has been started on {data_dir}; pass another directory with --data-dir")
 
 
 def database_file(data_dir: Path, store: str) -> Path:
     """Return the path of the SQLite file of `store`. Raises NotFound, whose message lists the existing stores."""
-    require_board(data_dir)
+    require_node_data(data_dir)
     files = _database_files(data_dir)
     if store not in files:
         hint = (

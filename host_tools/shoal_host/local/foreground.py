@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 from shoal.base.futures import BackgroundTasks
-from shoal.system.safe_output import forget_unprinted
+from shoal.system.safe_output import flush_or_discard
 from shoal_host.local.agent import LocalAgent
 from shoal_host.local.node import LocalNode
 from shoal_host.terminal.exits import one_line
@@ -44,7 +44,7 @@ class Foreground:
         try:
             asyncio.run(self._run(main))
         finally:
-            forget_unprinted()
+            flush_or_discard()
 
     async def _run(self, main: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(main)

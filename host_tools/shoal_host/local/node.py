@@ -51,7 +51,7 @@ class LocalNode:
         }
 
 
-class Died(Failure):
+class ProcessExited(Failure):
     """A child process exited unexpectedly. The error message includes the process's last lines of output."""
 
     code = "process-ended"
@@ -111,13 +111,13 @@ async def start_node(
     options: Sequence[str] = (),
     wait_ready: bool = True,
 ) -> LocalNode:
-    """Start `shoald`, and wait until it responds and (if `wait_ready`) is ready. Raises Died or Unavailable."""
+    """Start `shoald`, and wait for a response or, with `wait_ready`, readiness. Raises ProcessExited or Unavailable."""
     await asyncio.to_thread(token.begin)
     child = await Child.start(name, shoald_arguments(data_dir, listen, options), on_output=on_output)
     url = url_of(listen)
     try:
         info = await _until_ready(child, url, token, "/readyz" if wait_ready else "/livez")
-    except Died as error:
+    except ProcessExited as error:
         # shoald's exit code is generic, so open the data directory in this process to get the specific error. Skip this
         # if there are `options`: the node may be a cluster member, whose directory must not be opened as a single node.
         if error.exit_code == ERROR and not options:
@@ -191,7 +191,7 @@ async def _until_ready(child: Child, url: str, token: OwnToken, path: str) -> di
     if info is not None:
         return info
     if not child.running:
-        raise Died(child, await child.ended())
+        raise ProcessExited(child, await child.ended())
     raise Unavailable(f"shoald was not ready within {READY_S:g} s; --logs shows its log")
 
 

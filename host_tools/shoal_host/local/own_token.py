@@ -49,7 +49,7 @@ class OwnToken:
 
     def renew(self) -> None:
         """Create a token if the node requires tokens and `text` is not valid. Never replace the user's own token."""
-        if self._given or not self._file.guards():
+        if self._given or not self._file.requires_token():
             return
         if self.text is not None and find(self._file.tokens(), self.text) is not None:
             return

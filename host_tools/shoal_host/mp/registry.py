@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from shoal.client.http_request import Outgoing
+from shoal.client.http_request import HttpRequest
 from shoal.devices.views import KeyRotation, RegisteredDevice, RegisteredDevices
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
 from shoal_host.admin.cluster_client import with_cluster
@@ -80,8 +80,8 @@ def revoke_key(target: Target, directory: Path, name: str) -> None:
 
 def request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:
     """Send a request for `/v1/mp/<path>` to the leader, and return the body of the response."""
-    outgoing = Outgoing(method, f"/v1/mp/{path}", body=body)
-    return with_cluster(target, lambda client: client.by_leader(outgoing))
+    outgoing = HttpRequest(method, f"/v1/mp/{path}", body=body)
+    return with_cluster(target, lambda client: client.send_to_leader(outgoing))
 
 
 def _other_key(directory: Path, name: str) -> Failure:

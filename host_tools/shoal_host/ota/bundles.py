@@ -16,7 +16,7 @@ from shoal_host.image.card_image import sha256_of
 from shoal_host.image.deltas import make_delta
 from shoal_host.ota.waiting import ProgressLog
 from shoal_host.terminal.exits import USAGE, Failure
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 
 
 class BundleFile(NamedTuple):
@@ -88,5 +88,5 @@ class Sender:
             begun = True
             work.advance(received - work.done)
 
-        with LongWork("Sending", in_bytes=True, total=size) as work:
+        with ProgressBar("Sending", in_bytes=True, total=size) as work:
             return await self._client.upload("/bundles", file, progress)

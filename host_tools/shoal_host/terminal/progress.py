@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 SHOW_AFTER_S: Final = 2.0
 
 
-class LongWork:
+class ProgressBar:
     """A context manager that shows a progress bar on a terminal once the work has taken two seconds.
 
     With `in_bytes`, the counts are bytes, and the speed is shown too. With a `total`, the remaining time is shown.

@@ -7,7 +7,7 @@ import sys
 import click
 
 
-def agreed(question: str) -> bool:
+def ask_yes_no(question: str) -> bool:
     """Ask a yes/no question, and return the answer. The end of piped input counts as no."""
     try:
         return click.confirm(question, err=True)

@@ -213,7 +213,7 @@ class OneToken:
         self.reads += 1
         return (self.token,)
 
-    def guards(self) -> bool:
+    def requires_token(self) -> bool:
         return True
 
 
@@ -247,7 +247,7 @@ class SlowTokens:
         assert self.released.wait(10)
         return found
 
-    def guards(self) -> bool:
+    def requires_token(self) -> bool:
         return True
 
 

@@ -84,7 +84,7 @@ class FakeCluster:
     def view(self) -> dict[str, Any]:
         return self.seen
 
-    def obstacle(self) -> Unavailable | None:
+    def why_unavailable(self) -> Unavailable | None:
         return self.trouble
 
     def stats(self) -> dict[str, float]:

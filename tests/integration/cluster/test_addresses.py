@@ -61,7 +61,7 @@ async def test_a_node_keeps_its_addresses_while_the_interfaces_cannot_be_listed(
     await cluster.start("n1", bootstrap_expect=1)
     await cluster.ready("n1")
     node, attempts = cluster.up["n1"].node, []
-    before = node.members.place
+    before = node.members.advertised
 
     def without_descriptors(*_: object) -> None:
         attempts.append(None)
@@ -69,7 +69,7 @@ async def test_a_node_keeps_its_addresses_while_the_interfaces_cannot_be_listed(
 
     monkeypatch.setattr(addresses, "reachable_addresses", without_descriptors)
     await until(lambda: len(attempts) > 2 or node.node.failed.done())
-    assert (node.node.failed.done(), node.members.place) == (False, before)
+    assert (node.node.failed.done(), node.members.advertised) == (False, before)
     assert caplog.text.count("Too many open files") == 1
 
 
@@ -134,7 +134,7 @@ async def test_an_http_port_given_as_a_peer_address_is_reported_with_the_right_p
     expected = (
         f"{http} is an HTTP port, for clients. The node's port for other nodes is {peer[10:]}: write {peer}"
     )
-    await until(lambda: expected in str(cluster.up["n2"].node.obstacle()))
+    await until(lambda: expected in str(cluster.up["n2"].node.why_unavailable()))
     monkeypatch.setattr(members, "DISCOVERY_TIMEOUT_S", 1.5)
     await cluster.ready("n1")
     joining = await first.http.call("POST", "/v1/cluster/join", {"address": http})

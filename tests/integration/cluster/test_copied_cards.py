@@ -104,15 +104,15 @@ async def test_a_copy_of_a_running_member_does_not_replace_it(cluster: InProcess
     seeds = [cluster.peer_address("n1"), cluster.peer_address("n2")]
     for _ in range(2):
         copy = await cluster.start("copy", seeds=seeds)
-        await until(lambda copy=copy: address in str(copy.node.obstacle()))  # type: ignore[misc] # default argument
+        await until(lambda copy=copy: address in str(copy.node.why_unavailable()))  # type: ignore[misc] # default argument
         await until(lambda: address in first.node.view()["conflict"])
-        message = str(copy.node.obstacle())
+        message = str(copy.node.why_unavailable())
         assert f"another node, at {address}, has the same identity as n3, which is at" in message
         assert "shoal ca rename" in message
         await until(lambda copy=copy: copy.node.stale_members.instance.forgot)  # type: ignore[misc] # default argument
         await cluster.stop("copy")
     assert first.node.members.addresses_to_dial()["n3"][0] == original
-    assert third.node.obstacle() is None
+    assert third.node.why_unavailable() is None
     assert not third.node.stale_members.instance.forgot
     assert voters(first) == 3
 

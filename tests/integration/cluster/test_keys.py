@@ -50,7 +50,7 @@ async def test_a_replaced_key_is_refused(cluster: InProcessCluster, caplog: pyte
     with caplog.at_level(logging.WARNING, "shoal.cluster"):
         await until(lambda: "a replaced key of n2" in caplog.text)
     assert known() == new.key_hash
-    await until(lambda: "its key was replaced by a newer one" in str(node.obstacle()))
+    await until(lambda: "its key was replaced by a newer one" in str(node.why_unavailable()))
     assert not node.monitor.removed
     node.transport.reload(new)
     await until(lambda: leader.node.members.alive("n2"))

@@ -66,8 +66,8 @@ async def test_a_node_that_lags_for_long_reports_a_possible_cause(
     monitor = (await cluster.grow(1)).node.monitor
     for lag_ms, explained in ((6_000, False), (61_000, True)):
         monkeypatch.setattr(ClusterMonitor, "lag_ms", lag_ms)
-        assert f"{lag_ms // 1000} s behind" in str(monitor.obstacle())
-        assert ("an old copy of its card" in str(monitor.obstacle())) is explained
+        assert f"{lag_ms // 1000} s behind" in str(monitor.why_unavailable())
+        assert ("an old copy of its card" in str(monitor.why_unavailable())) is explained
 
 
 async def test_an_empty_node_logs_what_it_waits_for(

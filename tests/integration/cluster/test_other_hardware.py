@@ -157,7 +157,7 @@ async def test_recovery_is_not_suggested_when_a_member_only_waits_to_be_accepted
 ) -> None:
     first = await cluster.grow(2)
     await move(cluster, "n2")
-    await until(lambda: "needed" in str(first.node.obstacle()) and first.node.view()["conflict"])
+    await until(lambda: "needed" in str(first.node.why_unavailable()) and first.node.view()["conflict"])
     ready = await first.http.call("GET", "/readyz")
     assert (ready.code, "shoal cluster accept n2" in ready.json["detail"]) == ("no-quorum", True)
     assert "recover" not in ready.json["detail"]

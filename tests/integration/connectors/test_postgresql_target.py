@@ -104,7 +104,7 @@ async def test_repeats_are_stored_once_and_lookalikes_are_all_stored(url, databa
     assert await column(database, "position") == [1, 1, 1, 2, 3]
 
 
-async def test_bad_content_is_refused_and_the_connection_goes_on(url, database):
+async def test_bad_content_is_refused_and_the_connection_stays_open(url, database):
     async with connected(url) as target:
         nul = [event(1, rb'"\u0000"'), event(2, metadata_raw=rb'{"\\\u0000": 1}'), event(3)]
         refused = await target.send(nul)

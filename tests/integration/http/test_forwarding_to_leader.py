@@ -187,7 +187,7 @@ async def test_a_forwarded_request_without_a_valid_access_header_is_refused(
         async with session.get(url, ssl=context, server_hostname="", headers=headers) as response:
             assert response.status == 400, await response.text()
             assert (await response.json(content_type=None))["pointer"] == ACCESS
-    assert leader.node.obstacle() is None
+    assert leader.node.why_unavailable() is None
 
 
 async def test_a_request_to_an_unreachable_leader_is_not_applied(

@@ -164,7 +164,7 @@ async def test_a_former_leader_that_continues_its_copy_harms_none_of_its_success
             patch.setattr(Copies, "_write", write_and_pause)
             late = asyncio.ensure_future(log.copies(former).make())
             await written.wait()
-        await former.consensus.hand_over(20, "b")
+        await former.consensus.resign(20, "b")
         await until(lambda: successor.leads, poll_s=0.002)
 
         async def record_after_the_former_leader(payload: bytes) -> None:

@@ -170,7 +170,7 @@ async def test_large_entries_reach_live_followers_and_late_ones(lab: Lab) -> Non
     assert [late.entries[outcome.index - 1].data for outcome in outcomes] == payloads
 
 
-async def test_a_follower_without_room_fetches_the_entries_later(lab: Lab) -> None:
+async def test_a_follower_with_a_full_disk_fetches_the_entries_later(lab: Lab) -> None:
     await lab.replica("a")
     follower = await lab.replica("b")
     follower.driver.accepts = lambda _: False
@@ -190,7 +190,7 @@ async def test_reads_of_one_iteration_share_a_barrier(lab: Lab) -> None:
 
 async def test_every_node_skips_late_entries_of_an_old_term_and_messages_of_other_programs(lab: Lab) -> None:
     old, new = await lab.replica("a"), await lab.replica("b")
-    await old.driver.hand_over(10, "b")
+    await old.driver.resign(10, "b")
     await until(lambda: new.driver.serves)
     client, names, claimed = old.connection.client, old.connection.names, len(new.entries)
     for expected in (claimed - 1, claimed):  # NATS refuses the first, and stores the second
@@ -222,9 +222,9 @@ async def test_a_full_stream_refuses_an_entry_and_continues_when_it_has_space(la
     refusal = await only.propose(bytes(2_000_000))  # its first part is stored
     assert isinstance(refusal, DiskFull)
     assert "maximum bytes" in str(refusal)
-    await until(lambda: only.driver.obstacle() is None)
+    await until(lambda: only.driver.why_unavailable() is None)
     await lab.append(b"small")
-    assert (only.payloads, only.driver.obstacle()) == ([b"small"], None)
+    assert (only.payloads, only.driver.why_unavailable()) == ([b"small"], None)
 
 
 async def test_a_full_server_refuses_entries_at_once(lab: Lab, caplog: pytest.LogCaptureFixture) -> None:
@@ -258,14 +258,14 @@ async def test_a_node_reports_an_entry_that_is_missing_in_the_middle(
     names = leader.connection.names
     await leader.connection.api(f"STREAM.PURGE.{names.stream}", {"filter": f"{names.log}.copy"})
     late = await lab.replica("b")
-    await until(lambda: "NATS has lost entry 3" in str(late.driver.obstacle()))
+    await until(lambda: "NATS has lost entry 3" in str(late.driver.why_unavailable()))
     assert late.payloads == [b"x"]
 
 
 async def test_a_changed_creation_time_alone_does_not_stop_a_node(lab: Lab) -> None:
     only = await lab.replica("a")
     await lab.append(b"x")
-    await only.driver.hand_over(10)
+    await only.driver.resign(10)
     only.driver.stop()
     file = only.config.data_dir / identity.STREAM_FILE
     created = file.read_text()
@@ -348,7 +348,7 @@ async def test_a_full_cluster_is_named_although_the_stream_then_loses_its_leader
     await until(lambda: only.driver._server_full)
     assert not only.driver.serves  # so further appends fail with the cause, and not with an unknown outcome
     await until(lambda: "no leader" in str(only.driver._log.refusal))
-    assert "give JetStream more storage" in str(only.driver.obstacle())
+    assert "give JetStream more storage" in str(only.driver.why_unavailable())
 
 
 async def three_servers(lab: Lab) -> tuple[NatsServers, Replica, Replica]:
@@ -439,7 +439,7 @@ async def test_no_acknowledged_entry_is_lost_and_no_refused_one_stored_under_ser
     for fault in ("kill", "pause", "all", "pause", "kill"):
         count = len(stored)
         await until(lambda count=count: len(stored) > count + 30)
-        await max(replicas, key=lambda r: r.driver.serves).driver.hand_over(0.01)
+        await max(replicas, key=lambda r: r.driver.serves).driver.resign(0.01)
         leader = await asyncio.to_thread(nats.stream_leader, replicas[0].connection.names.stream)
         victims = nats.servers if fault == "all" else [leader or random.choice(nats.servers)]
         for server in victims:

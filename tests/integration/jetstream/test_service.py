@@ -21,7 +21,7 @@ from shoal.cluster import token_sync
 from shoal.jetstream import peers, service
 from shoal.server import shoald
 from shoal.storage.transfer.backup_file import BackupFile
-from shoal_host.admin.cluster_client import Asked
+from shoal_host.admin.cluster_client import NodeResponse
 from shoal_host.admin.diagnosis import diagnose
 from tests.support.fakes.device_sender import Sender
 from tests.support.fakes.output_target import set_output
@@ -329,7 +329,7 @@ async def test_forwarding_resumes_after_nats_was_killed(tmp_path):
             for node in nodes:
                 assert "NATS" in (await node.call("GET", "/readyz")).json["detail"]
                 assert "NATS" in "".join((await node.call("GET", "/v1/health")).json["problems"])
-                found = diagnose([Asked(node.url, (await node.call("GET", "/v1/cluster")).json, None)])
+                found = diagnose([NodeResponse(node.url, (await node.call("GET", "/v1/cluster")).json, None)])
                 assert found[0].what == "the log in JetStream cannot be written"
             nats.servers[0].start()
             for node in nodes:

@@ -313,7 +313,7 @@ async def test_http_of_a_removed_node_is_closed(cluster: PeerNetwork) -> None:
     assert await reader.read() == b""
     writer.close()
     await two.tick()
-    await until(lambda: all(not link.handed_over for link in two.transport._links))
+    await until(lambda: all(not link.switched_protocol for link in two.transport._links))
 
 
 async def test_closing_an_http_connection_twice_is_harmless(cluster: PeerNetwork) -> None:
@@ -321,10 +321,12 @@ async def test_closing_an_http_connection_twice_is_harmless(cluster: PeerNetwork
     one, two = await cluster.pair(http=Impatient)
     reader, writer = await open_http(one, two)
     writer.write(b"GET /")
-    await until(lambda: any(link.handed_over and link._transport._closed for link in two.transport._links))
+    await until(
+        lambda: any(link.switched_protocol and link._transport._closed for link in two.transport._links)
+    )
     two.transport.recheck()
     await two.tick()
-    await until(lambda: all(not link.handed_over for link in two.transport._links))
+    await until(lambda: all(not link.switched_protocol for link in two.transport._links))
     writer.transport.abort()
     del reader
 

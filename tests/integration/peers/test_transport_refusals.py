@@ -130,7 +130,7 @@ async def test_a_key_that_is_not_the_members_is_refused(cluster: PeerNetwork) ->
     assert received[-1][:2] == ["refused", "stranger"]
 
 
-async def test_a_stranger_is_logged_once_and_backs_off(
+async def test_an_untrusted_peer_is_logged_once_and_backs_off(
     cluster: PeerNetwork, caplog: pytest.LogCaptureFixture
 ) -> None:
     one, two = await cluster.node("one"), await cluster.node("two")

@@ -198,7 +198,7 @@ def test_the_token_of_the_agent_does_not_replace_a_revoked_admin_token(root: Pat
     assert len(tokens_in(succeed(root, "install"))) == 1
 
 
-def test_an_installation_by_hand_keeps_its_data_directory_token_and_https(root: Path, calls: Path) -> None:
+def test_a_manual_installation_keeps_its_data_directory_token_and_https(root: Path, calls: Path) -> None:
     put(root / UNITS / NODE, f"# another comment\n{(ROOT / 'host_tools/deploy' / NODE).read_text()}")
     put(root / SETTINGS, 'SHOAL_DATA_DIR="/mnt/usb"\nSHOAL_TLS_DIR=/etc/shoal/tls\nSHOAL_STORE=farm\n')
     TokenFile(root / "mnt/usb").add("admin")

@@ -27,7 +27,7 @@ async def test_increments_include_deletes_acknowledgements_and_created_and_dropp
         await main.streams.append("a", ANY_VERSION, events(3))
         await main.streams.delete("d")
         await main.snapshots.delete("a")
-        generation = main._context.memory.subscriptions["mail"].life
+        generation = main._context.memory.subscriptions["mail"].generation
         await submit(main, Settle("main", "mail", generation, 9, [], []))
         chain.append(await back_up(node, tmp_path / "1", chain[-1]))
         await node.drop_store("second")

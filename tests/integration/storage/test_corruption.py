@@ -40,7 +40,7 @@ async def subscribe(store) -> None:
     definition = Definition("all", b"{}", "beginning")
     made = await submit(store, CreateSubscription("main", "mail", definition, SubscriptionOptions(), []))
     parked = [Parked(at, "s0", "not been acknowledged", 3) for at in (1, 2)]
-    await submit(store, Settle("main", "mail", made.state.life, 9, [12], parked, [], [(11, 1)]))
+    await submit(store, Settle("main", "mail", made.state.generation, 9, [12], parked, [], [(11, 1)]))
 
 
 async def filled(directory, *, drop_journal: bool = False) -> dict:

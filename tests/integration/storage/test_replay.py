@@ -172,9 +172,9 @@ async def do(store: Any, command: Any) -> Any:
 
 
 def for_current_state(store: Any, command: Any) -> Any:
-    """Makes a command valid: sets the subscription's `life`, and drops positions after the store's head."""
+    """Makes a command valid: sets the subscription's `generation`, and drops positions after the store's head."""
     known = store._context.memory.subscriptions.get(command.name)
-    command = structs.replace(command, life=known.life if known else 0)
+    command = structs.replace(command, generation=known.generation if known else 0)
     if isinstance(command, Settle):
         there = [position for position in command.settled if position <= store.head]
         command = structs.replace(command, settled=there)

@@ -23,7 +23,7 @@ from tests.support.fixtures.tokens import add, bearer, revoke
 
 SSE = {"Accept": "text/event-stream"}
 ONE = "/v1/subscriptions/s"
-GIVEN_BACK = ("give_back", "s", ["lease-1", "lease-2"])
+GIVEN_BACK = ("release_leases", "s", ["lease-1", "lease-2"])
 WAITING = {"wait_ms": 60_000}
 
 
@@ -151,7 +151,7 @@ async def test_a_failure_to_give_back_leases_does_not_change_the_response(
     async def refuse(*_: object) -> int:
         raise LeaseExpired("too late")
 
-    monkeypatch.setattr(served.subscriptions, "give_back", refuse)
+    monkeypatch.setattr(served.subscriptions, "release_leases", refuse)
     served.subscriptions.events = [delivered(1, LARGE)]
     budget = served.service.context.response_budget
     with budget.take(budget.free):

@@ -92,7 +92,7 @@ async def test_the_time_of_a_single_node_can_be_set(tmp_path: Path, monkeypatch:
 
 
 def test_a_damaged_time_file_is_ignored(tmp_path: Path) -> None:
-    known = KnownTime(5, "a", told=True, since_ms=7)
+    known = KnownTime(5, "a", from_operator=True, since_ms=7)
     keep_time(tmp_path, "boot", known)
     assert read_time(tmp_path, "boot") == known
     assert read_time(tmp_path, "other") is read_time(tmp_path / "nowhere", "boot") is None

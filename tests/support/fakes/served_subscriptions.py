@@ -156,8 +156,8 @@ class ScriptedSubscriptions:
         self._record("attend", name, consumer, wait_ms)
         return "other"
 
-    async def give_back(self, name: str, leases: Sequence[str]) -> None:
-        self._record("give_back", name, leases)
+    async def release_leases(self, name: str, leases: Sequence[str]) -> None:
+        self._record("release_leases", name, leases)
 
     async def leave(self, name: str, consumer: str) -> None:
         self._record("leave", name, consumer)

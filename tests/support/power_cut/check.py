@@ -11,7 +11,7 @@ import apsw
 
 from shoal.config import Config, StoreConfig
 from shoal.storage.disk.files import RealFiles
-from shoal.storage.disk.generation import places_of
+from shoal.storage.disk.generation import layout_of
 from shoal.storage.engine.engine import Settings
 from shoal.storage.journal.segment import Identity
 from shoal.storage.recovery import Opened, open_storage
@@ -73,7 +73,7 @@ class Problem(AssertionError):
 
 def reopen(data_dir: Path) -> Opened:
     """Recover a data directory with the real files and SQLite's own VFS."""
-    places = places_of(Config(data_dir=data_dir, stores=stores_in(data_dir)))
+    places = layout_of(Config(data_dir=data_dir, stores=stores_in(data_dir)))
     return open_storage(
         RealFiles(),
         places,
@@ -104,9 +104,12 @@ def read_file(connection: apsw.Connection, position: int) -> Found:
     query = "SELECT id, name, version, visible_from, tombstoned, chain FROM stream"
     for number, name, version, visible_from, tombstoned, chain in connection.execute(query):
         deletion = None if tombstoned else deletion_of(connection, number)
-        life_from = None if deletion is None else deletion.life_from
+        recreated_from = None if deletion is None else deletion.recreated_from
         streams[name] = StreamState(
-            version, visible_from, bool(tombstoned), visible_from if life_from is None else life_from
+            version,
+            visible_from,
+            bool(tombstoned),
+            visible_from if recreated_from is None else recreated_from,
         )
         heads[name] = chain
     snapshots = frozenset(

@@ -24,13 +24,13 @@ class StoredEvent(NamedTuple):
 class StreamState(NamedTuple):
     """A stream's last version, its first readable version, and whether it is tombstoned.
 
-    `life_from` is the first version since the last delete; events from there to `visible_from` were removed.
+    `recreated_from` is the first version since the last delete; events from there to `visible_from` were removed.
     """
 
     version: int = -1
     visible_from: int = 0
     tombstoned: bool = False
-    life_from: int = 0
+    recreated_from: int = 0
 
     @property
     def actual(self) -> int:
@@ -157,7 +157,7 @@ class Model:
         same(
             "a snapshot's stream was deleted", stream_id in self.streams and self.actual(stream_id) < 0, False
         )
-        same("a snapshot's version was deleted", version < self._stream(stream_id).life_from, False)
+        same("a snapshot's version was deleted", version < self._stream(stream_id).recreated_from, False)
         self.snapshots[stream_id, version] = data
         self._saved_after[stream_id, version, data] = len(self.events)
         self.note()

@@ -80,7 +80,7 @@ def _first_remove(commit: Callable[[Engine], Report]) -> Callable[[Engine], Repo
 
 def _counts_at_once(make: Callable[[Copy], None]) -> Callable[[Copy], None]:
     def mutant(self: Copy) -> None:
-        write_intent(self._files, self._places, self._planned)
+        write_intent(self._files, self._layout, self._planned)
         make(self)
 
     return mutant

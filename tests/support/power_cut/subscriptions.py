@@ -90,11 +90,13 @@ class SubscriptionsModel:
     def reset(self, response: SubscriptionState, checkpoint: int) -> None:
         """Records a reset, which starts a new generation."""
         before = self.states[response.name]
-        if response.life <= before.life:
-            raise AssertionError(f"generation {response.life} of {response.name} follows {before.life}")
+        if response.generation <= before.generation:
+            raise AssertionError(
+                f"generation {response.generation} of {response.name} follows {before.generation}"
+            )
         self.states[response.name] = structs.replace(
             before,
-            life=response.life,
+            generation=response.generation,
             advanced_us=response.advanced_us,
             checkpoint=checkpoint,
             settled=(),
@@ -205,7 +207,7 @@ class Draws:
         command = Settle(
             self._store,
             known.name,
-            known.life,
+            known.generation,
             checkpoint,
             self._some(beyond, 4),
             [self._parked(at) for at in self._some(range(1, head + 1), 3)],
@@ -229,7 +231,9 @@ class Draws:
 
     def _replay(self, known: SubscriptionState) -> Draw:
         mine = [at for name, at in self._subscriptions.parked if name == known.name]
-        command = ReplayParked(self._store, known.name, known.life, [*self._some(mine, 5), self._position()])
+        command = ReplayParked(
+            self._store, known.name, known.generation, [*self._some(mine, 5), self._position()]
+        )
 
         def accepted(_answer: Any) -> None:
             self._subscriptions.replayed(command)
@@ -240,7 +244,7 @@ class Draws:
     def _extend(self, known: SubscriptionState) -> Draw:
         """Extends leases. The extension is replicated to the other nodes, but is not stored."""
         positions = self._some(range(known.checkpoint + 1, len(self._model.events) + 1), 3)
-        return ExtendLeases(self._store, known.name, known.life, positions), lambda _: None
+        return ExtendLeases(self._store, known.name, known.generation, positions), lambda _: None
 
     def _reset(self, known: SubscriptionState) -> Draw:
         command = ResetSubscription(self._store, known.name, self._start())

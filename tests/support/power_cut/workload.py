@@ -187,7 +187,7 @@ class Workload:
         if not self._repeatable:
             return
         write = self.rng.choice(self._repeatable)
-        deleted = self.model.streams[write.stream_id].life_from - 1
+        deleted = self.model.streams[write.stream_id].recreated_from - 1
         if deleted >= 0 and self.rng.random() < 0.5:
             write = StreamWrite(write.stream_id, write.expected_version, write.events, deleted)
         await self._write(store, [write])

@@ -43,7 +43,7 @@ class Member:
         """Starts a release, and waits until the node accepts requests."""
         await self.run(release).start()
 
-    async def ask(self, path: str) -> Any:
+    async def get_json(self, path: str) -> Any:
         """The JSON body of a GET request, or None if the request fails."""
         with suppress(aiohttp.ClientError, TimeoutError):
             session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S))
@@ -60,8 +60,8 @@ class Member:
     async def lead(self) -> None:
         """Transfers leadership to this node, unless it is already the leader."""
         async with asyncio.timeout(TIMEOUT_S):
-            while (await self.ask("/readyz?leader=true")) is None:
-                leader = (await self.ask("/v1/cluster"))["leader"]
+            while (await self.get_json("/readyz?leader=true")) is None:
+                leader = (await self.get_json("/v1/cluster"))["leader"]
                 if leader not in {None, self.node_id}:
                     await self.change("transfer-leader", self.node_id)
                 await asyncio.sleep(0.02)  # Another process can only be polled.
@@ -137,7 +137,7 @@ async def until_all_are_connected(members: Sequence[Member]) -> None:
     """Waits until each node reports all members as alive, as in `shoal cluster status`."""
     async with asyncio.timeout(TIMEOUT_S):
         while True:
-            views = await asyncio.gather(*(member.ask("/v1/cluster") for member in members))
+            views = await asyncio.gather(*(member.get_json("/v1/cluster") for member in members))
             if all(view is not None and view["quorum"]["alive"] == len(members) for view in views):
                 return
             await asyncio.sleep(0.02)  # Other processes can only be polled.

@@ -48,7 +48,7 @@ class JetStreamCluster:
         replica = self.up[name] = Replica(
             shoald, shoald._cluster, HttpNode(shoald.urls[0], self.session), stack
         )
-        await until(lambda: not ready or replica.node.obstacle() is None, poll_s=0.005)
+        await until(lambda: not ready or replica.node.why_unavailable() is None, poll_s=0.005)
         return replica
 
     async def grow(self, count: int, **values: Any) -> list[Replica]:

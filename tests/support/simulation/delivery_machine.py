@@ -49,14 +49,14 @@ class ConsumersMachine(RuleBasedStateMachine):
         self.ever_settled: set[int] = set()
         self.first_deliveries: list[int] = []
         self.proposal_in_flight: Any = None
-        self._lead(Delivery(self.replica.state, 1), suspects_through=0)
+        self._lead(Delivery(self.replica.state, 1), maybe_poison_through=0)
         self.append(["a", "b", None, "a", "c", "a", "b"])
         self.enter("ann", rests=False)
 
-    def _lead(self, delivery: Delivery, *, suspects_through: int) -> None:
+    def _lead(self, delivery: Delivery, *, maybe_poison_through: int) -> None:
         self.delivery = delivery
         self.leader = Leader(delivery.options)
-        self.suspects_through = self.suspect_replays_through = suspects_through
+        self.maybe_poison_through = self.maybe_poison_replays_through = maybe_poison_through
         self.leader.now_ms = self.now_ms
         self.early: set[int] = set()
         self.extended: dict[int, int] = {}
@@ -112,7 +112,7 @@ class ConsumersMachine(RuleBasedStateMachine):
         self.early = {position for position in self.early if position > scanned}
 
     def _admit(self, event: Event) -> None:
-        event.suspect = event.position <= self.suspects_through
+        event.maybe_poison = event.position <= self.maybe_poison_through
         event.failures = dict(self.replica.state.attempts).get(event.position, 0)
         parked = [at for at in self._parked_here() if dict(self.log)[at] == event.stream_id]
         self.leader.events[event.position] = event
@@ -120,7 +120,7 @@ class ConsumersMachine(RuleBasedStateMachine):
             self.leader.settle(event)
         elif self.leader.options.ordered and parked:
             self.leader.park(event)
-        elif event.suspect and event.failures > self.leader.options.max_retries:
+        elif event.maybe_poison and event.failures > self.leader.options.max_retries:
             self.leader.put_aside(event)
         else:
             self._keep_extension(event)
@@ -148,7 +148,7 @@ class ConsumersMachine(RuleBasedStateMachine):
         for position, stream_id, failures in replaying:
             if position not in self.leader.events:
                 event = Event(position, stream_id, failures=failures, replay=True, again=True)
-                event.suspect = position <= self.suspect_replays_through
+                event.maybe_poison = position <= self.maybe_poison_replays_through
                 self.leader.events[position] = event
                 if self.leader.options.ordered and stream_id in self.leader.stopped:
                     self.leader.park(event)
@@ -214,7 +214,7 @@ class ConsumersMachine(RuleBasedStateMachine):
     def _lease_status(self, lease: Lease) -> str:
         """Returns "held", "early", "settled" or "expired"."""
         event = self.leader.events.get(lease.position)
-        if lease.life != self.delivery.life:
+        if lease.generation != self.delivery.generation:
             return "expired"
         if event is None:
             settled = (

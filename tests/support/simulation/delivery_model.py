@@ -34,7 +34,7 @@ class Event:
     done: str = ""
     failures: int = 0
     replay: bool = False
-    suspect: bool = False
+    maybe_poison: bool = False
     again: bool = False
     taken: bool = False
     aside: bool = False
@@ -82,7 +82,7 @@ class Leader:
         return [event for event in self.open() if not event.lease]
 
     def alone(self, event: Event) -> bool:
-        return event.suspect and (event.failures > 0 or self.options.max_retries == 0)
+        return event.maybe_poison and (event.failures > 0 or self.options.max_retries == 0)
 
     def is_active(self, consumer: str) -> bool:
         first = self.consumers[:1] if self.options.strategy == "single" else self.consumers

@@ -27,7 +27,7 @@ from shoal.raft.messages import Entry
 from shoal.storage.journal.segment import Identity
 from shoal.storage.tables.deletions_db import DELETION_COLUMNS
 from shoal.store.common.ports import Proposed
-from shoal.testing.history import History, Placed
+from shoal.testing.history import History, HistoryEvent
 from shoal.testing.history_checks import check
 from shoal.testing.power_cut import scratch_root
 from shoal.testing.sim_loop import SimLoop, Stuck, virtual_time
@@ -278,7 +278,7 @@ class Simulation:
         commits = {node.node.driver.commit_index if node.node else -2 for node in self.nodes}
         return indexes == commits and len(indexes) == 1
 
-    async def _everything(self, host: SimNode) -> list[Placed]:
+    async def _everything(self, host: SimNode) -> list[HistoryEvent]:
         async def read(node: Node) -> list[Any]:
             events: list[Any] = []
             while True:

@@ -21,7 +21,7 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.node.node import Node
-from shoal.testing.history import Operation, Placed, placed
+from shoal.testing.history import HistoryEvent, Operation, placed
 from shoal.testing.sim_loop import SimLoop, SimProcess
 from shoal.testing.sim_network import SimNetwork
 from shoal.testing.sim_node import SimNode
@@ -141,7 +141,7 @@ class Client:
         return outcome == "applied"
 
     async def _append(self, host: SimNode, stream: str, expected: int, new: list[NewEvent]) -> str:
-        sent = tuple(Placed(stream, str(e.event_id), msgspec.json.encode(e.data).decode()) for e in new)
+        sent = tuple(HistoryEvent(stream, str(e.event_id), msgspec.json.encode(e.data).decode()) for e in new)
         facts: dict[str, Any] = {"kind": "append", "stream_id": stream, "expected_version": expected}
         try:
             response, process = await self._record_call(
@@ -246,9 +246,11 @@ def _response_fields(operation: Operation, response: Any) -> dict[str, Any]:
     return {}
 
 
-def place_of(event: Event) -> Placed:
+def place_of(event: Event) -> HistoryEvent:
     """Converts an event to its form in a history."""
-    return Placed(event.stream_id, event.event_id, event.data_raw.decode(), event.version, event.position)
+    return HistoryEvent(
+        event.stream_id, event.event_id, event.data_raw.decode(), event.version, event.position
+    )
 
 
 def _shown(operation: Operation) -> str:

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from shoal.client import RetryPolicy, small_post
-from shoal.client.http_request import HttpExchange, Outgoing, SendState
+from shoal.client.http_request import HttpExchange, HttpRequest, SendState
 from shoal.errors import OutcomeUnknown, ShuttingDown, Timeout, TooBusy
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fakes.tcp_server import tcp_server
@@ -188,7 +188,7 @@ async def test_closing_the_client_ends_the_append_in_flight(clients):
 
 
 async def test_a_request_that_is_continued_is_not_sent_again_and_times_out():
-    exchange, outgoing, sending = HttpExchange(None), Outgoing("POST", "/", body=b"{}"), SendState()
+    exchange, outgoing, sending = HttpExchange(None), HttpRequest("POST", "/", body=b"{}"), SendState()
     async with raw_node([stored(0)], []) as node:
         await exchange.send(node.url, outgoing, 60_000, 60_000)
         assert await exchange.try_post(node.url, outgoing, 10, sending) is None
@@ -226,6 +226,6 @@ async def test_a_line_break_in_a_header_is_never_sent(token, history):
     exchange = HttpExchange(token)
     async with raw_node([stored(0)]) as node:
         with pytest.raises(ValueError, match="header"):
-            await exchange.send(node.url, Outgoing("POST", "/", body=b"{}", history=history), 5_000, 5_000)
+            await exchange.send(node.url, HttpRequest("POST", "/", body=b"{}", history=history), 5_000, 5_000)
         await exchange.close()
     assert not node.requests

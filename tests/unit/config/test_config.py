@@ -174,7 +174,7 @@ class TestSources:
         assert SAMPLES[path][2] != value_at(Config(), path)
 
     @pytest.mark.parametrize(
-        ("given", "begins_with"),
+        ("given", "initial_cluster_size"),
         [
             ({}, 1),
             ({"seeds": ["a:1"]}, 0),
@@ -184,10 +184,10 @@ class TestSources:
         ],
     )
     def test_a_node_with_seeds_or_a_join_token_bootstraps_only_if_configured_to(
-        self, given: dict[str, Any], begins_with: int
+        self, given: dict[str, Any], initial_cluster_size: int
     ) -> None:
         values = {"mode": "cluster", "discovery.methods": ["static"], "tls_dir": "tls", **given}
-        assert load(values, {}, None).begins_with == begins_with
+        assert load(values, {}, None).initial_cluster_size == initial_cluster_size
 
     def test_nothing_given_is_the_default(self) -> None:
         assert load({}, {}, None) == load({}, {}, "") == Config()

@@ -86,7 +86,9 @@ def test_a_summary_has_count_lowest_highest_sum_and_last() -> None:
 
 @pytest.mark.parametrize("temperatures", [None, 21.5, "warm", ["cpu"]])
 def test_invalid_values_are_skipped(temperatures: object) -> None:
-    data = summarised([{"cpu_percent": "much", "network_sent_bytes": 7, "temperatures_celsius": temperatures}])
+    data = summarised(
+        [{"cpu_percent": "much", "network_sent_bytes": 7, "temperatures_celsius": temperatures}]
+    )
     assert data == {"measurements": {"$sum": 1}}
 
 

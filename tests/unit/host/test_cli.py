@@ -26,10 +26,10 @@ from shoal_host.arguments.options import Target
 from shoal_host.group import COMMANDS as TOP_COMMANDS
 from shoal_host.group import SECTIONS
 from shoal_host.local.children import Child
-from shoal_host.local.node import Died, require_free
+from shoal_host.local.node import ProcessExited, require_free
 from shoal_host.terminal.exits import exit_code, one_line
 from shoal_host.terminal.output import print_json
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.reading_line import human_bytes, reading_line
 from tests.support.fixtures.cli import COMMANDS, Recorder, run
 
@@ -395,7 +395,7 @@ def test_a_port_in_use_is_refused_with_a_suggestion() -> None:
 
 def test_progress_is_not_shown_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     timestamps = iter([0.0, 5.0, 6.0])
-    with LongWork("reading", monotonic=lambda: next(timestamps)) as work:
+    with ProgressBar("reading", monotonic=lambda: next(timestamps)) as work:
         work.advance(3)
         work.advance(4)
     assert work.done == 7
@@ -439,7 +439,7 @@ async def test_a_child_that_ignores_sigterm_is_killed() -> None:
 
 async def test_a_child_that_dies_is_reported_with_its_last_output() -> None:
     child = await Child.start("node", ["-c", "import sys; sys.exit('journal is damaged')"], on_output=str)
-    error = Died(child, await child.ended())
+    error = ProcessExited(child, await child.ended())
     assert str(error) == "node ended with exit code 1; its last output:\n  journal is damaged"
 
 

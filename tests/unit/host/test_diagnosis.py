@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from shoal.errors import Forbidden, ShoalError, Unauthorized, Unreachable
-from shoal_host.admin.cluster_client import Asked
+from shoal_host.admin.cluster_client import NodeResponse
 from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, member_rows
 
 
@@ -47,8 +47,8 @@ def view(name: str = "n1", **values: Any) -> dict[str, Any]:
     } | values
 
 
-def responses(*found: dict[str, Any]) -> list[Asked]:
-    return [Asked(f"http://{each['node_id']}:4589", each) for each in found]
+def responses(*found: dict[str, Any]) -> list[NodeResponse]:
+    return [NodeResponse(f"http://{each['node_id']}:4589", each) for each in found]
 
 
 def findings(*found: dict[str, Any]) -> list[tuple[str, str, str]]:
@@ -145,7 +145,7 @@ def test_no_node_waits_to_be_added_before_bootstrap() -> None:
 @pytest.mark.parametrize("error", [Unauthorized("who are you"), Forbidden("not for you")])
 def test_a_refused_token_is_not_a_network_problem(error: ShoalError) -> None:
     for others in ((), responses(view())):
-        found = diagnose([*others, Asked("http://n9", error=error)])
+        found = diagnose([*others, NodeResponse("http://n9", error=error)])
         assert any("pass a token" in finding.remedy for finding in found)
 
 
@@ -166,7 +166,7 @@ def test_nodes_of_two_clusters_are_not_mixed_up() -> None:
 
 def test_a_url_that_does_not_respond_is_a_finding() -> None:
     found = diagnose(
-        [*responses(view()), Asked("http://x:1", error=Unreachable("no answer from http://x:1"))]
+        [*responses(view()), NodeResponse("http://x:1", error=Unreachable("no answer from http://x:1"))]
     )
     assert "no answer from http://x:1" in found[0].what
 

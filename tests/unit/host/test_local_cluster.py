@@ -24,7 +24,7 @@ from shoal_host.local.cluster_layout import (
     places_in,
     shoald_options,
 )
-from shoal_host.local.node import Died
+from shoal_host.local.node import ProcessExited
 from tests.support.fixtures.cli import run
 
 TIMEOUT_S = 40
@@ -103,7 +103,7 @@ async def test_all_nodes_are_stopped_if_one_cannot_start(tmp_path) -> None:
         return ["--mode", "nonsense"] if place.node_id == "n2" else standalone_options(place, places)
 
     cluster = LocalCluster(places, lambda _line: None, options)
-    with pytest.raises(Died, match="n2 ended with exit code 2"):
+    with pytest.raises(ProcessExited, match="n2 ended with exit code 2"):
         await cluster.start()
     await cluster.stop()
     me = psutil.Process()

@@ -12,7 +12,6 @@ from shoal.security.authority import CA_KEY_FILE, copy_authority, create_authori
 from shoal.security.certificates import (
     CertificateError,
     check_issued,
-    check_vouched,
     cluster_of,
     fingerprint,
     make_ca,
@@ -21,8 +20,9 @@ from shoal.security.certificates import (
     root_of_key,
     roots,
     sign,
+    sign_statement,
     subject_of,
-    vouch,
+    verify_statement,
 )
 from shoal.security.identity import CA_FILE, CERTIFICATE_FILE, KEY_FILE, NEXT_KEY_FILE, issue, load_identity
 
@@ -67,8 +67,8 @@ class TestVouching:
     """A statement signed with the authority's key."""
 
     def test_a_signature_is_valid_only_for_its_statement_and_authority(self) -> None:
-        signature = vouch(OLD, b"statement")
-        check_vouched(OLD.certificate, b"statement", signature)
+        signature = sign_statement(OLD, b"statement")
+        verify_statement(OLD.certificate, b"statement", signature)
         for root, statement, signed in (
             (NEW.certificate, b"statement", signature),
             (OLD.certificate, b"another", signature),
@@ -76,7 +76,7 @@ class TestVouching:
             (OLD.certificate, b"statement", bytes(64)),
         ):
             with pytest.raises(CertificateError, match="has not signed"):
-                check_vouched(root, statement, signed)
+                verify_statement(root, statement, signed)
 
 
 class TestOnDisk:

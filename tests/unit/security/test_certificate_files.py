@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from shoal.client.http_request import trusting
+from shoal.client.http_request import tls_context_for
 from shoal.errors import ConfigError
 from shoal.http.tls import load_certificate
 from tests.support.fixtures.enrolment import make_authority
@@ -37,20 +37,20 @@ def saved(authority: Path, place: Path, save: Callable[[str], bytes]) -> tuple[P
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_an_authority_is_read_however_it_is_saved(authority: Path, tmp_path: Path, end: str) -> None:
     file, _ = saved(authority, tmp_path, lambda text: f"\ufeffKüche\n{text}".replace("\n", end).encode())
-    assert len(trusting(file).get_ca_certs()) == 1
+    assert len(tls_context_for(file).get_ca_certs()) == 1
 
 
 @pytest.mark.parametrize("text", ["", "nothing\n"])
 def test_a_file_without_authorities_does_not_fall_back_to_the_system_ones(tmp_path: Path, text: str) -> None:
     (tmp_path / "ca.pem").write_text(text)
     with pytest.raises(ConfigError, match="no PEM certificates"):
-        trusting(tmp_path / "ca.pem")
+        tls_context_for(tmp_path / "ca.pem")
 
 
 def test_another_encoding_is_named(authority: Path, tmp_path: Path) -> None:
     files = saved(authority, tmp_path, lambda text: text.encode("utf-16"))
     with pytest.raises(ConfigError, match="line 1 is UTF-16: save the file as UTF-8"):
-        trusting(files[0])
+        tls_context_for(files[0])
     with pytest.raises(ConfigError, match=r"ca\.pem: line 1 is UTF-16: save the file as UTF-8"):
         load_certificate(*files)
 

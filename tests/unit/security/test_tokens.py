@@ -183,11 +183,11 @@ def test_a_change_is_on_the_disk_when_it_returns(tmp_path: Path, monkeypatch: py
 
 def test_tokens_are_required_once_the_first_one_is_created(tmp_path: Path) -> None:
     file = TokenFile(tmp_path)
-    assert not file.guards()
+    assert not file.requires_token()
     file.add("read")
-    assert file.guards()
+    assert file.requires_token()
     file.remove(file.tokens()[0].id)
-    assert (file.tokens(), file.guards()) == ((), True)
+    assert (file.tokens(), file.requires_token()) == ((), True)
 
 
 @pytest.mark.parametrize("text", ["a\nb", "a\0b", "t\u00f6ken", "\udcff"])

@@ -45,7 +45,7 @@ def test_a_record_with_wrong_format_arguments_does_not_raise(capfd) -> None:
 def test_a_process_whose_stderr_is_full_continues_and_keeps_its_exit_code() -> None:
     code = (
         "import sys; from shoal.system.safe_output import *; print_line('a'); print_line('b', sys.stdout);"
-        "forget_unprinted(); sys.exit(3)"
+        "flush_or_discard(); sys.exit(3)"
     )
     with Path("/dev/full").open("wb") as full:
         ended = subprocess.run([sys.executable, "-c", code], stdout=full, stderr=full, check=False)

@@ -10,7 +10,7 @@ import pytest
 from shoal.server import log_lines
 from shoal.server.log_lines import PrintingHandler
 from shoal.system import log_rate_limit
-from shoal.system.log_rate_limit import CALM_S, QUIET_S, REMEMBERED_MAX, LogRateLimiter
+from shoal.system.log_rate_limit import ENDED_AFTER_S, QUIET_S, REMEMBERED_MAX, LogRateLimiter
 
 
 class Log:
@@ -56,12 +56,12 @@ def test_the_last_suppressed_line_is_printed_after_a_quiet_period() -> None:
         log.now_s += 1
         log.emit(f"up {second}")
         log.emit(f"down {second}")
-    assert log.repeats.leaves_out
-    assert log.repeats.calm() == []
-    log.now_s += CALM_S
-    assert log.repeats.calm() == [("up 19", 16), ("down 19", 16)]
-    assert not log.repeats.leaves_out
-    assert log.repeats.calm() == []
+    assert log.repeats.has_suppressed
+    assert log.repeats.take_ended() == []
+    log.now_s += ENDED_AFTER_S
+    assert log.repeats.take_ended() == [("up 19", 16), ("down 19", 16)]
+    assert not log.repeats.has_suppressed
+    assert log.repeats.take_ended() == []
 
 
 def test_names_that_contain_digits_are_distinguished() -> None:
@@ -93,8 +93,8 @@ def test_the_handler_suppresses_repeated_lines_except_at_debug_level(capfd) -> N
 
 
 def test_the_handler_prints_the_last_suppressed_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_rate_limit, "CALM_S", 0.05)
-    monkeypatch.setattr(log_lines, "CALM_S", 0.05)
+    monkeypatch.setattr(log_rate_limit, "ENDED_AFTER_S", 0.05)
+    monkeypatch.setattr(log_lines, "ENDED_AFTER_S", 0.05)
     reading, writing = os.pipe()
     monkeypatch.setattr(PrintingHandler.put, "__defaults__", (writing,))
     handler = PrintingHandler()

@@ -7,7 +7,7 @@ import time
 import msgspec
 import pytest
 
-from shoal.testing.history import History, Operation, Placed, placed
+from shoal.testing.history import History, HistoryEvent, Operation, placed
 from shoal.testing.history_checks import (
     check,
     check_expected,
@@ -51,10 +51,10 @@ def test_an_acknowledged_event_that_is_gone_is_lost() -> None:
 @pytest.mark.parametrize(
     ("kept", "what"),
     [
-        (Placed("s", "a", "x", 1, 1), "version 0, is version 1 now"),
-        (Placed("s", "a", "x", 0, 2), "position 1, is position 2 now"),
-        (Placed("s", "a", "y", 0, 1), "content 'x', is content 'y' now"),
-        (Placed("t", "a", "x", 0, 1), "stream_id 's', is stream_id 't' now"),
+        (HistoryEvent("s", "a", "x", 1, 1), "version 0, is version 1 now"),
+        (HistoryEvent("s", "a", "x", 0, 2), "position 1, is position 2 now"),
+        (HistoryEvent("s", "a", "y", 0, 1), "content 'x', is content 'y' now"),
+        (HistoryEvent("t", "a", "x", 0, 1), "stream_id 's', is stream_id 't' now"),
     ],
 )
 def test_an_acknowledged_event_keeps_its_place_and_content(kept, what) -> None:
@@ -97,7 +97,7 @@ def test_an_event_that_nobody_sent_is_found() -> None:
 
 
 def test_an_append_with_unknown_outcome_has_the_content_that_was_sent() -> None:
-    final = [Placed("s", "a", "other", 0, 1)]
+    final = [HistoryEvent("s", "a", "other", 0, 1)]
     (found,) = violations(check_unique, [append(1, 0, None, ("a",), outcome="unknown")], final)
     assert "other content" in found
 
@@ -252,7 +252,7 @@ def test_events_that_a_deletion_may_have_removed_are_not_reported_as_lost() -> N
 
 
 def test_a_batch_is_placed_from_its_last_position() -> None:
-    sent = (Placed("s", "a"), Placed("s", "b"))
+    sent = (HistoryEvent("s", "a"), HistoryEvent("s", "b"))
     assert [(event.version, event.position) for event in placed(sent, 3, 9)] == [(3, 8), (4, 9)]
 
 

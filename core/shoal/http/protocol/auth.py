@@ -34,7 +34,7 @@ class Tokens(Protocol):
     def tokens(self) -> Sequence[Token]:
         """Read all tokens."""
 
-    def guards(self) -> bool:
+    def requires_token(self) -> bool:
         """Whether requests need a token. This stays true when the last token is revoked."""
 
 
@@ -128,7 +128,7 @@ class Authenticator:
         self._loaded = False
         self._loading: asyncio.Future[None] | None = None
         self._refusal: ShoalError | None = None
-        self.obstacle: Callable[[], ShoalError | None] = lambda: None
+        self.why_unavailable: Callable[[], ShoalError | None] = lambda: None
         """Returns the error with which to refuse all requests until the node has received its cluster's tokens."""
 
     async def allows_anyone(self) -> bool:
@@ -181,7 +181,7 @@ class Authenticator:
 
     async def refresh(self) -> None:
         """Reload the tokens. Concurrent callers share a single read."""
-        if (obstacle := self.obstacle()) is not None:
+        if (obstacle := self.why_unavailable()) is not None:
             self._refusal = obstacle  # the cache stays stale, so the next request asks again
             return
         if self._loading is None:
@@ -207,7 +207,7 @@ class Authenticator:
 
         The order of the two reads matters: if the first token is created between them, requests are refused.
         """
-        return self._source.tokens(), self._source.guards()
+        return self._source.tokens(), self._source.requires_token()
 
     async def wait_revoked(self, access: Access) -> None:
         """Wait until the access that `authorize_cached` granted is revoked."""

@@ -170,7 +170,7 @@ class ServedCluster(Protocol):
     def view(self) -> dict[str, Any]:
         """The body of `GET /v1/cluster`."""
 
-    def obstacle(self) -> Unavailable | None:
+    def why_unavailable(self) -> Unavailable | None:
         """Return an error that says why the node cannot serve requests and what to do, or None if the node is ready."""
 
     @property

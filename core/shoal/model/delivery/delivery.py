@@ -38,7 +38,7 @@ class Delivery:
     """The leader's record of which events of a subscription are ready, leased or waiting for a retry.
 
     - `blocked` maps each stream of an ordered subscription to its number of parked events.
-    - Events up to position `suspects_through` are *suspect*: one of them may have crashed the previous leader.
+    - Any event up to position `maybe_poison_through` may be a poison event that crashed the previous leader.
     - `extended` maps positions to the deadlines of leases that were extended under an earlier leader.
     """
 
@@ -47,7 +47,7 @@ class Delivery:
         state: SubscriptionState,
         term: int,
         *,
-        suspects_through: int = 0,
+        maybe_poison_through: int = 0,
         blocked: Mapping[str, int] | None = None,
         extended: Mapping[int, int] | None = None,
         consumers: Consumers | None = None,
@@ -66,17 +66,17 @@ class Delivery:
         self._ready_queues = ReadyQueues(self.options)
         self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
         self._ranges = LeasedRanges()
-        self._checks = LeaseChecks(term, state.life, self._window, self._changes)
+        self._checks = LeaseChecks(term, state.generation, self._window, self._changes)
         self._parked = ParkedStreams(blocked or {})
-        self.life = state.life
+        self.generation = state.generation
         self.delivered = 0
         self.redeliveries = 0
-        self.blocked_by_suspect = False
+        self.blocked_by_isolation = False
         """Whether the last `lease` call returned nothing because a possible poison event must be delivered alone."""
         self._term = term
         self._failures = dict(state.attempts)
-        self._suspects_through = self._suspect_replays_through = suspects_through
-        self._suspects = max(0, self.options.max_in_flight + AHEAD_ITEMS - len(state.settled))
+        self._maybe_poison_through = self._maybe_poison_replays_through = maybe_poison_through
+        self._maybe_poison_left = max(0, self.options.max_in_flight + AHEAD_ITEMS - len(state.settled))
         self.last_expired: Item | None = None
         """The last event whose lease expired, so that the caller can report it."""
         self._isolated: Item | None = None
@@ -176,8 +176,8 @@ class Delivery:
             or self._changes.settling
             or self._ranges.size
             or self._parked.skipping
-            or (self._suspects and self.scanned < self._suspects_through)
-            or any(item.taken or item.suspect or item.state == WAITING for item in self._window)
+            or (self._maybe_poison_left and self.scanned < self._maybe_poison_through)
+            or any(item.taken or item.maybe_poison or item.state == WAITING for item in self._window)
         )
 
     # -- taking events in ------------------------------------------------------------------------
@@ -199,7 +199,7 @@ class Delivery:
         item = self._admit(row)
         if self.options.ordered and self._parked.blocks(item.stream_id):
             self._park(item, BEHIND_PARKED, joins=self._parked.joins(item.stream_id))
-        elif item.suspect and item.failures > self.options.max_retries:
+        elif item.maybe_poison and item.failures > self.options.max_retries:
             self._park_stream_from(item, NODE_STOPPED)
         else:
             item.row = row
@@ -215,9 +215,9 @@ class Delivery:
     def _admit(self, row: Row) -> Item:
         failures = self._failures.pop(row[POSITION], 0) if self._failures else 0
         item = Item(row[POSITION], row[STREAM_ID], row[VERSION], failures)
-        if self._suspects and item.position <= self._suspects_through:
-            self._suspects -= 1
-            item.suspect = True
+        if self._maybe_poison_left and item.position <= self._maybe_poison_through:
+            self._maybe_poison_left -= 1
+            item.maybe_poison = True
         self._add(item)
         return item
 
@@ -228,7 +228,7 @@ class Delivery:
             if known is None:
                 item = Item(position, stream_id, -1, failures)
                 item.replay = True
-                item.suspect = position <= self._suspect_replays_through
+                item.maybe_poison = position <= self._maybe_poison_replays_through
                 self._add(item)
                 self._honour_extension(item)
             elif known.state == SETTLING:
@@ -237,7 +237,7 @@ class Delivery:
     def replay(self) -> None:
         """Request a replay of parked events, even in streams where an earlier replay failed and stopped."""
         self.replays_wanted = True
-        self._suspect_replays_through = 0
+        self._maybe_poison_replays_through = 0
         self._parked.resume()
 
     def free_rows(self) -> None:
@@ -251,8 +251,8 @@ class Delivery:
 
     def lease(self, consumer: str, count: int, now_ms: int) -> list[Item]:
         """Lease up to `count` ready events to a consumer. An unregistered or inactive consumer receives none."""
-        self.blocked_by_suspect = self._isolated is not None and self._isolated.state == LEASED
-        if self.blocked_by_suspect or not self.consumers.may_lease(consumer, self.options):
+        self.blocked_by_isolation = self._isolated is not None and self._isolated.state == LEASED
+        if self.blocked_by_isolation or not self.consumers.may_lease(consumer, self.options):
             return []
         self._now_ms = now_ms
         grant = self.consumers.grant(consumer)
@@ -267,8 +267,8 @@ class Delivery:
                 break
             if item.pending_failure and self._count_failure(item):
                 continue
-            if item.suspect and self.in_flight and self._needs_isolation(item):
-                self.blocked_by_suspect = not taken
+            if item.maybe_poison and self.in_flight and self._needs_isolation(item):
+                self.blocked_by_isolation = not taken
                 break  # this event may have crashed a node, and later events must not overtake it
             self._take(item, grant)
             taken.append(item)
@@ -290,14 +290,14 @@ class Delivery:
             or (options.strategy != "single" and self.consumers.count > 1)
             or self.consumers.grant(consumer).late
             or any((self._changes.early, self._changes.settled, self._failures, self._extended))
-            or (self._suspects and rows[0][POSITION] <= self._suspects_through)
+            or (self._maybe_poison_left and rows[0][POSITION] <= self._maybe_poison_through)
             or (options.ordered and any(self._parked.blocks(row[STREAM_ID]) for row in rows))
         ):
             return []
-        tokens = first_tokens(self._term, self.life, rows)
+        tokens = first_tokens(self._term, self.generation, rows)
         grant, due_ms = self.consumers.grant(consumer), now_ms + options.ack_timeout_ms
         self.consumers.add_leases(consumer, self._ranges.lease(rows, tokens, grant, due_ms))
-        self._now_ms, self._highest, self.blocked_by_suspect = now_ms, rows[-1][POSITION], False
+        self._now_ms, self._highest, self.blocked_by_isolation = now_ms, rows[-1][POSITION], False
         self.in_flight += len(rows)
         self.delivered += len(rows)
         return tokens
@@ -320,7 +320,7 @@ class Delivery:
 
     def _needs_isolation(self, item: Item) -> bool:
         """Whether to send the event alone because it may crash the node. A crash then counts against no other event."""
-        return item.suspect and (item.failures > 0 or not self.options.max_retries)
+        return item.maybe_poison and (item.failures > 0 or not self.options.max_retries)
 
     def _count_failure(self, item: Item) -> bool:
         """Count the failure noted in `item.pending_failure`. Return whether that used up the retries and parked it."""
@@ -340,7 +340,7 @@ class Delivery:
         self._lease(item, grant)
         if not item.replay and item.position > self._highest:
             self._highest = item.position
-        if item.suspect:
+        if item.maybe_poison:
             self._record(item, item.failures + 1, NODE_STOPPED, replaying=False)
             if self._needs_isolation(item):
                 self._isolated = item
@@ -355,11 +355,11 @@ class Delivery:
 
     def must_record(self, items: Iterable[Item]) -> bool:
         """Whether the delivery attempt must be stored before sending, because one of the events may crash the node."""
-        return any(item.suspect for item in items)
+        return any(item.maybe_poison for item in items)
 
     def lease_of(self, item: Item) -> Lease:
         """The lease under which the item is delivered."""
-        return Lease(self._term, self.life, item.position, item.attempt)
+        return Lease(self._term, self.generation, item.position, item.attempt)
 
     def return_leases(self, leases: Iterable[Lease]) -> None:
         """Make the events of these leases ready again. Leases that are no longer current are ignored."""
@@ -633,7 +633,7 @@ class Delivery:
             if item.state == LEASED:
                 self._withdraw(item)
                 self._ready_queues.add_redelivery(item)
-                if item.suspect:
+                if item.maybe_poison:
                     self._record(item, item.failures, "is delivered again", replaying=True)
 
     def _release_later_events(self, item: Item) -> None:

@@ -13,9 +13,9 @@ from shoal.model.delivery.window import NO_GRANT, SETTLING, Item, Window
 class LeaseChecks:
     """Checks leases against the window of the leader of `term`. Changes nothing."""
 
-    def __init__(self, term: int, life: int, window: Window, changes: UnreplicatedChanges) -> None:
+    def __init__(self, term: int, generation: int, window: Window, changes: UnreplicatedChanges) -> None:
         self._term = term
-        self._life = life
+        self._generation = generation
         self._window = window
         self._changes = changes
 
@@ -54,7 +54,7 @@ class LeaseChecks:
                 held[lease.position] = item
             elif item is None and self._is_early(lease, scanned) and len(early) < capacity:
                 early.add(lease.position)
-            elif lease.life != self._life or not self.is_settled(lease.position):
+            elif lease.generation != self._generation or not self.is_settled(lease.position):
                 late.append(lease)
         if late:
             raise expired(late)
@@ -65,12 +65,16 @@ class LeaseChecks:
 
         A lease from an earlier leader is valid as long as this leader has not delivered the event.
         """
-        if lease.life != self._life:
+        if lease.generation != self._generation:
             return False
         if lease.term == self._term:
             return item.since <= lease.attempt <= item.attempt
         return item.grant is NO_GRANT
 
     def _is_early(self, lease: Lease, scanned: int) -> bool:
-        known = lease.life != self._life or lease.position <= scanned or self.is_settled(lease.position)
+        known = (
+            lease.generation != self._generation
+            or lease.position <= scanned
+            or self.is_settled(lease.position)
+        )
         return lease.term < self._term and not known

@@ -1,6 +1,6 @@
 """Lease tokens, each of which identifies one delivery of one event.
 
-A token is four hexadecimal numbers: the leader's term, `life` (which changes when the subscription is reset), the
+A token is four hexadecimal numbers: the leader's term, `generation` (which changes when the subscription is reset), the
 position and the attempt. It is not a secret: anyone with access to the subscription may acknowledge its events.
 """
 
@@ -20,19 +20,19 @@ class Lease(NamedTuple):
     """One delivery of one event."""
 
     term: int
-    life: int
+    generation: int
     position: int
     attempt: int
 
     @property
     def token(self) -> str:
         """The lease encoded as a string, which is sent to consumers."""
-        return f"{self.term:x}-{self.life:x}-{self.position:x}-{self.attempt:x}"
+        return f"{self.term:x}-{self.generation:x}-{self.position:x}-{self.attempt:x}"
 
 
-def first_tokens(term: int, life: int, rows: Iterable[Row]) -> list[str]:
+def first_tokens(term: int, generation: int, rows: Iterable[Row]) -> list[str]:
     """Return `Lease.token` for the first delivery of each row's event."""
-    start = f"{term:x}-{life:x}-"
+    start = f"{term:x}-{generation:x}-"
     return [f"{start}{hex(row[POSITION])[2:]}-1" for row in rows]  # noqa: FURB116 - `hex` is faster than a format
 
 
@@ -44,8 +44,8 @@ def read_lease(token: object, pointer: str = "leases") -> Lease:
             f"{token!r:.100} is not a valid lease: send the token exactly as it was delivered",
             pointer=pointer,
         )
-    term, life, position, attempt = found.groups()
-    return Lease(int(term, 16), int(life, 16), int(position, 16), int(attempt, 16))
+    term, generation, position, attempt = found.groups()
+    return Lease(int(term, 16), int(generation, 16), int(position, 16), int(attempt, 16))
 
 
 def expired(leases: Iterable[Lease]) -> LeaseExpired:

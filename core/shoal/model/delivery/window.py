@@ -70,7 +70,7 @@ class Item:
     - `queued`: the event is in the redelivery queue.
     - `replay`: the event is parked and is being redelivered. It does not hold back the checkpoint.
     - `stored`: the event is not a replay, but may be stored as parked.
-    - `suspect`: the event may have been in flight when a node crashed, and so may be a poison event.
+    - `maybe_poison`: the event may have been in flight when a node crashed, and so may be a poison event.
     """
 
     __slots__ = (
@@ -81,6 +81,7 @@ class Item:
         "due_ms",
         "failures",
         "grant",
+        "maybe_poison",
         "nacked",
         "pending_failure",
         "position",
@@ -93,7 +94,6 @@ class Item:
         "state",
         "stored",
         "stream_id",
-        "suspect",
         "taken",
         "version",
     )
@@ -116,7 +116,7 @@ class Item:
         self.sent = False
         self.replay = False
         self.stored = False
-        self.suspect = False
+        self.maybe_poison = False
         self.queued = False
         self.call = 0
         self.before: Item | None = None

@@ -247,7 +247,7 @@ class Settle(_Logged, frozen=True, tag=10):
 
     store: str
     name: str
-    life: int
+    generation: int
     checkpoint: int
     settled: list[int] = []
     park: list[Parked] = []
@@ -260,7 +260,7 @@ class ReplayParked(_Logged, frozen=True, tag=11):
 
     store: str
     name: str
-    life: int
+    generation: int
     positions: list[int]
 
 
@@ -294,7 +294,7 @@ class ExtendLeases(_Logged, frozen=True, tag=15):
 
     store: str
     name: str
-    life: int
+    generation: int
     positions: list[int]
 
 

@@ -23,14 +23,14 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
 
     - `total` is the value of that counter just after this removal.
     - `known_from` is the first version whose id had not expired at the time of this removal.
-    - `life_from` is the first version after the stream's latest delete. It is set only for a cut.
+    - `recreated_from` is the first version after the stream's latest delete. It is set only for a cut.
     - `uncounted` is the counter's value just before the oldest unexpired id was removed. It is set only for a cut.
     """
 
     epoch_us: int
     total: int
     known_from: int
-    life_from: int | None = None
+    recreated_from: int | None = None
     uncounted: int | None = None
 
     def first_known(self, visible_from: int, epoch_us: int, total: int) -> int:
@@ -57,7 +57,7 @@ def delete(known_from: int, end: int, epoch_us: int, total: int) -> Deletion:
 
 
 def cut(
-    last: Deletion | None, visible_from: int, life_from: int, end: int, epoch_us: int, total: int
+    last: Deletion | None, visible_from: int, recreated_from: int, end: int, epoch_us: int, total: int
 ) -> Deletion:
     """Return the `Deletion` record for removing the versions in `range(visible_from, end)`.
 
@@ -66,6 +66,6 @@ def cut(
     """
     known_from = 0 if last is None else last.first_known(visible_from, epoch_us, total)
     if last is None or known_from == visible_from:
-        return Deletion(epoch_us, total + end - known_from, known_from, life_from, total)
+        return Deletion(epoch_us, total + end - known_from, known_from, recreated_from, total)
     uncounted = max(last.before_known(visible_from), total - KNOWN_IDS)
-    return Deletion(epoch_us, total + end - visible_from, known_from, life_from, uncounted)
+    return Deletion(epoch_us, total + end - visible_from, known_from, recreated_from, uncounted)

@@ -110,7 +110,7 @@ class LevelStatus(msgspec.Struct, frozen=True):
     waits_for: list[str]
 
 
-def understood(level: int) -> int:
+def require_supported(level: int) -> int:
     """Return `level` if this release supports it. Raises StorageError for a level of a later release."""
     if level > LATEST_LEVEL:
         raise StorageError(

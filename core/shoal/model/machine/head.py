@@ -35,18 +35,18 @@ class Head(msgspec.Struct, frozen=True, gc=False):
         return self.version if self.live else NO_STREAM
 
     @property
-    def life_from(self) -> int:
+    def recreated_from(self) -> int:
         """The version at which the stream began again after its latest delete.
 
         That event may since have been removed.
         """
-        removed = None if self.deletion is None else self.deletion.life_from
+        removed = None if self.deletion is None else self.deletion.recreated_from
         return self.visible_from if removed is None else removed
 
     @property
     def begins_at(self) -> int | None:
         """The first readable version if the stream's oldest events were removed, otherwise None."""
-        return self.visible_from if self.visible_from > self.life_from else None
+        return self.visible_from if self.visible_from > self.recreated_from else None
 
 
 def require_live(stream_id: str, head: Head | None) -> Head:

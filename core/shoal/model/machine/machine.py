@@ -410,12 +410,12 @@ def _free_deleted_ids(
             if each is None or each.version >= head.visible_from:
                 continue
             event = write.events[place]
-            if each.version >= max(known_from, head.life_from):
+            if each.version >= max(known_from, head.recreated_from):
                 found[place] = removed_duplicate(event, each)
                 continue
             event_id = event.event_id
-            if each.version >= known_from and reused != head.life_from - 1:
-                raise EventDeleted(write.stream_id, unpack(event_id), head.life_from - 1)
+            if each.version >= known_from and reused != head.recreated_from - 1:
+                raise EventDeleted(write.stream_id, unpack(event_id), head.recreated_from - 1)
             found[place] = None
             freed.append((write.stream_id, event_id))
     return freed
@@ -470,7 +470,7 @@ def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> De
     if not head.visible_from < before <= head.version:
         return _NOTHING
     epoch_us = max(state.epoch_us, clock_us)
-    removal = cut(head.deletion, head.visible_from, head.life_from, before, epoch_us, state.deleted_ids)
+    removal = cut(head.deletion, head.visible_from, head.recreated_from, before, epoch_us, state.deleted_ids)
     state.deleted_ids = removal.total
     after = Head(head.version, before, deletion=removal)
     return Decision(StreamCut(command.stream_id, after, command.removed), None)
@@ -483,9 +483,9 @@ def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_u
     get a greater timestamp than the snapshot, so a reader can tell which came first.
     """
     head = view.head(command.stream_id)
-    if head is not None and command.version < require_live(command.stream_id, head).life_from:
+    if head is not None and command.version < require_live(command.stream_id, head).recreated_from:
         raise InvalidRequest(
-            f"version {command.version} was deleted: the stream now begins at version {head.life_from}",
+            f"version {command.version} was deleted: the stream now begins at version {head.recreated_from}",
             pointer="version",
         )
     state.epoch_us = max(state.epoch_us, clock_us)

@@ -35,7 +35,7 @@ class Removed(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 NOTHING_REMOVED = Removed()
 
 
-def together(parts: Iterable[Removed]) -> Removed:
+def merge_removed(parts: Iterable[Removed]) -> Removed:
     """Combine the removed positions of several removals."""
     position, types, tags = 0, dict[str, int](), dict[str, int]()
     for part in parts:

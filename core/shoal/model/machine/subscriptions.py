@@ -42,7 +42,7 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     name: str
-    life: int
+    generation: int
     definition: Definition
     options: SubscriptionOptions
     checkpoint: int
@@ -127,7 +127,7 @@ def decide_subscription(
 ) -> Outcome:
     """Compute the effect of one command. Raises AlreadyExists, NotFound, InvalidRequest."""
     if isinstance(command, Settle | ReplayParked | ExtendLeases):
-        return _decide_in_generation(state, _known(view, command.name, command.life), command)
+        return _decide_in_generation(state, _known(view, command.name, command.generation), command)
     match command:
         case CreateSubscription():
             return _create(state, view.subscription(command.name), command, clock_us)
@@ -155,9 +155,9 @@ def subscription_not_found(name: str) -> NotFound:
     return NotFound(f"subscription {name!r} does not exist", subscription=name)
 
 
-def _known(view: SubscriptionView, name: str, life: int | None = None) -> SubscriptionState:
+def _known(view: SubscriptionView, name: str, generation: int | None = None) -> SubscriptionState:
     found = view.subscription(name)
-    if found is None or life not in (None, found.life):
+    if found is None or generation not in (None, found.generation):
         raise subscription_not_found(name)
     return found
 
@@ -197,8 +197,10 @@ def _create(
         _check_same(known, command)
         return None, SubscriptionResult(known)
     checkpoint = _start(state, command.definition.start_from, "/start_from")
-    life = _new_generation(state, clock_us)
-    made = SubscriptionState(command.name, life, command.definition, command.options, checkpoint, life, life)
+    generation = _new_generation(state, clock_us)
+    made = SubscriptionState(
+        command.name, generation, command.definition, command.options, checkpoint, generation, generation
+    )
     return SubscriptionChanged(made), SubscriptionResult(made, created=True)
 
 
@@ -242,9 +244,9 @@ def _delete(known: SubscriptionState, command: DeleteSubscription) -> Outcome:
 
 def _reset(state: Clocked, known: SubscriptionState, command: ResetSubscription, clock_us: int) -> Outcome:
     to = _start(state, command.to, "/to")
-    life = _new_generation(state, clock_us)
+    generation = _new_generation(state, clock_us)
     changed = msgspec.structs.replace(
-        known, life=life, checkpoint=to, advanced_us=life, settled=(), attempts=()
+        known, generation=generation, checkpoint=to, advanced_us=generation, settled=(), attempts=()
     )
     return SubscriptionChanged(changed, forget_after=to), SubscriptionResult(changed)
 

@@ -164,7 +164,7 @@ def field_path(text: str, name: str) -> FieldPath:
     return tuple(steps) if text.startswith("/") else DottedPath(steps)
 
 
-def meanings(path: FieldPath) -> tuple[FieldPath, ...]:
+def interpretations(path: FieldPath) -> tuple[FieldPath, ...]:
     """Return the possible interpretations of `path`. Callers use the first that leads to a non-null value."""
     return (path, (".".join(path),)) if isinstance(path, DottedPath) and len(path) > 1 else (path,)
 
@@ -199,7 +199,7 @@ def value_at(data: Any, path: FieldPath) -> Any:
 
     An increment, which is written as `{"$sum": n}`, is returned as n.
     """
-    for steps in meanings(path):
+    for steps in interpretations(path):
         if (value := _follow(data, steps)) is not None:
             tag = read_tag(value)
             return tag.value if isinstance(tag, Sum) else value

@@ -44,7 +44,7 @@ class TimeMessage(msgspec.Struct, frozen=True, array_like=True):
 
     - `source` is as in `BoardTime`.
     - `known_by` is the id of the node where the time originated, or empty if there is none.
-    - `told` is true if the originating node got the time from an operator, and false if from NTP.
+    - `from_operator` is true if the originating node got the time from an operator, and false if from NTP.
     - `age_s` is how many seconds ago the originating node got the time.
     - `hops` is the number of nodes that have forwarded the time.
     """
@@ -52,7 +52,7 @@ class TimeMessage(msgspec.Struct, frozen=True, array_like=True):
     time_us: int
     source: str
     known_by: str = ""
-    told: bool = False
+    from_operator: bool = False
     age_s: int = 0
     hops: int = 0
 
@@ -73,14 +73,14 @@ class BoardTime(msgspec.Struct, frozen=True):
 class KnownTime(NamedTuple):
     """A usable time, stored as an offset from this node's monotonic clock.
 
-    `known_by`, `told` and `hops` describe its origin, as in `TimeMessage`.
+    `known_by`, `from_operator` and `hops` describe its origin, as in `TimeMessage`.
     `since_ms` is when the originating node's clock was last known to be right. `error_us` is the uncertainty of the
     offset.
     """
 
     offset_us: int
     known_by: str
-    told: bool
+    from_operator: bool
     since_ms: int
     hops: int = 0
     error_us: int = 0
@@ -101,7 +101,7 @@ def known_from(message: TimeMessage, trip_ms: int, now_ms: int) -> KnownTime | N
     return KnownTime(
         message.time_us + half_us - now_ms * 1000,
         message.known_by,
-        message.told,
+        message.from_operator,
         now_ms - message.age_s * 1000,
         message.hops + 1,
         half_us + READING_US,
@@ -116,16 +116,24 @@ def choose(
     This node's own time, echoed by a peer, is used only if `known` is None, for example after a restart.
     """
     others = [each for each in received if known is None or each.known_by != own_id]
-    live = [each for each in others if not each.told and now_ms - each.since_ms < LIVE_MS]
+    live = [each for each in others if not each.from_operator and now_ms - each.since_ms < LIVE_MS]
     if live:
         return _steady(known, _middle(live, known))
     latest = max(others, key=lambda each: each.since_ms, default=None)
     if known is None:
-        return latest if latest is None or latest.told else _middle([e for e in others if not e.told])
-    if latest is not None and latest.told and latest.since_ms > known.since_ms + LATER_MS:
+        return (
+            latest
+            if latest is None or latest.from_operator
+            else _middle([e for e in others if not e.from_operator])
+        )
+    if latest is not None and latest.from_operator and latest.since_ms > known.since_ms + LATER_MS:
         return latest
     # Prefer a new report from the same origin, which is more precise than extrapolating with the local clock.
-    same = [e for e in others if (e.known_by, e.told, e.hops) == (known.known_by, known.told, known.hops)]
+    same = [
+        e
+        for e in others
+        if (e.known_by, e.from_operator, e.hops) == (known.known_by, known.from_operator, known.hops)
+    ]
     return _steady(known, same[0]) if same else known
 
 

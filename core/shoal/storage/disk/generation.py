@@ -27,7 +27,7 @@ RESTORING = "restoring"
 _GENERATION = re.compile("g[0-9]+")
 
 
-class Places(msgspec.Struct, frozen=True):
+class DataLayout(msgspec.Struct, frozen=True):
     """The directories of a node's databases.
 
     `store_directory` maps a store's name to its configured directory, or to None if the store has none.
@@ -70,7 +70,7 @@ class Places(msgspec.Struct, frozen=True):
         return [_under(each, generation) for each in self.other_directories]
 
 
-def places_of(config: Config) -> Places:
+def layout_of(config: Config) -> DataLayout:
     """The database directories according to the configuration."""
 
     def directory_of(name: str) -> Path | None:
@@ -78,32 +78,32 @@ def places_of(config: Config) -> Places:
         return None if own == config.data_dir else own / "db"
 
     others = dict.fromkeys(directory_of(store.name) for store in config.stores)
-    return Places(config.data_dir, directory_of, [each for each in others if each is not None])
+    return DataLayout(config.data_dir, directory_of, [each for each in others if each is not None])
 
 
 def _under(own: Path, generation: str) -> Path:
     return own if generation == FIRST_GENERATION else own / generation
 
 
-def current_generation(files: Files, places: Places) -> str:
+def current_generation(files: Files, layout: DataLayout) -> str:
     """Return the name of the database set in use. On the node's first start, create the first set.
 
     Raises StorageError if the file CURRENT does not contain a valid name.
     """
-    root = places.root
+    root = layout.root
     files.mkdir(root)
     if CURRENT not in files.names(root):
         files.mkdir(root / FIRST_GENERATION)
         write_current(files, root, FIRST_GENERATION)
-        files.sync_dir(places.data_dir)
+        files.sync_dir(layout.data_dir)
     name = files.read(root / CURRENT).decode("ascii", "replace").strip()
-    require_restored(name, places.data_dir)
+    require_restored(name, layout.data_dir)
     if _GENERATION.fullmatch(name) is None:
         raise StorageError(
             f"{root / CURRENT} does not name a generation of the database, such as {FIRST_GENERATION}: "
-            f"write the generation directory's name into this file, or restore {places.data_dir} from a backup"
+            f"write the generation directory's name into this file, or restore {layout.data_dir} from a backup"
         )
-    files.mkdir(places.directory(name))
+    files.mkdir(layout.directory(name))
     return name
 
 
@@ -122,10 +122,10 @@ def next_generation(name: str) -> str:
 
 def write_current(files: Files, root: Path, name: str) -> None:
     """Atomically make `name` the generation in use."""
-    write_whole(files, root / CURRENT, name.encode())
+    write_atomically(files, root / CURRENT, name.encode())
 
 
-def write_whole(files: Files, path: Path, content: bytes) -> None:
+def write_atomically(files: Files, path: Path, content: bytes) -> None:
     """Write a small file atomically and durably."""
     temporary = path.with_name(path.name + ".new")
     if temporary.name in files.names(path.parent):

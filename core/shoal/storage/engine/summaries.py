@@ -20,7 +20,7 @@ import apsw
 
 from shoal.errors import ShoalError, Timeout
 from shoal.model.reads.blocks import Values
-from shoal.model.reads.series import Intervals, Series, SeriesQuery, Summary, meanings, summary_of
+from shoal.model.reads.series import Intervals, Series, SeriesQuery, Summary, interpretations, summary_of
 from shoal.model.rows import CONTENT_TYPE, DATA, POSITION
 from shoal.model.time.corrections import decode_corrections
 from shoal.model.time.timestamps import ALWAYS, Span, happened
@@ -120,7 +120,7 @@ class StoreSummaries:
 
     def _key(self, query: SeriesQuery, scope: Scope) -> bytes:
         """Identify a series. The scope is included, so that no summary mixes in streams that a token may not read."""
-        fields = [meanings(each) if isinstance(each, tuple) else each for each in query.fields]
+        fields = [interpretations(each) if isinstance(each, tuple) else each for each in query.fields]
         parts = [self._history(), query.event_type, query.stream_id, fields, scope]
         return sha256(json.dumps(parts).encode()).digest()
 

@@ -416,7 +416,7 @@ def snapshots(
     if found is not None and not found.live:
         return []
     sql = f"SELECT {_SNAPSHOT} FROM snapshot n WHERE stream = ? AND version >= ?"  # noqa: S608 - constants
-    arguments: list[Any] = [stream_id, 0 if found is None else found.life_from]
+    arguments: list[Any] = [stream_id, 0 if found is None else found.recreated_from]
     if version is not None:
         sql += " AND version <= ?" if latest else " AND version = ?"
         arguments.append(version)
@@ -435,7 +435,7 @@ def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int
     rows = connection.execute(
         "SELECT version, length(data) + ifnull(length(metadata), 0) FROM snapshot "
         "WHERE stream = ? AND version >= ? ORDER BY version",
-        (stream_id, 0 if found is None else found.life_from),
+        (stream_id, 0 if found is None else found.recreated_from),
     )
     return dict(rows)
 
@@ -453,7 +453,7 @@ def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) ->
         f"SELECT {_SNAPSHOT} FROM snapshot n WHERE n.stream = ? AND n.version BETWEEN ? AND ? "  # noqa: S608 - constants
         "AND NOT EXISTS (SELECT 1 FROM event e WHERE e.stream = (SELECT id FROM stream WHERE name = ?) "
         "AND e.version = n.version AND e.epoch_us > n.epoch_us) ORDER BY n.version DESC LIMIT 1",
-        (stream_id, found.life_from, min(last, found.version), stream_id),
+        (stream_id, found.recreated_from, min(last, found.version), stream_id),
     ).fetchone()
     return None if row is None else Snapshot(*row)
 

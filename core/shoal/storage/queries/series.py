@@ -25,8 +25,8 @@ from shoal.model.reads.series import (
     SeriesQuery,
     Summary,
     Value,
+    interpretations,
     is_index,
-    meanings,
     numeric_fields,
     summary_of,
 )
@@ -154,7 +154,7 @@ def json_paths(name: str, path: FieldPath | None) -> dict[str, str]:
     """Return the JSON paths that `path` may mean, as named SQL arguments. A number may be a key or an index."""
     if path is None:
         return {}
-    tried = chain.from_iterable(product(*map(_json_steps, steps)) for steps in meanings(path))
+    tried = chain.from_iterable(product(*map(_json_steps, steps)) for steps in interpretations(path))
     return {f"{name}_{index}": "$" + "".join(each) for index, each in enumerate(tried)}
 
 

@@ -94,7 +94,7 @@ def save_deletion(
         deletion.known_from,
         deletion.epoch_us,
         deletion.total,
-        deletion.life_from,
+        deletion.recreated_from,
         deletion.uncounted,
     )
     connection.execute(
@@ -106,11 +106,11 @@ def save_ids(
     connection: apsw.Connection, stream: int, head: Head | None, state: StoreState, through: int
 ) -> None:
     """Save the ids still needed for deduplication, before a stream's events up to version `through` are removed."""
-    known_from, life_from = 0, None
+    known_from, recreated_from = 0, None
     if head is not None and head.deletion is not None:
         known_from = head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
-        life_from = head.deletion.life_from
-    deleted_before = through + 1 if life_from is None else min(life_from, through + 1)
+        recreated_from = head.deletion.recreated_from
+    deleted_before = through + 1 if recreated_from is None else min(recreated_from, through + 1)
     deleted = (
         (stream, _short(event_id), version, None, None)
         for event_id, version in connection.execute(
@@ -136,7 +136,7 @@ def save_ids(
             [value for row in batch for value in row],
         )
     # `_forget_ids_of` scans all the stream's deleted ids, so call it only if some of them may have expired.
-    if life_from is not None and known_from > 0:
+    if recreated_from is not None and known_from > 0:
         _forget_ids_of(connection, stream, known_from)
 
 
@@ -202,7 +202,7 @@ def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
         return False
     if _forget_ids_of(connection, stream):
         return True
-    nothing_known = Deletion(deletion.epoch_us, deletion.total, version + 1, deletion.life_from)
+    nothing_known = Deletion(deletion.epoch_us, deletion.total, version + 1, deletion.recreated_from)
     save_deletion(connection, stream, version, chain, nothing_known)
     return False
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from shoal.model.machine.commands import Append, Command, Proposal, ProposedEvent, SaveSnapshot
 from shoal.storage.disk.files import Files, make_directory
-from shoal.storage.disk.generation import write_whole
+from shoal.storage.disk.generation import write_atomically
 from shoal.types import Limits
 
 MOST_BYTES: Final = 512 * 1024 * 1024
@@ -60,7 +60,7 @@ def without_oversized(
     def keep(payload: bytes) -> bytes:
         make_directory(files, directory)
         path = directory / f"{index}-{len(notes) + 1}"
-        write_whole(files, path, payload)
+        write_atomically(files, path, payload)
         notes.append(
             f"a payload of {len(payload):,} bytes is too large for the database and was saved in {path}"
         )

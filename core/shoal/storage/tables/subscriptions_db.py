@@ -157,7 +157,7 @@ def row_of(state: SubscriptionState) -> tuple[Any, ...]:
     definition = state.definition
     return (
         state.name,
-        state.life,
+        state.generation,
         definition.type,
         definition.selector.decode(),
         definition.start_from,
@@ -174,7 +174,7 @@ def state_of(row: Sequence[Any]) -> SubscriptionState:
     """The inverse of `row_of`. Raises MsgspecError if the row is not a valid subscription."""
     (
         name,
-        life,
+        generation,
         kind,
         selector,
         start_from,
@@ -187,7 +187,7 @@ def state_of(row: Sequence[Any]) -> SubscriptionState:
     ) = row
     return SubscriptionState(
         name,
-        life,
+        generation,
         Definition(kind, selector.encode(), start_from),
         _decode_options(options),
         checkpoint,

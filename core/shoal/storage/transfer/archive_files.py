@@ -41,12 +41,12 @@ class NotMounted(OSError):
 class ArchiveFile(NamedTuple):
     """A file with the versions `first` to `last`, written by the process `writer`.
 
-    `life_from` is the version at which the stream began again after its latest delete, or 0.
+    `recreated_from` is the version at which the stream began again after its latest delete, or 0.
     """
 
     first: int
     last: int
-    life_from: int
+    recreated_from: int
     writer: str
     path: Path
 
@@ -114,7 +114,7 @@ class ArchiveDirectory:
     def write(self, archived: Archived) -> None:
         """Store the events durably, and read them back. Raises OSError, DamagedFile and InvalidRequest."""
         device = self._device()
-        store, history, life_from, events = archived
+        store, history, recreated_from, events = archived
         stream_id, first, last = events[0].stream_id, events[0].version, events[-1].version
         stream = self.path / f"{readable_name(store)}-{history}" / stream_folder(stream_id)
         folder = stream / f"{first // _VERSIONS_PER_FOLDER:04d}"
@@ -123,13 +123,20 @@ class ArchiveDirectory:
             if name.endswith(_UNFINISHED):
                 self._remove(folder / name)
         own = [
-            each for each in files_in(folder) if (each.writer, each.life_from) == (self._writer, life_from)
+            each
+            for each in files_in(folder)
+            if (each.writer, each.recreated_from) == (self._writer, recreated_from)
         ]
         events = [*self._small_predecessor(own, stream_id, first), *events]
         first = events[0].version
-        name = f"{first:012d}-{last:012d}-{life_from}-{self._writer}-{next(self._numbers)}.jsonl.lz4"
-        file = ArchiveFile(first, last, life_from, self._writer, folder / name)
-        origin = {"store": store, "history": history, "stream_id": stream_id, "life_from": life_from}
+        name = f"{first:012d}-{last:012d}-{recreated_from}-{self._writer}-{next(self._numbers)}.jsonl.lz4"
+        file = ArchiveFile(first, last, recreated_from, self._writer, folder / name)
+        origin = {
+            "store": store,
+            "history": history,
+            "stream_id": stream_id,
+            "recreated_from": recreated_from,
+        }
         writer = Writer(Header("archive", origin), "lz4")
         self._store(file, stream_id, writer.encode(events) + writer.end())
         for directory in (folder, stream, stream.parent, self.path):

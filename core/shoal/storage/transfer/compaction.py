@@ -14,7 +14,7 @@ from functools import partial
 
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.free_space import FreeSpace
-from shoal.storage.disk.generation import Places
+from shoal.storage.disk.generation import DataLayout
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.readers import StoreReaders
@@ -39,7 +39,7 @@ class Compaction:
     def __init__(
         self,
         files: Files,
-        places: Places,
+        layout: DataLayout,
         engine: Engine,
         journal: Journal,
         writer: Writer,
@@ -58,7 +58,7 @@ class Compaction:
         self._make_worker = make_worker
         self._failed = failed
         self._stopping = self._stopped_for_install = False
-        self._make_copy = partial(Copy, files, places, engine, journal, stopping=lambda: self._stopping)
+        self._make_copy = partial(Copy, files, layout, engine, journal, stopping=lambda: self._stopping)
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
         self._retry_timer: asyncio.TimerHandle | None = None

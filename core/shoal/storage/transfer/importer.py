@@ -15,7 +15,7 @@ from shoal.errors import DiskFull, TransferRefused
 from shoal.raft.state import Own
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.free_space import is_disk_full
-from shoal.storage.disk.generation import Places, current_generation
+from shoal.storage.disk.generation import DataLayout, current_generation
 from shoal.storage.journal.journal import Journal
 from shoal.storage.journal.segment import Identity
 from shoal.storage.journal.segment_files import DISK_FULL
@@ -52,18 +52,18 @@ class Importer:
     def __init__(
         self,
         files: Files,
-        places: Places,
+        layout: DataLayout,
         identity: Identity,
         *,
         vfs: str | None = None,
         replaces: str | None = None,
     ) -> None:
         self._files = files
-        self._places = places
+        self._layout = layout
         self._identity = identity
         with self._converting_errors():
             self._incoming = IncomingGeneration(
-                files, places, replaces or current_generation(files, places), vfs=vfs
+                files, layout, replaces or current_generation(files, layout), vfs=vfs
             )
         self._reader = ChunkReader()
         self._store_schema = 0
@@ -147,7 +147,7 @@ class Importer:
             raise refused(f"a row is invalid: {error}") from error
 
     def _full(self, needed: str = "") -> DiskFull:
-        free = self._files.free_bytes(self._places.root)
+        free = self._files.free_bytes(self._layout.root)
         return DiskFull(
             f"the disk has no space for a copy of the leader's databases: {needed or f'{free:,} bytes are free'}; "
             "free some space, then the copying resumes automatically"
@@ -236,8 +236,8 @@ class Importer:
             incoming.replaces,
             old_stores,
         )
-        write_intent(self._files, self._places, install)
-        complete(self._files, self._places, journal, install)
+        write_intent(self._files, self._layout, install)
+        complete(self._files, self._layout, journal, install)
         return state.index, state.term
 
     def seal(self) -> TransferState:
@@ -312,7 +312,7 @@ class ManifestOnly:
         """Do nothing, because a witness opens no files for a transfer."""
 
 
-def for_a_witness(chunk: bytes, cluster_id: str | None, own: Own) -> ManifestOnly | None:
+def witness_receiver(chunk: bytes, cluster_id: str | None, own: Own) -> ManifestOnly | None:
     """Return a `ManifestOnly` receiver if the first chunk lists this node as a witness, otherwise None.
 
     Raises TransferRefused if the chunk is invalid or belongs to another cluster.

@@ -11,7 +11,7 @@ from shoal.config import valid_store_name
 from shoal.errors import StorageError
 from shoal.storage.disk.files import Files, sync_file
 from shoal.storage.disk.free_space import is_disk_full
-from shoal.storage.disk.generation import Places, next_generation
+from shoal.storage.disk.generation import DataLayout, next_generation
 from shoal.storage.engine.engine import CATALOG, CHECKPOINT_BYTES, remove_database, store_file
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, STORE_MIGRATIONS
 from shoal.storage.transfer.chunk_format import CATALOG_STORE, Manifest, StoreAt, refused
@@ -28,13 +28,13 @@ StoreKey = tuple[str, int]
 class IncomingGeneration:
     """The database files being built from a Raft snapshot. Committed events survive a crash."""
 
-    def __init__(self, files: Files, places: Places, replaces: str, *, vfs: str | None) -> None:
+    def __init__(self, files: Files, layout: DataLayout, replaces: str, *, vfs: str | None) -> None:
         self._files = files
-        self._places = places
+        self._layout = layout
         self._vfs = vfs
         self.replaces = replaces
         self.generation = next_generation(replaces)
-        self.directory = places.directory(self.generation)
+        self.directory = layout.directory(self.generation)
         self._catalog: IncomingCatalog | None = None
         self.stores: dict[StoreKey, IncomingStore] = {}
         self._resume()
@@ -139,7 +139,7 @@ class IncomingGeneration:
 
     def path_of(self, key: StoreKey) -> Path:
         """Return the path of a store's database file."""
-        return self._places.of_store(self.generation, key[0]) / store_file(*key)
+        return self._layout.of_store(self.generation, key[0]) / store_file(*key)
 
     def missing_bytes(self, manifest: Manifest) -> dict[Path, int]:
         """Return how many bytes must still be written to each disk. Each key is a directory on that disk."""
@@ -172,7 +172,7 @@ class IncomingGeneration:
         The result also includes the stores in the snapshot, because the old catalogue may not list a recently created
         file yet.
         """
-        path = self._places.directory(self.replaces) / CATALOG
+        path = self._layout.directory(self.replaces) / CATALOG
         if not path.exists():
             return []
         with closing(IncomingCatalog(path, (), vfs=self._vfs)) as old:
@@ -181,7 +181,7 @@ class IncomingGeneration:
     def abandon(self) -> None:
         """Discard the received data and remove its files."""
         self.close()
-        for directory in (self.directory, *self._places.others(self.generation)):
+        for directory in (self.directory, *self._layout.others(self.generation)):
             empty(self._files, directory)
 
     def close(self) -> None:

@@ -14,12 +14,12 @@ import msgspec
 from shoal.errors import StorageError
 from shoal.raft.log import Configuration
 from shoal.storage.disk.files import Files
-from shoal.storage.disk.generation import Places, write_current, write_whole
+from shoal.storage.disk.generation import DataLayout, write_atomically, write_current
 from shoal.storage.engine.engine import remove_database, store_file
 from shoal.storage.journal.journal import Journal
 
 INSTALL = "INSTALL"
-HOLLOW = "HOLLOW"
+AWAITING_COPY = "HOLLOW"
 """A marker file, which means that the databases were quarantined and the node awaits a copy from the leader."""
 
 
@@ -40,17 +40,17 @@ class Install(msgspec.Struct, frozen=True, array_like=True):
     old_stores: Sequence[tuple[str, int]]
 
 
-def write_intent(files: Files, places: Places, install: Install) -> None:
+def write_intent(files: Files, layout: DataLayout, install: Install) -> None:
     """Write the file `db/INSTALL`, after which the switch to the new databases survives a crash.
 
     The new files and directories must be durable already.
     """
-    write_whole(files, places.root / INSTALL, msgspec.msgpack.encode(install))
+    write_atomically(files, layout.root / INSTALL, msgspec.msgpack.encode(install))
 
 
-def pending_install(files: Files, places: Places) -> Install | None:
+def pending_install(files: Files, layout: DataLayout) -> Install | None:
     """Return the unfinished install that the file `db/INSTALL` describes, or None if there is no such file."""
-    path = places.root / INSTALL
+    path = layout.root / INSTALL
     if not path.exists():
         return None
     try:
@@ -62,25 +62,25 @@ def pending_install(files: Files, places: Places) -> Install | None:
         ) from error
 
 
-def complete(files: Files, places: Places, journal: Journal, install: Install) -> None:
+def complete(files: Files, layout: DataLayout, journal: Journal, install: Install) -> None:
     """Carry out the install that `db/INSTALL` describes, even if an earlier attempt was interrupted.
 
     The old databases must be closed. Raises DiskFull or OSError, in which case the next start resumes the install.
     """
     journal.reset_to(install.index, install.term, install.configuration, install.configuration_index)
-    write_current(files, places.root, install.generation)
-    remove_replaced(files, places, install)
+    write_current(files, layout.root, install.generation)
+    remove_replaced(files, layout, install)
 
 
-def remove_replaced(files: Files, places: Places, install: Install) -> None:
+def remove_replaced(files: Files, layout: DataLayout, install: Install) -> None:
     """Remove the old database files, and then the file `db/INSTALL`, which marks the install as unfinished."""
-    root = places.root
+    root = layout.root
     for name, created_index in install.old_stores:
-        _remove_database(files, places.of_store(install.replaces, name) / store_file(name, created_index))
-    empty(files, places.directory(install.replaces))
-    _remove_directory(files, places.directory(install.replaces))
-    if HOLLOW in files.names(root):
-        files.unlink(root / HOLLOW)
+        _remove_database(files, layout.of_store(install.replaces, name) / store_file(name, created_index))
+    empty(files, layout.directory(install.replaces))
+    _remove_directory(files, layout.directory(install.replaces))
+    if AWAITING_COPY in files.names(root):
+        files.unlink(root / AWAITING_COPY)
     files.unlink(root / INSTALL)
     files.sync_dir(root)
 

@@ -12,7 +12,7 @@ import apsw
 from shoal.raft.log import Configuration, level_at
 from shoal.storage.disk.files import Files, make_directory, sync_file
 from shoal.storage.disk.free_space import is_disk_full
-from shoal.storage.disk.generation import Places, current_generation, next_generation, write_current
+from shoal.storage.disk.generation import DataLayout, current_generation, next_generation, write_current
 from shoal.storage.engine.engine import CATALOG, Engine, open_engine, store_file
 from shoal.storage.engine.readers import StoreReaders
 from shoal.storage.journal.journal import Journal
@@ -46,7 +46,7 @@ class Copy:
     def __init__(
         self,
         files: Files,
-        places: Places,
+        layout: DataLayout,
         engine: Engine,
         journal: Journal,
         *,
@@ -54,7 +54,7 @@ class Copy:
         appends_need_bytes: int,
     ) -> None:
         self._files = files
-        self._places = places
+        self._layout = layout
         self._engine = engine
         self._journal = journal
         self._stopping = stopping
@@ -67,7 +67,7 @@ class Copy:
         """Plan the copy, and make the journal keep all entries from now on, so that the copy can catch up later."""
         after = self._engine.applied_index
         self._stores = dict(self._engine.created)
-        replaces = current_generation(self._files, self._places)
+        replaces = current_generation(self._files, self._layout)
         index, configuration = max(
             (known for known in self._journal.configurations if known[0] <= after),
             default=(0, Configuration()),
@@ -92,11 +92,11 @@ class Copy:
     def _make(self) -> None:
         generation = self._planned.generation
         files = {
-            self._engine.file_of(*store): self._places.of_store(generation, store[0]) / store_file(*store)
+            self._engine.file_of(*store): self._layout.of_store(generation, store[0]) / store_file(*store)
             for store in self._stores.items()
         }
         # The catalogue is copied last. A copy that a power cut interrupts then has no catalogue, and is ignored.
-        files[self._engine.catalog.path] = self._places.directory(generation) / CATALOG
+        files[self._engine.catalog.path] = self._layout.directory(generation) / CATALOG
         self._clear()
         self._require_space(files)
         for source, target in files.items():
@@ -105,10 +105,10 @@ class Copy:
             self._files.sync_dir(directory)
         engine = self._engine
         self._copied = open_engine(
-            self._places.directory(generation),
+            self._layout.directory(generation),
             engine.settings,
             engine.identity,
-            lambda name: self._places.of_store(generation, name),
+            lambda name: self._layout.of_store(generation, name),
             self._files,
         )
         for _ in range(ROUNDS):
@@ -184,8 +184,8 @@ class Copy:
         with self._converting_errors():
             copied.raise_file_level(engine.file_level)
             self._apply_again(copied)
-            write_intent(self._files, self._places, self._planned)
-        write_current(self._files, self._places.root, self._planned.generation)
+            write_intent(self._files, self._layout, self._planned)
+        write_current(self._files, self._layout.root, self._planned.generation)
         engine.move_to(copied)
         self._copied = None
         for name, each in tuple(readers.items()):
@@ -199,7 +199,7 @@ class Copy:
         # The copy is now in use. Clear `_install` first, so that `close` cannot remove the copy if `remove_replaced`
         # fails.
         install, self._install = self._planned, None
-        remove_replaced(self._files, self._places, install)
+        remove_replaced(self._files, self._layout, install)
         self._engine.copied_after = MAX_VERSION
 
     def close(self) -> None:
@@ -230,13 +230,13 @@ class Copy:
 
     def _clear(self) -> None:
         generation = self._planned.generation
-        for directory in (self._places.directory(generation), *self._places.others(generation)):
+        for directory in (self._layout.directory(generation), *self._layout.others(generation)):
             empty(self._files, directory)
 
     @property
     def _has_intent(self) -> bool:
         """Whether the file `db/INSTALL` exists, which makes the next start switch to the copy."""
-        return INSTALL in self._files.names(self._places.root)
+        return INSTALL in self._files.names(self._layout.root)
 
     @property
     def _planned(self) -> Install:

@@ -13,11 +13,11 @@ class ArchiveUnavailable(Unavailable):
 
 
 class Archived(NamedTuple):
-    """Consecutive events of one stream. `life_from` is its first version after its latest delete, or 0."""
+    """Consecutive events of one stream. `recreated_from` is its first version after its latest delete, or 0."""
 
     store: str
     history: str
-    life_from: int
+    recreated_from: int
     events: list[Event]
 
 

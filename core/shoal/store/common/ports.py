@@ -131,7 +131,7 @@ class Consensus(Protocol):
     def send_bulk(self, node_id: str, value: Any) -> bool:
         """Send a message to another node, outside of the log. Returns False if it was dropped."""
 
-    async def hand_over(self, timeout_s: float) -> None:
+    async def resign(self, timeout_s: float) -> None:
         """Transfer leadership before a shutdown, if this node is the leader and another node can take over."""
 
     def transfer_if_full(self) -> bool:

@@ -8,7 +8,7 @@ from typing import Any, Protocol, TypeVar
 
 from shoal.accel.hash import xxh3_64
 from shoal.base.ids import EventIds
-from shoal.base.processes import not_ours, own
+from shoal.base.processes import inherited_error, own
 from shoal.errors import NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
 from shoal.model.machine.commands import Append, Command, Settle, check_decodable
 from shoal.model.reads.query import check_reached
@@ -146,7 +146,7 @@ class StoreContext:
     def closed_error(self) -> ShoalError:
         """The error for calls to a store that is closed or was dropped."""
         if self.is_inherited:
-            return not_ours(f"store {self.name!r}")
+            return inherited_error(f"store {self.name!r}")
         if self._dropped or self.name not in self.sequencer.decider.stores:
             return NotFound(f"store {self.name!r} does not exist", store=self.name)
         return ShuttingDown(f"store {self.name!r} is closed")

@@ -31,7 +31,7 @@ from shoal.model.machine.commands import (
     SaveSnapshot,
     decode,
 )
-from shoal.model.machine.feature_levels import FIRST_LEVEL, understood
+from shoal.model.machine.feature_levels import FIRST_LEVEL, require_supported
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import Change, StoreState, decide
 from shoal.model.machine.plain_appends import decide_plain
@@ -235,7 +235,7 @@ class Decider:
             place += 1
         changes = {name: view.changes for name, view in views.items() if view.changes}
         if entry.configuration is not None:
-            self.level = understood(feature_level_of(entry.configuration))
+            self.level = require_supported(feature_level_of(entry.configuration))
         self.applied_index, self.applied_term = proposed.index, proposed.term
         if proposal.commands:
             self.time_us = happened_us(proposal.reading_us, proposal.clock_us)

@@ -376,10 +376,10 @@ class Sequencer:
         self._wake()
 
     def _fail(self, error: BaseException) -> None:
-        self.give_up(error)
+        self.abort(error)
         self._failed(error)
 
-    def give_up(self, error: BaseException) -> None:
+    def abort(self, error: BaseException) -> None:
         """Stop and fail all commands, because the log or the database has failed."""
         self._closing = self._broken = True
         for pending in () if self._in_flight is None else self._in_flight.waiting:

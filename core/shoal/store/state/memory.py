@@ -20,7 +20,7 @@ from shoal.model.machine.machine import (
     StreamDeleted,
     TimesCorrected,
 )
-from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match, together
+from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match, merge_removed
 from shoal.model.machine.stored_ids import StoredId, decode_tags, stored_id_of
 from shoal.model.machine.subscriptions import (
     SubscriptionChange,
@@ -128,7 +128,7 @@ class StoreMemory:
             self.deletes += 1
             if isinstance(change, StreamCut):
                 self._cuts.append((index, change.removed))
-                self.removed = together((self.removed, change.removed))
+                self.removed = merge_removed((self.removed, change.removed))
             self.heads[change.stream_id] = change.head
             self._deleted[change.stream_id] = index
             self._hidden[change.stream_id] = _NEVER if change.head.tombstoned else change.head.visible_from
@@ -181,7 +181,7 @@ class StoreMemory:
             self._hidden = {stream_id: self._hidden[stream_id] for stream_id in self._deleted}
         if self._cuts:
             self._cuts = [(at, removed) for at, removed in self._cuts if at > index]
-            self.removed = together(removed for _, removed in self._cuts)
+            self.removed = merge_removed(removed for _, removed in self._cuts)
         self.base = max(self.base, position)
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:

@@ -12,7 +12,7 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.model.delivery.selectors import Selector, compile_selector
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.commands import Append, ProposedEvent, Write
-from shoal.model.machine.removed_positions import Removed, together
+from shoal.model.machine.removed_positions import Removed, merge_removed
 from shoal.model.machine.subscriptions import SubscriptionState, hold_ms, holds, output_of
 from shoal.store.pipeline.context import StoreContext
 from shoal.types import ANY_VERSION, Event
@@ -101,7 +101,7 @@ async def _names(context: StoreContext, stream_id: str, first: int, end: int) ->
     for low in range(first, end, SCAN_LIMIT):
         high = min(end, low + SCAN_LIMIT) - 1
         parts.append((await context.read_applied(context.queries.removable, stream_id, low, high)).removed)
-    return together(parts)
+    return merge_removed(parts)
 
 
 def selects_stream(selector: Selector, stream_id: str) -> bool:

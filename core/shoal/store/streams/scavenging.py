@@ -9,7 +9,7 @@ from shoal.errors import StreamNotFound, Unavailable
 from shoal.model.machine.commands import CutStream
 from shoal.model.machine.feature_levels import ARCHIVES, require_level
 from shoal.model.machine.head import Head
-from shoal.model.machine.removed_positions import together
+from shoal.model.machine.removed_positions import merge_removed
 from shoal.model.time.timestamps import Span
 from shoal.store.common.archives import Archived
 from shoal.store.common.ports import Bounds, Removable
@@ -93,7 +93,7 @@ async def _archive(
         await context.archives.check(name)
     count = min(end - start, ARCHIVED_EVENTS)
     page = await read_page(context, stream_id, start, count, ARCHIVED_BYTES, backward=False)
-    if (await live_head(context, stream_id)).life_from != head.life_from:
+    if (await live_head(context, stream_id)).recreated_from != head.recreated_from:
         # The stream was deleted meanwhile, so the page may hold the events of a new stream.
         raise StreamNotFound(stream_id)
     # A concurrent removal may have taken the first events, or all of them.
@@ -104,7 +104,9 @@ async def _archive(
             )
         return end
     for name in names:
-        await context.archives.write(name, Archived(context.name, context.history(), head.life_from, events))
+        await context.archives.write(
+            name, Archived(context.name, context.history(), head.recreated_from, events)
+        )
     return events[-1].version + 1
 
 
@@ -121,7 +123,7 @@ async def _remove_range(context: StoreContext, stream_id: str, start: int, end: 
         if found.names_bytes + part.names_bytes > NAMES_BYTES:
             await _cut(context, stream_id, at, found)
             found = Removable()
-        found = Removable(0, together((found.removed, part.removed)))
+        found = Removable(0, merge_removed((found.removed, part.removed)))
         size, at = size + part.bytes, stop
     if start < end:
         await _cut(context, stream_id, end, found)

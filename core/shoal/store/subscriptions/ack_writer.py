@@ -21,10 +21,10 @@ class AckWriter:
     Call `request`, `submit` and `finish` in that order. A reset of the subscription requires a new writer.
     """
 
-    def __init__(self, context: StoreContext, name: str, life: int) -> None:
+    def __init__(self, context: StoreContext, name: str, generation: int) -> None:
         self._context = context
         self._name = name
-        self._life = life
+        self._generation = generation
         self.requested: asyncio.Future[int] | None = None
         """The future for the next command to be submitted. All callers that wait for that command share it."""
         self.in_flight: asyncio.Future[int] | None = None
@@ -50,7 +50,7 @@ class AckWriter:
         command = Settle(
             self._context.name,
             self._name,
-            self._life,
+            self._generation,
             settlement.checkpoint,
             settlement.settled,
             settlement.park,

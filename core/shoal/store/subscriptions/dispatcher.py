@@ -67,16 +67,16 @@ class Dispatcher:
         self._parking_wanted = False
         self._revision = 0
         """Increases with every settlement and every change of the subscription."""
-        suspects = context.memory.state.position if resumed else 0
+        through = context.memory.state.position if resumed else 0
         term = context.leadership.term
         self._begin(
-            state, Delivery(state, term, suspects_through=suspects, blocked=blocked, extended=extended)
+            state, Delivery(state, term, maybe_poison_through=through, blocked=blocked, extended=extended)
         )
 
     def _begin(self, state: SubscriptionState, delivery: Delivery) -> None:
         """Initialise the delivery state, on creation or after a reset."""
         self.delivery = delivery
-        self._writer = AckWriter(self._context, self._name, delivery.life)
+        self._writer = AckWriter(self._context, self._name, delivery.generation)
         self._source = Source(self._context, self._wakeups, self._selector, state.checkpoint)
         self._replayed_through = 0
 
@@ -377,7 +377,7 @@ class Dispatcher:
 
     def _can_read_more(self, delivery: Delivery) -> bool:
         """Return whether reading more of the subscription's events could give a waiting consumer work."""
-        return not delivery.blocked_by_suspect and not self._source.at_head and self._can_read(delivery)
+        return not delivery.blocked_by_isolation and not self._source.at_head and self._can_read(delivery)
 
     # -- waiting ---------------------------------------------------------------------------------
 
@@ -475,7 +475,7 @@ class Dispatcher:
         checkpoint, leadership = delivery.checkpoint, context.leadership
         positions = [lease.position for lease in leases if not delivery.is_settled(lease.position)]
         if positions and leadership.has_others and leadership.feature_level >= EXTENSIONS_SHARED:
-            command = ExtendLeases(context.name, self._name, delivery.life, positions)
+            command = ExtendLeases(context.name, self._name, delivery.generation, positions)
             try:
                 await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(positions))
             except NotFound:
@@ -534,7 +534,7 @@ class Dispatcher:
                 }
                 delivery.expect_skipped(streams)
                 command = Settle(
-                    context.name, self._name, delivery.life, delivery.checkpoint, unpark=[*streams]
+                    context.name, self._name, delivery.generation, delivery.checkpoint, unpark=[*streams]
                 )
                 await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(streams))
                 skipped, after = skipped + len(streams), max(found)
@@ -649,7 +649,7 @@ class Dispatcher:
         """Apply a change of the subscription: new options, a replay, a skip, or a reset."""
         state = change.state
         self._revision += 1
-        if state.life != self.delivery.life:
+        if state.generation != self.delivery.generation:
             self._restart(state)
         elif state.options != self.delivery.options:
             if state.options.ordered != self.delivery.options.ordered:
@@ -710,7 +710,7 @@ async def blocked_streams(context: StoreContext, name: str) -> dict[str, int]:
 
     def version() -> tuple[int, int | None]:
         state = context.memory.subscriptions.get(name)
-        return context.memory.deletes, None if state is None else state.life
+        return context.memory.deletes, None if state is None else state.generation
 
     while True:
         # Query again after the deletion of a stream or a reset of the subscription. Otherwise a stream could stay

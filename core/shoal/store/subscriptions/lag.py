@@ -44,9 +44,9 @@ class _Block:
 class Lag:
     """Counts the events that a subscription has yet to process. A reset of the subscription needs a new counter."""
 
-    def __init__(self, context: StoreContext, selector: Selector, life: int) -> None:
+    def __init__(self, context: StoreContext, selector: Selector, generation: int) -> None:
         self.selector = selector
-        self.life = life
+        self.generation = generation
         self.reached = 0
         """The subscription has finished with every matching event up to this position."""
         self._context = context

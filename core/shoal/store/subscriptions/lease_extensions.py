@@ -31,7 +31,7 @@ class LeaseExtensions:
                 known.pop(position, None)
                 known[position] = now_ms
             lasting = [each for each in known.items() if now_ms - each[1] < 2 * state.options.ack_timeout_ms]
-            self._extended[state.name] = (state.life, dict(lasting[-MAX_EXTENDED:]))
+            self._extended[state.name] = (state.generation, dict(lasting[-MAX_EXTENDED:]))
 
     def forget(self, name: str) -> None:
         """Forget a subscription that was deleted."""
@@ -50,5 +50,5 @@ class LeaseExtensions:
         }
 
     def _of(self, state: SubscriptionState) -> dict[int, int]:
-        life, known = self._extended.get(state.name, (state.life, {}))
-        return known if life == state.life else {}
+        generation, known = self._extended.get(state.name, (state.generation, {}))
+        return known if generation == state.generation else {}

@@ -85,7 +85,9 @@ class OutputFeed:
         unpark = [row[POSITION] for row in rows if row[POSITION] not in refused] if attempts else []
         self._checkpoint = self._source.scanned
         context, name = self._context, self._state.name
-        command = Settle(context.name, name, self._state.life, self._checkpoint, park=park, unpark=unpark)
+        command = Settle(
+            context.name, name, self._state.generation, self._checkpoint, park=park, unpark=unpark
+        )
         size = COMMAND_BYTES + POSITION_BYTES * len(unpark) + sum(len(each.reason) for each in park)
         self._saving = context.submit(command, name, size)
 

@@ -428,7 +428,7 @@ class LocalSubscriptions(Subscriptions):
         given = [read_lease(token) for token in leases]
         return await (await self._dispatcher(name)).extend(given)
 
-    async def give_back(self, name: str, leases: Sequence[str]) -> None:
+    async def release_leases(self, name: str, leases: Sequence[str]) -> None:
         """Release the leases of events that could not be sent to their consumer. This does not count as a failure."""
         (await self._dispatcher(name)).release([read_lease(token) for token in leases])
 
@@ -541,7 +541,7 @@ class LocalSubscriptions(Subscriptions):
             if not positions:
                 break
             size = COMMAND_BYTES + POSITION_BYTES * len(positions)
-            await self._submit(ReplayParked(context.name, name, state.life, positions), size)
+            await self._submit(ReplayParked(context.name, name, state.generation, positions), size)
             replayed, after = replayed + len(positions), positions[-1]
         return replayed
 
@@ -617,8 +617,10 @@ class LocalSubscriptions(Subscriptions):
     def _lag(self, state: SubscriptionState) -> Lag:
         """The subscription's lag counter, updated without reading from the database."""
         lag = self._lags.get(state.name)
-        if lag is None or lag.life != state.life:
-            lag = self._lags[state.name] = Lag(self._context, compile_selector(state.definition), state.life)
+        if lag is None or lag.generation != state.generation:
+            lag = self._lags[state.name] = Lag(
+                self._context, compile_selector(state.definition), state.generation
+            )
         dispatcher = self._dispatchers.get(state.name)
         lag.advance(max(state.checkpoint, 0 if dispatcher is None else dispatcher.reached), state.settled)
         return lag

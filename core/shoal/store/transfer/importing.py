@@ -73,7 +73,7 @@ class Import:
         self._reuse_ids = reuse_ids
         self._skip_known = True
         self._beginning: Beginning | None = None
-        self._life_from: dict[str, int] = {}
+        self._recreated_from: dict[str, int] = {}
         """The version at which each archived stream began again after a deletion."""
         self._batch: dict[str, list[Event]] = {}
         self._lines: dict[tuple[str, int], int] = {}
@@ -81,8 +81,8 @@ class Import:
     async def run(self, reader: Reader, progress: Callable[[], object] = lambda: None) -> None:
         """Import one file, and call `progress` after each batch. Raises DamagedFile and the errors of an append."""
         match reader.header.origin:
-            case {"stream_id": str(stream_id), "life_from": int(life_from)}:
-                self._life_from[stream_id] = life_from
+            case {"stream_id": str(stream_id), "recreated_from": int(recreated_from)}:
+                self._recreated_from[stream_id] = recreated_from
         batches = _batches(reader)
         while lines := await asyncio.to_thread(lambda: next(batches, None)):
             self._lines = {(item.stream_id, item.version): number for number, item in lines}
@@ -128,7 +128,7 @@ class Import:
     async def _begin(self, beginning: Beginning, first: Event) -> None:
         """Decide whether the stream in the store can continue with `first`, and whether it needs the snapshot."""
         stream_id, snapshot = beginning.stream_id, beginning.snapshot
-        life_from = self._life_from.get(stream_id, 0)
+        recreated_from = self._recreated_from.get(stream_id, 0)
         try:
             page = await self._store.streams.read_page(stream_id, None, 1)
         except StreamNotFound:
@@ -138,7 +138,7 @@ class Import:
             return
         known = page and await self._find(stream_id, first.event_id)
         if page is None or (known and page.begins_at is None and page.events[0].version == known.version):
-            reason = _why_uncovered(beginning) if first.version != life_from else None
+            reason = _why_uncovered(beginning) if first.version != recreated_from else None
         elif known:
             reason = None  # the store has the earlier events, or its own snapshot of them
             if known.version != first.version:
@@ -146,7 +146,7 @@ class Import:
         else:
             last = await self._store.streams.read_page(stream_id, page.version, 1)
             held = page.version + 1 - page.events[0].version if page.begins_at is None else None
-            reason = _why_not_continued(last.events[-1], first, held, life_from)
+            reason = _why_not_continued(last.events[-1], first, held, recreated_from)
         if reason is None and snapshot is not None:
             self.awaiting_snapshot[stream_id] = snapshot
         elif reason is not None and self._require_snapshot:
@@ -311,16 +311,19 @@ def _why_uncovered(beginning: Beginning) -> str | None:
     return None
 
 
-def _why_not_continued(last: Event, first: Event, held: int | None, life_from: int) -> str | None:
+def _why_not_continued(last: Event, first: Event, held: int | None, recreated_from: int) -> str | None:
     """Return why the file's `first` event cannot be the one after the store's `last`, or None if it can.
 
-    `held` counts the store's events, unless some were removed. `life_from` is the stream's first version in the source.
-    After a deletion on either side, the versions differ but the counts agree.
+    `held` counts the store's events, unless some were removed. `recreated_from` is the stream's first version in the
+    source. After a deletion on either side, the versions differ but the counts agree.
     """
     begins = f"the file has it from version {first.version}"
-    if held != first.version - life_from:
-        if life_from and held is not None:
-            return f"{begins}. It was deleted and began again at version {life_from}, but the store has {held:,} events"
+    if held != first.version - recreated_from:
+        if recreated_from and held is not None:
+            return (
+                f"{begins}. It was deleted and began again at version {recreated_from}, "
+                f"but the store has {held:,} events"
+            )
         if last.version != first.version - 1:
             return f"{begins}, but in the store it ends at {last.version}"
     # The file does not identify the event before `first`. Only timestamps can show that `last` is not that event.

@@ -20,7 +20,7 @@ from shoal_host.arguments.options import NAME, Target, examples, target_options
 from shoal_host.commands.cluster.cluster_time import time
 from shoal_host.terminal.exits import UNAVAILABLE, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
-from shoal_host.terminal.prompts import agreed
+from shoal_host.terminal.prompts import ask_yes_no
 
 T = TypeVar("T")
 
@@ -55,7 +55,7 @@ def status(*, target: Target, as_json: bool) -> None:
     With --json it prints one document: {"ok", "cluster", "boards": [{"url", "view", "error"}], "findings": [{"level",
     "what", "do"}]}; `cluster` is the leader's view.
     """
-    responses = with_cluster(target, lambda client: client.ask_all())
+    responses = with_cluster(target, lambda client: client.query_members())
     found = views(responses)
     view, findings = best_view(found), diagnose(responses)
     good = accepts_writes(findings)
@@ -224,7 +224,7 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
     """
     if len(target.urls) != 1:
         raise ConfigError("--url", "specify exactly one node: the survivor")
-    responses = with_cluster(target, lambda client: client.ask_all())
+    responses = with_cluster(target, lambda client: client.query_members())
     view = responses[0].view or views(responses[:1])[0]
     if on_jetstream(view):
         raise InvalidRequest(
@@ -279,7 +279,7 @@ def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
         raise Unavailable(f"not yet: {'; '.join(level['waits_for'])}. Update every node, then confirm")
     for line in _describe_level_change(level):
         note(one_line(line))
-    if not yes and not agreed("Confirm?"):
+    if not yes and not ask_yes_no("Confirm?"):
         raise InvalidRequest("nothing was changed; in a script, pass --yes", pointer="--yes")
     done = with_cluster(target, lambda client: client.confirm(level["latest"]))
     print_result(done, f"the data is at feature level {done['confirmed']} now", as_json=as_json)

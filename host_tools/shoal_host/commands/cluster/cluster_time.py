@@ -24,7 +24,7 @@ from shoal_host.admin.time_corrections import (
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
-from shoal_host.terminal.prompts import agreed
+from shoal_host.terminal.prompts import ask_yes_no
 
 _COLUMNS: Final = ("id", "time", "source", "known by", "ahead")
 _MAX_CLOCK_SKEW_MS: Final = 1_000
@@ -108,7 +108,7 @@ def time(
 
 def _correct(event_range: EventRange, shift_us: int, target: Target, *, yes: bool, as_json: bool) -> None:
     note(one_line(event_range.describe(target.store, shift_us)))
-    if not yes and not agreed("Correct them?"):
+    if not yes and not ask_yes_no("Correct them?"):
         raise InvalidRequest("nothing was changed; in scripts, pass --yes", pointer="--yes")
     wanted = {
         "id": uuid4().hex[:8],

@@ -14,7 +14,7 @@ import click
 from shoal.errors import ConfigError
 from shoal_host.arguments.options import examples, json_option
 from shoal_host.terminal.output import note, print_json, print_table
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 
 if TYPE_CHECKING:
     from shoal.config import Config
@@ -103,7 +103,7 @@ async def listen(config: Config, secret: bytes, duration_s: float) -> tuple[list
     discovery = Discovery(config, None, secret, SystemClock())
     listening = asyncio.create_task(discovery.run())
     try:
-        with LongWork("nodes found") as work, suppress(TimeoutError):
+        with ProgressBar("nodes found") as work, suppress(TimeoutError):
             async with asyncio.timeout(duration_s):
                 while True:
                     work.advance(len(discovery.peers()) - work.done)

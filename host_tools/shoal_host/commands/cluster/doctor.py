@@ -15,8 +15,8 @@ import msgspec
 
 from shoal.errors import ConfigError, NotFound, ShoalError
 from shoal_host.admin.cluster_client import (
-    Asked,
     ClusterClient,
+    NodeResponse,
     View,
     decode_response,
     open_cluster,
@@ -85,7 +85,7 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
     async with open_cluster(target) as client:
         for url in client.urls:
             rows += await _check_node(client, url)
-        responses = await client.ask_all()
+        responses = await client.query_members()
         for other in responses:
             if other.url not in client.urls and other.view is not None:
                 rows += await _check_member(client, other.url)
@@ -372,7 +372,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Check:
     return Check(step, "ok", "its certificate belongs to this cluster")
 
 
-def _quorum(responses: Sequence[Asked]) -> Iterator[Check]:
+def _quorum(responses: Sequence[NodeResponse]) -> Iterator[Check]:
     """The findings of `shoal cluster status`, as rows."""
     if all(each.view is None for each in responses):
         return

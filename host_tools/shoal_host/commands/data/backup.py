@@ -14,7 +14,7 @@ from shoal_host.arguments.options import Target, examples, former_option, target
 from shoal_host.terminal.atomic_file import new_file, unwritable
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, one_line
 from shoal_host.terminal.output import print_result
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.signals import run_until_signalled
 
 
@@ -41,7 +41,7 @@ def backup(file: Path, *, after: Path | None, local: bool, target: Target, as_js
     params = {"consistency": "local"} if local else {}
     if after is not None:
         params["since"] = _since(after)
-    with LongWork("backing up", in_bytes=True) as work, new_file(file) as content:
+    with ProgressBar("backing up", in_bytes=True) as work, new_file(file) as content:
         digest = run_until_signalled(_download(target, params, file, content, work))
     document = {"file": str(file), "bytes": work.done, "sha256": digest}
     print_result(document, f"{file}: {work.done:,} bytes, SHA-256 {digest}", as_json=as_json)
@@ -50,12 +50,12 @@ def backup(file: Path, *, after: Path | None, local: bool, target: Target, as_js
 def _since(path: Path) -> str:
     from shoal.storage.transfer.backup_file import BackupFile, encode_since
 
-    with LongWork(f"checking {one_line(path.name)}", in_bytes=True) as work:
+    with ProgressBar(f"checking {one_line(path.name)}", in_bytes=True) as work:
         return encode_since(BackupFile(path, work.advance).since)
 
 
 async def _download(
-    target: Target, params: dict[str, str], path: Path, file: BinaryIO, work: LongWork
+    target: Target, params: dict[str, str], path: Path, file: BinaryIO, work: ProgressBar
 ) -> str:
     """Write the backup that the node sends, and return its verified digest. Raises ShoalError."""
     from shoal.storage.transfer.backup_file import TrailingDigest

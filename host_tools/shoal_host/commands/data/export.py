@@ -21,7 +21,7 @@ from shoal_host.event_files.csv_export import EventTable
 from shoal_host.terminal.atomic_file import new_file
 from shoal_host.terminal.exits import USAGE, Failure, one_line
 from shoal_host.terminal.output import note, print_json
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.signals import run_until_signalled
 
 _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
@@ -112,7 +112,7 @@ def _write(target: Target, selection: EventFilter, suffix: str, file: BinaryIO) 
         return run_until_signalled(_write_lines(target, selection, SUFFIXES[suffix], file))
     with closing(EventTable()) as table:
         events = run_until_signalled(_fill_table(target, selection, table))
-        with LongWork("writing the table", total=events) as work:
+        with ProgressBar("writing the table", total=events) as work:
             if suffix == ".csv":
                 table.write(lambda text: file.write(text.encode()), work.advance)
             else:
@@ -144,7 +144,7 @@ async def _fill_table(target: Target, selection: EventFilter, table: EventTable)
 
 async def _read(source: Export, take: Callable[[list[Event | Beginning]], object]) -> int:
     events = 0
-    with LongWork("exporting", total=source.head) as work:
+    with ProgressBar("exporting", total=source.head) as work:
         async with aclosing(source.pages()) as pages:
             items = await anext(pages, None)
             while items is not None:

@@ -14,7 +14,7 @@ from shoal_host.arguments.amounts import SIZES_BYTES, Amount
 from shoal_host.arguments.options import Target, environment, examples, target_options
 from shoal_host.terminal.exits import CONFLICT, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_result
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.signals import run_until_signalled
 
 
@@ -98,7 +98,7 @@ async def _import_one(job: Import, path: Path, max_size: int) -> None:
     with await asyncio.to_thread(path.open, "rb") as file:
         size = (await asyncio.to_thread(path.stat)).st_size
         reader = await asyncio.to_thread(Reader, file, max_size)
-        with LongWork("importing", in_bytes=True, total=size or None) as work:
+        with ProgressBar("importing", in_bytes=True, total=size or None) as work:
             await job.run(reader, lambda: work.advance((file.tell() if size else reader.size) - work.done))
 
 

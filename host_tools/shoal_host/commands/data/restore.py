@@ -13,7 +13,7 @@ from shoal.errors import DiskFull
 from shoal_host.arguments.options import examples, json_option
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_json
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 
 if TYPE_CHECKING:
     from shoal.config import Config
@@ -97,9 +97,9 @@ def restore(
         "nats.monitor_urls": nats_monitor,
     }
     settings = _settings(data_dir, for_nats, {"config": config, "node_id": node_id, "cluster_id": cluster_id})
-    with LongWork("checking the files", in_bytes=True) as work:
+    with ProgressBar("checking the files", in_bytes=True) as work:
         backups = [BackupFile(path, work.advance) for path in files]
-    with LongWork("restoring", in_bytes=True) as work:
+    with ProgressBar("restoring", in_bytes=True) as work:
         try:
             if nats is None:
                 node = fill(backups, settings, Dependencies(), work.advance)

@@ -9,10 +9,10 @@ import click
 import msgspec
 
 from shoal_host.arguments.options import data_dir_option, examples, json_option
-from shoal_host.local.data_dir import require_board
+from shoal_host.local.data_dir import require_node_data
 from shoal_host.terminal.exits import DAMAGED, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_result
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 
 
 @click.command(
@@ -49,8 +49,8 @@ def verify(file: Path | None, *, key: str | None, data_dir: Path, as_json: bool)
         raise click.UsageError("--key checks the signature of an exported file: name the FILE too")
     from shoal.storage.verify import verify as check
 
-    require_board(data_dir)
-    with LongWork("verifying events") as work:
+    require_node_data(data_dir)
+    with ProgressBar("verifying events") as work:
         found = check(data_dir, progress=lambda _what, count: work.advance(count - work.done))
     with exiting_with(0 if found.ok else DAMAGED):
         if as_json:
@@ -82,7 +82,7 @@ def _verify_file(path: Path, key: str | None, *, as_json: bool) -> None:
         check_signature(path, key)
         verdict = "the signature is valid, and the file is unchanged"
     else:
-        with path.open("rb") as file, LongWork("verifying events") as work:
+        with path.open("rb") as file, ProgressBar("verifying events") as work:
             for _ in Reader(file, sys.maxsize):
                 work.advance(1)
         verdict = (

@@ -19,7 +19,7 @@ from shoal_host.local.agent import show_readings
 from shoal_host.local.children import discard
 from shoal_host.local.cluster_layout import count_nodes, has_nats
 from shoal_host.local.foreground import Foreground
-from shoal_host.local.node import STOP_S, Died, LocalNode, require_free, require_unused, start_node
+from shoal_host.local.node import STOP_S, LocalNode, ProcessExited, require_free, require_unused, start_node
 from shoal_host.local.own_token import OwnToken
 from shoal_host.terminal.browser import open_in_browser
 from shoal_host.terminal.exits import json_document, one_line
@@ -105,7 +105,7 @@ def up(
     foreground = Foreground()
     try:
         foreground.run(_run_single(foreground, data_dir.absolute(), listen, options))
-    except Died as error:
+    except ProcessExited as error:
         if as_json:
             raise
         # Print the error here, because the CLI's error handler would drop the line breaks in the node's output.
@@ -131,7 +131,7 @@ def _require_same_cluster(data_dir: Path, nodes: int, *, jetstream: bool) -> Non
 
 
 async def _run_single(foreground: Foreground, data_dir: Path, listen: str, options: UpOptions) -> None:
-    """Run one node, and its agent if requested. Raises Died if the node exits."""
+    """Run one node, and its agent if requested. Raises ProcessExited if the node exits."""
     token = OwnToken(data_dir, os.environ.get("SHOAL_TOKEN"))
     foreground.add(partial(asyncio.to_thread, token.revoke))
     node = await start_node(data_dir, listen, token, options.on_output)
@@ -143,7 +143,7 @@ async def _run_single(foreground: Foreground, data_dir: Path, listen: str, optio
         open_in_browser(node.url)
     if options.agent_interval_s is not None and not options.as_json:
         foreground.tasks.start(show_readings(node))
-    raise Died(node.child, await node.child.ended())
+    raise ProcessExited(node.child, await node.child.ended())
 
 
 def _announce(node: LocalNode, options: UpOptions) -> None:

@@ -37,7 +37,7 @@ class UpOptions(NamedTuple):
 
 
 def up_cluster(data_dir: Path, listen: str, count: int, options: UpOptions, *, jetstream: bool) -> None:
-    """Run `count` nodes until a signal arrives. Raises ConfigError, Died or Unavailable."""
+    """Run `count` nodes until a signal arrives. Raises ConfigError, ProcessExited or Unavailable."""
     places = places_in(data_dir, listen, count)
     _require_available(data_dir, places, peer_ports=not jetstream)
     nats = NatsServers.for_nodes(data_dir) if jetstream else None
@@ -89,7 +89,7 @@ async def _run(
 
 
 async def _start(foreground: Foreground, cluster: LocalCluster, nats: NatsServers | None) -> str:
-    """Print a progress message, start the nodes, and return the leader. Raises Died or Unavailable."""
+    """Print a progress message, start the nodes, and return the leader. Raises ProcessExited or Unavailable."""
     url = url_of(cluster.places[0].listen)
     note(f"starting {len(cluster.places)} nodes, which takes a few seconds; their page will be at {url}")
     if nats is not None:
@@ -98,7 +98,7 @@ async def _start(foreground: Foreground, cluster: LocalCluster, nats: NatsServer
         await asyncio.to_thread(nats.wait_ready)
     foreground.add(cluster.stop, cluster.kill_all)
     await cluster.start()
-    return await cluster.until_led()
+    return await cluster.until_leader_elected()
 
 
 async def _report_exit(server: NatsServer) -> None:

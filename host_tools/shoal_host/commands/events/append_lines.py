@@ -25,7 +25,7 @@ from shoal_host.arguments.options import Target, environment
 from shoal_host.event_files.event_ids import RowIds
 from shoal_host.event_files.records import Record
 from shoal_host.terminal.exits import Interrupted
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 
 _BATCH_BYTES: Final = 1024 * 1024
 """A batch is sent as soon as its event data reaches this size, even if it has room for more events."""
@@ -122,7 +122,7 @@ class BatchAppender:
         Interrupted, ShoalError or OSError, with a note on how many events were appended.
         """
         connection = AsyncExitStack()
-        with asyncio.Runner() as runner, LongWork("appending") as work:
+        with asyncio.Runner() as runner, ProgressBar("appending") as work:
             store = runner.run(connection.enter_async_context(environment().connect(self._target)))
             try:
                 for batch in batches:

@@ -11,7 +11,7 @@ from shoal_host.arguments.options import Target, examples, target_options, with_
 from shoal_host.arguments.selection import selection_options
 from shoal_host.arguments.times import until_option
 from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 
 
 @click.command(
@@ -59,7 +59,7 @@ def query(
 
         async def pages(store: Store) -> EventsPage:
             page = await store.streams.read_events(selection, after, min(PAGE, output.limit), direction)
-            with LongWork("reading") as work:
+            with ProgressBar("reading") as work:
                 while True:
                     output.add(page.events)
                     work.advance(len(page.events))

@@ -17,7 +17,7 @@ from shoal_host.arguments.times import since_option, until_option
 from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options
 from shoal_host.terminal.exits import Failure
 from shoal_host.terminal.output import note
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 
 
 @click.command(
@@ -91,7 +91,7 @@ def read(
         async def pages(store: Store) -> StreamPage:
             read_page = partial(store.streams.read_page, since=since, until=until, consistency=consistency)
             page = await read_page(stream_id, start, min(PAGE, output.limit), direction)
-            with LongWork("reading") as work:
+            with ProgressBar("reading") as work:
                 while True:
                     output.add(page.events)
                     work.advance(len(page.events))
@@ -126,13 +126,13 @@ def _read_archived(
     low, high = (0, last if start is None else min(start, last)) if backward else (start or 0, last)
     stream = ArchivedStream(stream_id, files, low, high)
     events = (event for event in stream.events(backward=backward) if when.has(event.clock_us))
-    with LongWork("reading") as work:
+    with ProgressBar("reading") as work:
         while page := [*islice(events, min(PAGE, output.limit - work.done))]:
             output.add(page)
             work.advance(len(page))
         following = next((event.version for event in events), None)
     missing = stream.missing()
-    recreated = sorted({file.life_from for file in files if low < file.life_from <= high})
+    recreated = sorted({file.recreated_from for file in files if low < file.recreated_from <= high})
     output.finish(
         {
             "stream_id": stream_id,

@@ -16,7 +16,7 @@ from shoal_host.arguments.amounts import DURATIONS_MS, SIZES_BYTES, Age, Amount,
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import Failure, visible
 from shoal_host.terminal.output import note, print_json, print_result, print_table
-from shoal_host.terminal.prompts import agreed
+from shoal_host.terminal.prompts import ask_yes_no
 from shoal_host.terminal.reading_line import human_bytes
 
 archive_option = click.option(
@@ -100,7 +100,7 @@ def set_(
     for warning in warnings:
         note(f"warning: {warning}")
     _note_others(wanted, others)
-    if warnings and not yes and sys.stdin.isatty() and not agreed("Set this policy?"):
+    if warnings and not yes and sys.stdin.isatty() and not ask_yes_no("Set this policy?"):
         raise Failure("the policy was not set")
     plan: RetentionPlan = with_store(
         target,

@@ -15,7 +15,7 @@ from shoal_host.admin.device_output import describe_service, print_log
 from shoal_host.arguments.options import Target, target_options
 from shoal_host.terminal.exits import Failure, one_line
 from shoal_host.terminal.output import note, print_json, print_result
-from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.progress import ProgressBar
 
 
 @click.group()
@@ -77,7 +77,7 @@ def push(*, directory: Path, watch_s: int, target: Target, as_json: bool) -> Non
 
 async def _upload(client: DeviceClient, directory: Path) -> str:
     python = (await client.status()).python
-    with TemporaryDirectory() as scratch, LongWork("uploading", in_bytes=True) as work:
+    with TemporaryDirectory() as scratch, ProgressBar("uploading", in_bytes=True) as work:
         archive = await asyncio.to_thread(pack, directory, python, Path(scratch))
         return await client.upload("/apps", archive, lambda done, _total: work.advance(done - work.done))
 

@@ -23,8 +23,8 @@ from shoal_host.image.card_image import read_manifest
 from shoal_host.image.sources import card_layout
 from shoal_host.terminal.exits import USAGE, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_json
-from shoal_host.terminal.progress import LongWork
-from shoal_host.terminal.prompts import agreed
+from shoal_host.terminal.progress import ProgressBar
+from shoal_host.terminal.prompts import ask_yes_no
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
@@ -159,13 +159,13 @@ def _confirm(path: Path, *, yes: bool, any_disk: bool) -> Disk | None:
     disk = examine(path)
     if disk is not None:
         check_size(disk.size, card_layout().size)
-    if path.exists() and not yes and not agreed(one_line(f"Erase everything on {disk or path}?")):
+    if path.exists() and not yes and not ask_yes_no(one_line(f"Erase everything on {disk or path}?")):
         raise Failure(f"{path} was not written: answer y, or add --yes", USAGE)
     if (
         disk
         and disk.doubt
         and not any_disk
-        and not agreed(one_line(f"{disk} {disk.doubt}. Is it really your card?"))
+        and not ask_yes_no(one_line(f"{disk} {disk.doubt}. Is it really your card?"))
     ):
         raise Failure(f"{path} was not written: if it is your card, answer y, or add --any-disk", USAGE)
     return disk
@@ -193,7 +193,7 @@ def _write(path: Path, disk: Disk | None, pieces: Sectors, *, quiet: bool) -> di
     size, started_s = sum(map(len, pieces.values())), time.monotonic()
     with (
         open_target(path, disk, new_size=card_layout().size) as target,
-        LongWork("Writing and verifying", in_bytes=True, total=2 * size) as work,
+        ProgressBar("Writing and verifying", in_bytes=True, total=2 * size) as work,
     ):
         try:
             write_card(target, pieces, os.urandom(16), work.advance)

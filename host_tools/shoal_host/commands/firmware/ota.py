@@ -182,7 +182,7 @@ async def _query_members(
     cluster: ClusterClient,
 ) -> tuple[dict[str, DeviceStatus | ShoalError], tuple[str, ...]]:
     """Return each member's device status (or error) by URL, and the URLs at which shoald responded."""
-    asked = await cluster.ask_all()
+    asked = await cluster.query_members()
     states = await asyncio.gather(*(device_status(cluster, each.url) for each in asked))
     return dict(zip((each.url for each in asked), states, strict=True)), tuple(
         each.url for each in asked if each.view

@@ -101,7 +101,7 @@ def provision(
         )
         settings = replace(old, wifi=wifi or old.wifi, target=release_target or old.target, host=host)
         addresses = host.chosen_urls or cluster_urls(
-            target.urls, views(with_cluster(target, ClusterClient.ask_all))[0]
+            target.urls, views(with_cluster(target, ClusterClient.query_members))[0]
         )
         settings = with_addresses(settings, addresses, target.ca_file)
         register(target, mp_dir, settings)

@@ -15,7 +15,7 @@ from shoal.security.token_record import load_record
 from shoal.security.tokens import Role, Token, TokenFile, make_token
 from shoal_host.admin.token_progress import other_nodes, shares_tokens, wait_for_all_nodes
 from shoal_host.arguments.options import NAME, data_dir_option, examples, json_option
-from shoal_host.local.data_dir import has_board, refuse_cluster
+from shoal_host.local.data_dir import has_node_data, refuse_cluster
 from shoal_host.terminal.exits import UNAVAILABLE
 from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
 
@@ -77,9 +77,9 @@ def create(
     """
     file = _file_in(data_dir)
     text, token = make_token(role, name=name, streams=streams, created_us=time.time_ns() // 1000)
-    _require_room(file, token)
-    if not file.guards():
-        if not has_board(data_dir):
+    _check_total_size(file, token)
+    if not file.requires_token():
+        if not has_node_data(data_dir):
             note(
                 f"no node has been started on {data_dir} yet: the token will apply to a node that you start there"
             )
@@ -104,7 +104,7 @@ def create(
 def list_(data_dir: Path, *, as_json: bool) -> None:
     """List the tokens, without their secrets."""
     found = _file_in(data_dir).tokens()
-    if not found and not has_board(data_dir):
+    if not found and not has_node_data(data_dir):
         note(f"no node has been started on {data_dir}; pass another directory with --data-dir")
     if as_json:
         print_json({"tokens": [_fields(token) for token in found]})
@@ -158,7 +158,7 @@ def _file_in(data_dir: Path) -> TokenFile:
     return TokenFile(data_dir)
 
 
-def _require_room(file: TokenFile, token: Token) -> None:
+def _check_total_size(file: TokenFile, token: Token) -> None:
     """Raise InvalidRequest if the node's cluster cannot store the token, which would hold back all later ones."""
     from shoal.model.machine.shared_tokens import TOKENS_BYTES_MAX, fitting
 

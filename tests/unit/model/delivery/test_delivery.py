@@ -135,9 +135,9 @@ def test_a_lease_from_a_later_term_raises_no_leader() -> None:
 def test_a_lease_of_another_generation_settles_nothing() -> None:
     bench = Bench("a")
     bench.lease()
-    for life in (0, 2):
+    for generation in (0, 2):
         with pytest.raises(LeaseExpired):
-            bench.delivery.ack([bench.tokens(1)[0]._replace(life=life)], bench.now_ms, HEAD)
+            bench.delivery.ack([bench.tokens(1)[0]._replace(generation=generation)], bench.now_ms, HEAD)
 
 
 def test_a_lease_token_is_not_reused_after_it_was_returned() -> None:
@@ -469,5 +469,5 @@ def test_a_delivery_is_idle_only_if_discarding_it_loses_nothing() -> None:
     assert not bench.delivery.is_idle
     bench.delivery.confirm()
     assert bench.delivery.is_idle
-    resumed = Delivery(bench.replica.state, 2, suspects_through=9)
+    resumed = Delivery(bench.replica.state, 2, maybe_poison_through=9)
     assert not resumed.is_idle

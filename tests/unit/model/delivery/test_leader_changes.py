@@ -108,10 +108,10 @@ def test_settled_events_are_not_redelivered() -> None:
     assert bench.lease() == [2, 4]
 
 
-# -- suspects: events that were in flight when the node stopped, and may have crashed it -------------
+# -- possible poison events: those that were in flight when the node stopped ---------------------
 
 
-def test_only_suspects_have_their_attempt_recorded_before_delivery() -> None:
+def test_only_possible_poison_events_have_their_attempt_recorded_before_delivery() -> None:
     bench = Bench("a", ordered=False)
     assert not bench.delivery.must_record(bench.delivery.lease("c", 1, 0))
     bench.restart()
@@ -122,7 +122,7 @@ def test_only_suspects_have_their_attempt_recorded_before_delivery() -> None:
     assert bench.settle().attempts == [(1, 1)]
 
 
-def test_a_suspect_that_has_failed_is_delivered_alone() -> None:
+def test_a_possible_poison_event_that_has_failed_is_delivered_alone() -> None:
     bench = Bench("aaa")
     bench.lease()
     bench.restart()
@@ -131,14 +131,14 @@ def test_a_suspect_that_has_failed_is_delivered_alone() -> None:
     bench.restart()
     assert bench.lease() == [1]
     assert bench.lease() == []
-    assert bench.delivery.blocked_by_suspect
+    assert bench.delivery.blocked_by_isolation
     bench.ack(1)
     assert bench.lease() == [2]
     bench.ack(2)
     assert bench.lease() == [3]
 
 
-def test_nothing_else_is_delivered_while_an_isolated_suspect_is_in_flight() -> None:
+def test_nothing_else_is_delivered_while_an_isolated_event_is_in_flight() -> None:
     bench = Bench("aa")
     bench.lease(count=1)
     bench.restart()
@@ -152,7 +152,7 @@ def test_nothing_else_is_delivered_while_an_isolated_suspect_is_in_flight() -> N
     assert bench.lease() == [2, 3]
 
 
-def test_a_suspect_that_has_failed_waits_for_the_events_in_flight() -> None:
+def test_a_possible_poison_event_that_has_failed_waits_for_the_events_in_flight() -> None:
     bench = Bench("aa")
     bench.lease()
     bench.nack(2, delay_ms=0)
@@ -179,7 +179,7 @@ def test_a_poison_event_is_parked_and_its_neighbours_are_not() -> None:
     assert bench.replica.state.checkpoint == 3
 
 
-def test_without_retries_suspects_are_delivered_alone_from_the_start() -> None:
+def test_without_retries_possible_poison_events_are_delivered_alone_from_the_start() -> None:
     bench = Bench("aa", max_retries=0)
     bench.lease()
     bench.restart()
@@ -191,7 +191,7 @@ def test_without_retries_suspects_are_delivered_alone_from_the_start() -> None:
     assert bench.parked() == [1]
 
 
-def test_a_returned_suspect_has_its_recorded_attempt_cleared() -> None:
+def test_a_returned_possible_poison_event_has_its_recorded_attempt_cleared() -> None:
     bench = Bench("a", max_retries=0)
     bench.lease()
     bench.restart()
@@ -222,7 +222,7 @@ def test_a_replayed_event_that_crashes_the_node_stays_parked() -> None:
     assert bench.replica.parked[2][1:3] == (1, True)
 
 
-def test_a_replay_requested_after_the_restart_is_not_a_suspect() -> None:
+def test_a_replay_requested_after_the_restart_is_not_a_possible_poison_event() -> None:
     bench = Bench("a")
     bench.lease()
     bench.nack(1, action="park")
@@ -232,7 +232,7 @@ def test_a_replay_requested_after_the_restart_is_not_a_suspect() -> None:
     assert not bench.delivery.must_record(bench.delivery.lease("c", 1, 0))
 
 
-def test_events_appended_after_the_restart_are_not_suspects() -> None:
+def test_events_appended_after_the_restart_are_not_possible_poison_events() -> None:
     bench = Bench("")
     bench.restart()
     bench.append("a")

@@ -140,18 +140,18 @@ class Leader:
             self.delivery.revert(self.now_ms)
             self.settlement = None
         else:
-            self.replica.settle(self.settlement, self.delivery.life)
+            self.replica.settle(self.settlement, self.delivery.generation)
             self.delivery.confirm()
             self.settlement = None
 
     def restart(self) -> None:
         self.term += 1
-        suspects = self.random.choice([0, self.delivery.scanned])
+        through = self.random.choice([0, self.delivery.scanned])
         extended = {lease.position: self.now_ms + 50 for lease in self.some_leases()[:1]}
         self.delivery = Delivery(
             self.replica.state,
             self.term,
-            suspects_through=suspects,
+            maybe_poison_through=through,
             blocked=self.replica.blocked(),
             extended=self.random.choice([{}, extended]),
         )

@@ -37,7 +37,7 @@ from shoal.model.machine.machine import (
     StreamDeleted,
     decide,
 )
-from shoal.model.machine.removed_positions import NOTHING_REMOVED, last_match, together
+from shoal.model.machine.removed_positions import NOTHING_REMOVED, last_match, merge_removed
 from shoal.model.machine.stored_ids import stored_id_of
 from shoal.types import ANY_VERSION, NO_STREAM, STREAM_EXISTS, Condition, Query, QueryItem
 
@@ -85,7 +85,7 @@ class FakeStore:
                 self.heads[stream_id] = head
             case StreamCut(stream_id=stream_id, head=head, removed=removed):
                 self.heads[stream_id] = head
-                self.removed = together((self.removed, removed))
+                self.removed = merge_removed((self.removed, removed))
         return decision
 
     def append(self, stream_id, expected, *events, condition=None, clock_us=1_000):

@@ -50,8 +50,8 @@ def create(start_from: Any = "beginning", given: tuple[str, ...] = (), **options
     return CreateSubscription("store", NAME, definition, SubscriptionOptions(**options), list(given))
 
 
-def settle(life: int = 1, checkpoint: int = 0, *rest: Any) -> Settle:
-    return Settle("store", NAME, life, checkpoint, *rest)
+def settle(generation: int = 1, checkpoint: int = 0, *rest: Any) -> Settle:
+    return Settle("store", NAME, generation, checkpoint, *rest)
 
 
 # -- creating ----------------------------------------------------------------------------------------
@@ -75,9 +75,9 @@ def test_a_subscription_cannot_begin_beyond_the_head() -> None:
 
 def test_generations_are_unique_and_advance_the_store_time() -> None:
     store = Store(epoch_us=9_000)
-    generations = [store.decide(create(), clock_us=1)[1].state.life for _ in range(3)]
+    generations = [store.decide(create(), clock_us=1)[1].state.generation for _ in range(3)]
     assert generations == [9_001, 9_002, 9_003]
-    assert store.decide(create(), clock_us=20_000)[1].state.life == store.epoch_us == 20_000
+    assert store.decide(create(), clock_us=20_000)[1].state.generation == store.epoch_us == 20_000
 
 
 def test_repeating_a_create_returns_the_existing_subscription() -> None:
@@ -141,8 +141,8 @@ def test_a_subscription_is_deleted_with_its_type_or_without(of_type: Any) -> Non
         ChangeSubscription("store", NAME, SubscriptionOptions(), [], 8),
         ResetSubscription("store", NAME, 0, 6),
         ReplayParked("store", NAME, 2, [1]),
-        settle(life=2),
-        settle(life=0),
+        settle(generation=2),
+        settle(generation=0),
     ],
 )
 def test_a_command_for_another_name_type_or_generation_raises_not_found(command: Any) -> None:
@@ -208,7 +208,7 @@ def test_a_reset_begins_a_new_generation(to: Any, checkpoint: int) -> None:
     change, result = Store(known).decide(ResetSubscription("store", NAME, to))
     state = result.state
     assert change.forget_after == state.checkpoint == checkpoint
-    assert (state.life, state.advanced_us, state.created_us) == (CLOCK, CLOCK, 1)
+    assert (state.generation, state.advanced_us, state.created_us) == (CLOCK, CLOCK, 1)
     assert (state.settled, state.attempts) == ((), ())
 
 

@@ -111,10 +111,10 @@ def test_parked_events_are_removed_when_their_events_are_removed(tmp_path: Path)
     with closing(filled_node(tmp_path / "one")) as node:
         store = node.engine.stores["main"]
         first = store.state.position - 19
-        life = store.subscription("mail").life
+        generation = store.subscription("mail").generation
         parked = [Parked(first + 1, "long", "why", 1), Parked(first + 15, "long", "why", 1)]
         before = store.parked_counts["mail"]
-        node.apply(Settle("main", "mail", life, 2, [], parked))
+        node.apply(Settle("main", "mail", generation, 2, [], parked))
         assert store.parked_counts["mail"] == before + 2
         node.apply(cut(node, 12))
         assert store.parked_counts["mail"] == before + 1

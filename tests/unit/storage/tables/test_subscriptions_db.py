@@ -161,7 +161,7 @@ def test_a_deleted_subscription_loses_its_parked_events_and_can_be_recreated(sto
     store.apply([changed("a", subscription("a", 9)), SubscriptionDeleted("a")], STATE)
     assert (store.subscription("a"), counted(store)) == (None, {"b": 1})
     assert store.connection.execute("SELECT name FROM subscription").fetchall() == [("b",)]
-    store.apply([changed("a", subscription("a", 2, life=8), park=[parked(4)])], STATE)
+    store.apply([changed("a", subscription("a", 2, generation=8), park=[parked(4)])], STATE)
     store.commit(2, 1)
     assert store.connection.execute("SELECT life FROM subscription WHERE name='a'").fetchall() == [(8,)]
     assert (positions(store), problems(store)) == ([4], [])

@@ -18,11 +18,11 @@ class Receiver:
         self.now_ms = 0
         self.extensions = LeaseExtensions(lambda: self.now_ms)
 
-    def state(self, life: int = 7) -> SubscriptionState:
-        return subscription("sub", life=life, options=SubscriptionOptions(ack_timeout_ms=100))
+    def state(self, generation: int = 7) -> SubscriptionState:
+        return subscription("sub", generation=generation, options=SubscriptionOptions(ack_timeout_ms=100))
 
-    def extend(self, *positions: int, life: int = 7) -> None:
-        self.extensions.changed(SubscriptionChanged(self.state(life), extended=[*positions]))
+    def extend(self, *positions: int, generation: int = 7) -> None:
+        self.extensions.changed(SubscriptionChanged(self.state(generation), extended=[*positions]))
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def test_old_and_excess_extensions_are_dropped(receiver: Receiver, monkeypatch: 
 
 def test_extensions_belong_to_one_generation_of_the_subscription(receiver: Receiver) -> None:
     receiver.extend(1)
-    receiver.extend(2, life=8)
+    receiver.extend(2, generation=8)
     assert receiver.extensions.deadlines(receiver.state(7)) == {}
     assert receiver.extensions.deadlines(receiver.state(8)) == {2: 100}
     receiver.extensions.forget("sub")

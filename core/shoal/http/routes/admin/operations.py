@@ -116,7 +116,7 @@ async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
         raise ShuttingDown("the node is shutting down")
     if context.node.failed.done():
         raise StorageError("the storage failed, and the node is stopping")
-    if (obstacle := context.cluster.obstacle()) is not None:
+    if (obstacle := context.cluster.why_unavailable()) is not None:
         raise obstacle
     info = context.node.info()
     role, lag_ms = str(info["role"]), context.cluster.lag_ms

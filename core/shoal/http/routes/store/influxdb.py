@@ -86,7 +86,7 @@ class InfluxApi:
             verbose = query.get("verbose", "false") not in {"false", "0"}
             return _json({"version": _VERSION}) if verbose else web.Response(status=204, headers=_HEADERS)
         if path == "/health":
-            state, status = ("pass", 200) if context.cluster.obstacle() is None else ("fail", 503)
+            state, status = ("pass", 200) if context.cluster.why_unavailable() is None else ("fail", 503)
             return _json({"name": "shoal", "status": state, "checks": [], "version": _VERSION}, status)
         access = await self._authorize(request, query)
         preconditions.refuse_unsupported(request, ())
@@ -175,8 +175,8 @@ class InfluxApi:
                 # The store refused the append because it has seen some of the event ids before. Remove those events,
                 # and try again.
                 deleted = isinstance(error, EventDeleted)
-                suspects = [write for write in writes if not deleted or write.stream_id == error.stream_id]
-                if not (known := await store.streams.versions_of(suspects)):
+                candidates = [write for write in writes if not deleted or write.stream_id == error.stream_id]
+                if not (known := await store.streams.versions_of(candidates)):
                     raise
                 for stream_id, event_id, version in known:
                     offset, _ = streams[stream_id].pop(event_id)

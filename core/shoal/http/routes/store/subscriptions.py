@@ -170,7 +170,7 @@ async def _respond_with_leases(call: Call, events: list[Delivered]) -> web.Strea
             await call.send(response)
     except (ConnectionError, TooBusy):
         with suppress(ShoalError):  # If releasing fails, the events are redelivered when the leases expire.
-            await call.store.subscriptions.give_back(call.subscription, leases)
+            await call.store.subscriptions.release_leases(call.subscription, leases)
         raise
     return response
 

@@ -49,7 +49,7 @@ async def kill_leaders(bench: Bench, trials: int, options: Options) -> tuple[lis
             took.append(await _first_after(ack_log, fault_at))
             bench.log(f"    trial {trial + 1}: {took[-1]:.3f} s")
             await cluster.restart(leader)
-            await cluster.until_led()
+            await cluster.until_leader_elected()
     return took, ack_log.errors
 
 
@@ -75,7 +75,7 @@ async def paused(bench: Bench) -> list[Row]:
             gaps.append(ack_log.longest_silence(fault_at, end))
             hung += sum(not any(a.began > fault_at for a in acks) for acks in ack_log.acks)
             cluster.nodes[leader].child.send_signal(signal.SIGCONT)
-            await cluster.until_led()
+            await cluster.until_leader_elected()
     return [paused_row(gaps, hung, ack_log.errors)]
 
 
@@ -88,7 +88,7 @@ def paused_row(gaps: list[float], hung: int, errors: list[str]) -> Row:
 
 async def _leader(cluster: LocalCluster) -> int:
     """The leader's index. Raises Unavailable."""
-    name = await cluster.until_led()
+    name = await cluster.until_leader_elected()
     return [place.node_id for place in cluster.places].index(name)
 
 

@@ -30,7 +30,7 @@ async def running_cluster(
     running = LocalCluster(layout, discard, options)
     try:
         await running.start()
-        await running.until_led()
+        await running.until_leader_elected()
         yield running
     except ShoalError as error:
         raise JobFailed(" ".join(str(error).split())) from error
