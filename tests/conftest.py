@@ -27,8 +27,8 @@ gc.disable()
 # A shell starts background jobs with SIGINT ignored, and every process that a test starts would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Each process that imports aiohttp reads the machine's certificate authorities, which takes a tenth of a second. Many
-# tests start processes, and none needs them.
+# Skip loading the system's CA certificates, which no test needs. Loading them costs 0.1 s in every process that imports
+# aiohttp, and many tests start such processes.
 os.environ["SSL_CERT_FILE"] = os.devnull
 
 # Test directories are kept in memory if there is enough free space. Power cuts are tested on simulated disks.
@@ -60,7 +60,7 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def shortcut_unless_disabled() -> Iterator[None]:
-    """With SHOAL_NO_SHORTCUT=1, nodes in this process handle every append by the ordinary path."""
+    """Turns off the HTTP fast path for appends in this process, if SHOAL_NO_SHORTCUT=1."""
     with pytest.MonkeyPatch.context() as patch:
         if os.environ.get("SHOAL_NO_SHORTCUT") == "1":
             patch.setattr("shoal.http.service._DIRECT_BYTES", -1)
@@ -87,7 +87,7 @@ def nothing_blocks_the_loop() -> Iterator[BlockBuster]:
         blockbuster.functions["io.BufferedReader.read"].can_block_in(
             "shoal/client/http_request.py", {"tls_context_for"}
         )
-        # Coverage takes its own lock while it counts the lines of our code.
+        # coverage.py briefly takes a lock of its own while it traces shoal's code.
         for name in ("threading.Lock.acquire", "threading.Lock.acquire_lock"):
             blockbuster.functions[name].can_block_in("coverage/collector.py", {"lock_data"})
         yield blockbuster

@@ -36,7 +36,10 @@ from shoal_host.bench.scenarios.wear import FakeTimeLoop
 
 HOUR_S: Final = 3_600
 AT_ONCE: Final = 900
-"""Readings per append. Old rows are removed in steps between appends, so there must be enough appends."""
+"""The number of readings per append.
+
+Only a limited number of old rows is removed between two appends, so with much larger batches removal would fall behind.
+"""
 STREAM: Final = Settings("n1").stream_id
 
 
@@ -154,7 +157,7 @@ async def _simulate(plan: Plan, data_dir: Path, clock: FakeClock, on_month: Call
 
 
 async def _wait_for_background_tasks(lasting: set[asyncio.Task[Any]]) -> None:
-    """Wait for the store's background tasks, so that they take no simulated time."""
+    """Wait for the store's background tasks to finish before the simulated clock advances."""
     while working := asyncio.all_tasks() - lasting:
         await asyncio.wait(working)
 

@@ -11,7 +11,10 @@ import kconfiglib
 
 
 def variables(package: Path) -> dict[str, str]:
-    """The one-line variables of a package, without their prefix and with the version filled in."""
+    """Return the single-line variables of a package's .mk file, with the version variable expanded.
+
+    The package prefix is removed from each variable's name.
+    """
     prefix = package.name.upper().replace("-", "_")
     found = dict(re.findall(rf"(?m)^{prefix}_(\w+) = (.*)$", (package / f"{package.name}.mk").read_text()))
     return {

@@ -1,4 +1,4 @@
-"""Generates parts of the manual from the code. Each part stands between two comments in its page."""
+"""Generates parts of the manual from the code. Each part goes between two marker comments in its page."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tools import python_reference
 
 DOCS: Final = Path(__file__).parents[1] / "docs"
 SHARED: Final = ("url", "token", "token_file", "ca_file", "store", "as_json", "help")
-"""Options of most commands, which the page describes once."""
+"""The options that most commands share. The CLI reference describes them only once."""
 
 
 def _table(head: str, rows: Iterator[str]) -> str:

@@ -38,7 +38,7 @@ CANNOT_RUN = {
 
 @dataclass(frozen=True)
 class Mutant:
-    """One rule broken at one place."""
+    """A source code edit that breaks one Raft rule, and the test that must detect it."""
 
     rule: str
     source: str
@@ -56,7 +56,7 @@ class Mutant:
         return f"{self.rule}: {self.name}"
 
     def applied(self, text: str) -> str | None:
-        """The text with the rule broken, or None unless `old` occurs exactly once."""
+        """Return `text` with `old` replaced by `new`, or None if `old` does not occur exactly once."""
         return text.replace(self.old, self.new) if text.count(self.old) == 1 else None
 
 
@@ -70,7 +70,7 @@ def read_mutants() -> list[Mutant]:
 
 
 class Copy:
-    """A copy of the package that one test process at a time imports."""
+    """A scratch copy of the `shoal` package, to which mutations are applied. One test process uses it at a time."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

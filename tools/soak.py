@@ -20,14 +20,14 @@ from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).parents[1]
 SEEDS_A_ROUND: Final = 1_000
-"""The gap between the first seeds of consecutive rounds. A round uses many seeds, counting up from its first."""
+"""How many random seeds are set aside for each soak round, so that rounds do not repeat each other's seeds."""
 ROUND_LIMIT_S: Final = 900
 """A round that takes longer is considered hung."""
 
 
 @dataclass(frozen=True)
 class LongSet:
-    """A set of tests that is worth repeating with new seeds. `tries` says in words what one round covers."""
+    """A set of tests that is worth repeating with new seeds. `tries` describes one run, for display."""
 
     name: str
     share: int

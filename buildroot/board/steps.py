@@ -1,5 +1,5 @@
 # ruff: noqa: INP001 - this is a script
-"""Buildroot's post-build and post-image steps. They make a card with the code of `shoal image build`."""
+"""Buildroot's post-build and post-image steps, which reuse `shoal image build` to make an SD card image."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from shoal_host.image.system_files import add_directory, add_file, add_system_fi
 from shoal_host.terminal.exits import Failure
 
 QEMU: Final = "qemu-virt-arm64"
-# The names differ from those of the cards with U-Boot, so that RAUC refuses updates that were made for these.
+# These board names differ from the names of the U-Boot images, so that RAUC refuses an update built for U-Boot.
 PI_FIRMWARE: Final = {
     "rpi3-tryboot": ("bootcode.bin", "start.elf", "fixup.dat"),
     "rpi4-tryboot": ("start4.elf", "fixup4.dat"),
@@ -76,7 +76,10 @@ def post_image(images: Path, release: Release, keyring: str) -> None:
 
 
 def _slot_arguments(disk: str, slot: Slot) -> str:
-    """The wait for the root is limited, so that a new kernel that cannot find the card gives way to the old one."""
+    """Return the kernel arguments that boot `slot`.
+
+    `rootwait` is limited, so that the board falls back to the old slot if a new kernel cannot find the SD card.
+    """
     root = card_layout().root(slot)
     return f"root={disk}{root.number} rootfstype={root.filesystem} ro rootwait=30 rauc.slot={slot} panic=5 oops=panic"
 
@@ -108,8 +111,9 @@ def _add_tryboot(images: Path, bootloader: Path, boot: Path, board: str) -> None
     for file in device_trees:
         shutil.copy(file, boot)
     add_directory(boot, images / "rpi-firmware/overlays", "overlays")
-    # Firmware that does not know the filter applies either no section or all of them. It must then start slot A, where
-    # a new card has its system. So slot A has the default file name, and its section comes last.
+    # Old Pi firmware does not know the `boot_partition` filter, and applies either no section of config.txt or all of
+    # them. It must still boot slot A, which holds a new card's system. So slot A uses the default cmdline.txt, and its
+    # section comes last.
     for slot in reversed(SLOTS):
         name = "cmdline.txt" if slot == "A" else "slot-b.txt"
         (boot / name).write_text(

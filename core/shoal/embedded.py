@@ -41,9 +41,9 @@ class _Opening(AbstractAsyncContextManager[LocalStore]):
 
 
 def _require_file_name(name: str) -> None:
-    """Refuse a name for which no file can be created. Once in the journal, it would make every later start fail.
+    """Refuse a store name that cannot be a file name. In the journal, such a name would break every later start.
 
-    This is more lenient than `valid_store_name`, because embedded stores with names such as "my store" exist.
+    This is more lenient than `valid_store_name`, because existing embedded stores have names such as "my store".
     """
     try:
         encoded = os.fsencode(name).removeprefix(b"./")

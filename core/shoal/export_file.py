@@ -24,7 +24,7 @@ Compression = Literal["zstd", "lz4"]
 
 FORMAT: Final = 1
 LINE_BYTES: Final = 32 * 1024 * 1024
-"""The longest line. The largest snapshot fits, even in base64."""
+"""The maximum length of a line in an export file. The largest snapshot fits, even in base64."""
 FILE_BYTES: Final = 64 * 10**9
 """The default limit for the size of a file after decompression."""
 SUFFIXES: Final[dict[str, Compression | None]] = {".jsonl": None, ".jsonl.zst": "zstd", ".jsonl.lz4": "lz4"}
@@ -50,7 +50,10 @@ class Header(msgspec.Struct, frozen=True, tag_field="shoal", tag="header"):
 
 
 class Beginning(msgspec.Struct, frozen=True):
-    """Precedes a stream's first event if the events before `version` were removed. `snapshot` covers those events."""
+    """A record in an export file which says that a stream's events before `version` were removed.
+
+    The record precedes the stream's first event. `snapshot`, if present, covers the removed events.
+    """
 
     stream_id: str
     version: int
@@ -81,7 +84,7 @@ def compression_of(name: str) -> Compression | None:
 
 
 class Writer:
-    """Encodes a file part by part. Each part is a frame of its own, so no compressor state stays in memory."""
+    """Encodes an export file in parts. Each is compressed separately, so no compressor state stays in memory."""
 
     def __init__(self, header: Header, compression: Compression | None) -> None:
         self.events = 0
@@ -128,9 +131,10 @@ def _shown(event: Event) -> event_json.RecordedEvent:
 
 
 class Reader:
-    """Yields the items of a file in constant memory. Raises DamagedFile, and OSError if the file cannot be read.
+    """Yields the items of an export or archive file, using constant memory. Raises DamagedFile, OSError.
 
-    The compression is recognised by the content. The file is whole only if the iteration ends without an error.
+    The compression format is detected from the content. The file is known to be complete only once the iteration ends
+    without an error.
     """
 
     def __init__(self, file: BinaryIO, max_bytes: int = FILE_BYTES) -> None:

@@ -206,7 +206,7 @@ class Gateway:
     async def save_subscription(
         self,
         store_id: str,
-        type: SubscriptionType,  # noqa: A002 - a released parameter name
+        type: SubscriptionType,  # noqa: A002 - renaming it would break the public API
         selector: Any,
         subscription_name: str,
         start_from: Beginning | int | None = None,

@@ -17,7 +17,10 @@ class AllStats(msgspec.Struct, frozen=True):
 
 
 class Attended(msgspec.Struct, frozen=True):
-    """A subscription's `active` consumer, which receives all events. It is null unless the strategy is `single`."""
+    """The consumer that currently receives all of a subscription's events.
+
+    `active` is null if the subscription's strategy is not `single`.
+    """
 
     active: str | None
 

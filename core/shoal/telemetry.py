@@ -58,7 +58,7 @@ STREAM_READ: Final = frozenset({STREAM_READ_START, STREAM_READ_STOP})
 
 
 class Declared(NamedTuple):
-    """The measurements and metadata that an event always has, and the level at which the default handler logs it."""
+    """The keys that a telemetry event always carries, and the level at which the default handler logs the event."""
 
     measurements: tuple[str, ...]
     metadata: tuple[str, ...]

@@ -365,7 +365,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 class AggregateResult(msgspec.Struct, frozen=True):
-    """The state after folding a stream, and the version up to which it was folded."""
+    """The state that results from aggregating a stream, and the version of the last event included."""
 
     version: int
     state: dict[str, Any]
@@ -426,7 +426,7 @@ class RetentionPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class ArchivingPolicy(RetentionPolicy, frozen=True):
     """A retention policy that names an `archive`. Its streams lose events only after the events are stored there."""
 
-    # This is not a field of `RetentionPolicy`, because earlier releases refuse a policy with an unknown field.
+    # `archive` is declared in this subclass because earlier releases refuse a `RetentionPolicy` with an unknown field.
     archive: str | None = None  # type: ignore[misc]
 
 
@@ -537,7 +537,7 @@ class Delivered(Event):
 
     @classmethod
     def of_rows(cls, rows: Sequence[tuple[Any, ...]], leases: Sequence[str]) -> list[Self]:
-        """Create the first deliveries of stored rows, which is faster than calling `of_row` for each."""
+        """Create a first-attempt delivery for each stored row. This is faster than calling `of_row` for each."""
         events = []
         for row, lease in zip(rows, leases, strict=True):
             event = cls(*row[:11])

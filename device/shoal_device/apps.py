@@ -40,7 +40,7 @@ def installed(paths: BoardPaths) -> str | None:
 
 
 def compiled_packages(paths: BoardPaths) -> dict[str, str]:
-    """Map each of the program's packages that loads in only one version of Python to that version."""
+    """Map each package of the user's program that is tied to one Python version to that Python version."""
     return _compiled_packages(paths.current_app.resolve()) if paths.current_app.exists() else {}
 
 

@@ -1,4 +1,4 @@
-"""Defines the input that stores the messages of the board's own MQTT broker."""
+"""Sets up the MQTT input that stores messages from the board's own broker as events."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ KEPT_BYTES: Final = 100_000_000
 
 
 class BrokerInput:
-    """Makes the input agree with the board's settings. `environ` has the variables for connecting to the store."""
+    """Keeps the store's MQTT input in line with the board's settings.
+
+    `environ` has the variables for connecting to the store.
+    """
 
     def __init__(self, paths: BoardPaths, environ: Mapping[str, str]) -> None:
         self._paths = paths
@@ -35,10 +38,10 @@ class BrokerInput:
         self._done = False
 
     async def ensure(self) -> None:
-        """Create, update or remove the input, unless an earlier call has. Raises ShoalError, OSError, ValueError.
+        """Create, update or remove the broker's MQTT input. Does nothing once a call has succeeded.
 
-        Below feature level 3 the store refuses inputs. Only the operator raises the level, because that ends the way
-        back to the previous release.
+        The store refuses inputs below feature level 3. This method does not raise the level, because that would prevent
+        a rollback to the previous release. Raises ShoalError, OSError, ValueError.
         """
         if self._done:
             return
@@ -47,7 +50,7 @@ class BrokerInput:
             try:
                 await self._apply(settings, applied)
             except Unavailable:
-                raise  # this is normal while a cluster starts, and the health report covers a lasting outage
+                raise  # expected while a cluster starts; a longer outage appears in the board's health report
             except ShoalError as error:
                 problem = f"The messages of the MQTT broker are not stored: {error}."
                 await asyncio.to_thread(write_durably, self._paths.broker_problem, problem.encode())
@@ -56,7 +59,7 @@ class BrokerInput:
         self._done = True
 
     def _read(self) -> tuple[Provisioning | None, str]:
-        """Return the settings, and the URL that was last given to the input."""
+        """Return the board's provisioning settings, and the broker URL that was last applied to the MQTT input."""
         file = self._applied_file
         return saved_provisioning(self._paths), file.read_text() if file.exists() else ""
 
@@ -82,7 +85,8 @@ async def _define(store: RemoteStore, name: str, url: str, *, url_changed: bool)
     assert isinstance(listed, InputList)  # noqa: S101 - for the type checker
     found = next((each for each in listed.inputs if each.name == name), None)
     if found is None:
-        # A second policy would overrule a more generous one of the operator.
+        # Add a retention policy only if none covers these streams yet. Otherwise ours could remove events that the
+        # operator wants to keep.
         streams = f"{name}/*"
         patterns = [policy.pattern for policy in await store.retention.list()]
         if not any(each.startswith(f"{name}/") or compile_wildcard(each)(streams) for each in patterns):

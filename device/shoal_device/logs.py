@@ -34,9 +34,10 @@ def log_tail(paths: BoardPaths, service: str, size: int = 2048) -> str:
 
 
 def read_log(paths: BoardPaths, service: str, cursor: str | None) -> LogText:
-    """Return the service's log output after `cursor`, while init may be writing and rotating it. Does blocking I/O.
+    """Return the service's log output after `cursor`. Does blocking I/O.
 
-    A cursor consists of an inode number and an offset, because log rotation changes neither.
+    The init process may write or rotate the log meanwhile. A cursor consists of an inode number and an offset, because
+    log rotation changes neither.
     """
     files: dict[str, bytes] = {}
     # Read the current file first. If it is rotated between the two reads, it is read twice rather than missed.

@@ -91,7 +91,7 @@ def through_version(summary: Event) -> int | None:
 
 
 def summarised(readings: Sequence[Reading]) -> dict[str, Any]:
-    """Summarise the data of one or more readings."""
+    """Combine one or more readings into the data of a single summary event."""
     last = readings[-1]
     data: dict[str, Any] = {"measurements": {"$sum": len(readings)}}
     dropped = sum(_increases(readings, "measurements_dropped"))

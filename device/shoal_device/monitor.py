@@ -213,7 +213,8 @@ class Monitor:
     def _put(self, event_type: str, data: dict[str, Any], wall: WallReading) -> None:
         """Queue an event.
 
-        `occurred_at` is set only if the clock is synchronised, as the store never corrects that field.
+        `occurred_at` is set only if the clock is synchronised, because the store cannot correct a wrong `occurred_at`
+        later.
         """
         occurred_at = wall.epoch_us if wall.quality == "ntp" else None
         self._outbox.put(

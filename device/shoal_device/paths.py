@@ -8,7 +8,10 @@ from typing import Final
 STORE_USER: Final = 100
 APP_USER: Final = 101
 BROKER_USER: Final = 103
-"""These are user ids from the image's /etc/passwd. Each is also the id of the user's group."""
+"""The user ids of the store, the user's program and the MQTT broker, from the image's /etc/passwd.
+
+Each user's group has the same id.
+"""
 
 
 class BoardPaths:
@@ -40,7 +43,7 @@ class BoardPaths:
         self.notify_socket = self.run / "notify"
         self.agent_socket = self.run / "agent"
         self.broker_problem = self.run / "broker-problem"
-        """The agent writes here why the store has refused the input for the board's MQTT broker."""
+        """If the store refuses to create the input connector for the board's MQTT broker, the agent writes why here."""
         self.reboot_request = self.run / "reboot"
         """Creating this file makes init reboot the board, with the file's content as the reboot argument."""
 

@@ -187,7 +187,7 @@ class PsutilBoard:
 def read_temperatures(classes: Path) -> dict[str, float]:
     """Map each sensor chip below `classes` (/sys/class) to its highest temperature. The result may be empty.
 
-    psutil would also read 1-Wire thermometers. Each of them takes 750 ms, and does not measure the board.
+    psutil is not used, because it also reads external 1-Wire thermometers, which take 750 ms each.
     """
     chips = [*classes.glob("hwmon/hwmon*"), *classes.glob("hwmon/hwmon*/device")]
     return _highest(chips, "name", "temp*_input") or _highest(

@@ -87,7 +87,7 @@ class RepairPort:
         self._report(f"{self._reason} The agent listens at {'http' if tls is None else 'https'}://{address}")
 
     def _store_settings(self) -> config.Config:
-        """Load the store's configuration. If that fails, default to all addresses and the board's certificate."""
+        """Load the store's configuration. On failure, listen on all addresses with the board's certificate."""
         try:
             return config.load({}, {}, self._paths.store_config.read_text("utf-8"))
         except (FileNotFoundError, ConfigError) as error:
@@ -114,9 +114,9 @@ class RepairPort:
             access.check_unlimited("this")
         except Forbidden as error:
             return problems.respond(error)
-        except (Unauthorized, ConfigError):  # ConfigError: a damaged token file, which is already logged
+        except (Unauthorized, ConfigError):  # ConfigError means a damaged token file, already logged
             return await self._refuse(request)
         return await self._api(request)
 
-    async def _refuse(self, request: web.BaseRequest) -> web.StreamResponse:  # noqa: ARG002 - a handler
+    async def _refuse(self, request: web.BaseRequest) -> web.StreamResponse:  # noqa: ARG002 - aiohttp passes it
         return problems.respond(Unauthorized(self._reason))

@@ -11,24 +11,28 @@ from shoal.store.api import Store
 from shoal.types import ANY_VERSION, NewEvent
 
 KEPT_BYTES: Final = 1_000_000_000
-"""The limit per stream: two weeks of readings at one per second, or more than a year of summaries."""
-LARGE_EVENT_BYTES: Final = 2_000
-"""A generous event size, used to estimate the size of an existing stream.
+"""The size limit for each stream.
 
-If the estimate exceeds `KEPT_BYTES`, the default policy is not set, because it could remove events at once.
+It is enough for two weeks of readings at one per second, or for more than a year of per-minute summaries.
+"""
+LARGE_EVENT_BYTES: Final = 2_000
+"""A high estimate of an event's size, used to estimate the size of an existing stream.
+
+If the stream's estimate exceeds `KEPT_BYTES`, the default retention policy is not set, because it could remove events
+immediately.
 """
 POLLS_AFTER_REFUSAL: Final = 60
 
 RETENTION_SET: Final = "board_retention_set"
 MARK: Final = "default_retention_bytes"
-"""The name of a marker field in the readings stream. Its presence means that the default policy has been set."""
+"""The field that identifies the marker event, which records that the default retention policy has been set."""
 
 
 class DefaultRetention:
     """Sets the default retention policy, once, for each of `stream_ids` that has no policy yet.
 
-    It then appends a marker event to the first of these streams, so that the policy is never set again. Retention may
-    remove that event later, but the stream's snapshots preserve the marker.
+    A marker event in the first of these streams records that this was done. Retention may remove that event later, but
+    the stream's snapshots preserve the marker.
     """
 
     def __init__(
@@ -48,7 +52,7 @@ class DefaultRetention:
     async def ensure(self) -> bool:
         """Set the default policy if necessary, and return whether nothing is left to do.
 
-        After a refusal, wait `POLLS_AFTER_REFUSAL` calls to try again.
+        If the node refuses, the next attempt is made `POLLS_AFTER_REFUSAL` calls later.
         """
         self._polls_to_wait -= 1
         if self._done or self._polls_to_wait > 0:

@@ -1,6 +1,7 @@
-"""Writes each minute's summary to `board-<node>-minutes`, and saves snapshots so that old readings can be removed.
+"""Summarises the board's readings for each minute, and appends the summaries to `board-<node>-minutes`.
 
-Summaries are computed from the stored readings, so a restart of the agent neither skips nor repeats a minute.
+Also saves snapshots, so that old readings can be removed. Summaries are computed from the stored readings, so a restart
+of the agent neither skips nor repeats a minute.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class PeriodicSnapshots:
 
 
 class Summaries:
-    """Polls the readings in `stream_id` once a minute, and appends their summaries."""
+    """Polls the stream `stream_id` once a minute, and appends per-minute summaries of its readings."""
 
     def __init__(
         self,
@@ -102,7 +103,7 @@ class Summaries:
         self._minutes_saved = PeriodicSnapshots(self._store, self._minutes_id, SUMMARIES_PER_SNAPSHOT)
 
     async def run(self) -> None:
-        """Run until cancelled, or until the store refuses permanently."""
+        """Append the per-minute summaries until cancelled, or until the store refuses them with a permanent error."""
         while True:
             more = False
             try:
@@ -123,14 +124,14 @@ class Summaries:
     async def poll(self) -> bool:
         """Summarise the next page of readings. Returns True if more follow, or if the stream does not exist yet.
 
-        After the last page, set the default retention policy. Setting it sooner could remove readings that have no
+        The default retention policy is set only after the last page, so that it cannot remove readings that have no
         summary yet.
         """
         if self._next is None:
             self._next = await self._resume()
         try:
             page = await self._store.streams.read_page(self._readings_id, self._next, PAGE_EVENTS)
-        except StreamNotFound:  # the first reading is in flight, or all were deleted
+        except StreamNotFound:  # the first reading is not stored yet, or all readings were deleted
             return True
         summaries = [summary for event in page.events if (summary := self._minutes.add(event)) is not None]
         if page.events:
@@ -145,7 +146,7 @@ class Summaries:
         return page.next is not None
 
     async def _resume(self) -> int:
-        """The version of the first reading that no summary covers."""
+        """Return the version of the first reading that is not yet included in a per-minute summary."""
         try:
             latest = await self._store.streams.read(self._minutes_id, None, 100, "backward")
         except StreamNotFound:
@@ -154,9 +155,9 @@ class Summaries:
         return next((version + 1 for version in covered if version is not None), 0)
 
     async def _append(self, summaries: Sequence[NewEvent]) -> int | None:
-        """Append the summaries, and return the stream's new version.
+        """Append the summary events, and return the stream's new version.
 
-        A summary that was stored earlier and then deleted is skipped. Returns None if all were skipped.
+        A summary is skipped if it was already stored once and has since been deleted. Returns None if all are skipped.
         """
         try:
             return await self._store.streams.append(self._minutes_id, ANY_VERSION, summaries)

@@ -23,8 +23,9 @@ _paused: dict[str, int] = {}  # the time until which a host name is not looked u
 def hung() -> bool:
     """Return whether a watchdog timeout caused the last reset.
 
-    The RP2 also reports WDT_RESET after a software reset or deep sleep, so its scratch register is checked too.
-    Some ESP32 report it after a power cut. Their RTC has then only just started, in 1970 or 2000.
+    WDT_RESET alone does not prove this. The RP2 also reports it after a software reset or deep sleep, so a scratch
+    register is checked too. Some ESP32 boards report WDT_RESET after a power cut, which is recognised by a clock that
+    has just restarted at 1970 or 2000.
     """
     ran = machine.mem32[_SCRATCH] if _RP2 else time.time() % 946_684_800 > 30
     return bool(ran and machine.reset_cause() == machine.WDT_RESET)
@@ -59,7 +60,7 @@ def reset(sleep_s: float) -> None:
     left_ms = int(sleep_s * 1000)
     if sleep_s and not _RP2:
         machine.deepsleep(max(1, left_ms))
-    # An RP2's deep sleep is a light sleep and a reset. Any interrupt ends that sleep, and it lasts 71 minutes at most.
+    # Sleep in a loop, as an RP2 has only light sleep, which ends at any interrupt or after 71 minutes.
     ticks = time.ticks_ms()  # type: ignore[attr-defined]
     while left_ms > 0:
         machine.lightsleep(min(left_ms, 4_000_000))
@@ -69,10 +70,10 @@ def reset(sleep_s: float) -> None:
 
 
 async def look_up(device: "Device", host: str) -> "Any":
-    """Return the socket address of `host`, or None.
+    """Resolve `host` with DNS, and return its socket address or None.
 
-    A lookup blocks all tasks, for 7 seconds for each silent name server. After a slow lookup, that name is therefore
-    not looked up for ten minutes, and other names not for one minute.
+    A lookup blocks all tasks, for 7 seconds per name server that does not respond. After a slow lookup, this function
+    therefore returns None at once: for ten minutes for the same host, and for one minute for other hosts.
     """
     import network
 
@@ -86,13 +87,14 @@ async def look_up(device: "Device", host: str) -> "Any":
     device.sync()
     timer = None
     if _RP2:
-        # The lookup can outlast the watchdog. The timer starts the watchdog again if the link fails meanwhile.
+        # Stop the watchdog, because a DNS lookup can take longer than its timeout. If the lookup hangs, a timer
+        # restarts the watchdog after 30 s.
         if hasattr(machine, "Timer"):
             timer = machine.Timer(mode=machine.Timer.ONE_SHOT, period=30_000, callback=_arm)
         stop()
     try:
         return socket.getaddrinfo(host, 80, socket.AF_INET)[0][-1]
-    except OSError:  # the attempt has already reported that this node has no address, or does not respond
+    except OSError:  # the failed connection attempt has already reported an error for this node
         return None
     finally:
         _arm().feed()
@@ -108,7 +110,7 @@ async def keep_connected(device: "Device") -> None:
 
     connection, station = device.connection, network.WLAN(network.STA_IF)
     config, problem, began_ms, joining = device.config["wifi"], "", None, False
-    if _RP2 and "country" in config:  # an ESP32's radio ignores it
+    if _RP2 and "country" in config:  # an ESP32's radio ignores the country setting
         network.country(config["country"])
     try:
         while True:
@@ -127,7 +129,7 @@ async def keep_connected(device: "Device") -> None:
             offline = None if began_ms is None else problem and "Wi-Fi: " + problem
             if offline != connection.offline:
                 connection.offline = offline
-                device._wake.set()  # noqa: SLF001 - the sender now has a link, or an error to print
+                device._wake.set()  # noqa: SLF001 - lets the sender resume, or print the Wi-Fi error
                 if offline is None:
                     print("shoal: Wi-Fi connected")  # noqa: T201
             await asyncio.sleep(0.2)
@@ -150,7 +152,10 @@ async def _join(station: "Any", config: "dict[str, Any]") -> None:
 
 
 def _failure(status: int, waited_ms: int) -> str:
-    """Return why joining has failed, or "" if it may still succeed. The RP2's codes are the negative ones."""
+    """Return why joining the Wi-Fi network failed, or "" if it may still succeed.
+
+    The negative status codes are the RP2's, and the positive ones are the ESP32's.
+    """
     if status in (-3, 202):
         return "wrong password"
     if status in (-2, 201):

@@ -89,7 +89,7 @@ class Supervisor:
         async def run() -> None:
             try:
                 await work
-            except (Exception, SystemExit) as error:  # noqa: BLE001 - it becomes an event
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - every error is reported as a crash event
                 self.crash(error)
 
         self.tasks.append(asyncio.create_task(run()))
@@ -133,7 +133,10 @@ class Supervisor:
         return self.device.clock.now() + int(1000 * self.device.config.get("boot", {}).get(key, seconds))
 
     async def watch(self) -> float:
-        """Evaluate the version on trial and install updates, until it is time to restart or to sleep."""
+        """Confirm or reject the app version on trial, and install updates.
+
+        Return when it is time to restart or sleep.
+        """
         device, state = self.device, self.state
         earliest_ms = self.deadline("confirm_after_s", 60)
         latest_ms = self.deadline("confirm_within_s", 600)
@@ -151,7 +154,8 @@ class Supervisor:
                 elif self.restart_ms or now >= latest_ms:
                     slots.fail(state, "crashed" if self.restart_ms else "unconfirmed")
                     return 0
-            # No node has responded just now, so a download would only keep a sleeping device awake.
+            # If the device wants to sleep and its last request failed, skip the update: trying would only keep it
+            # awake.
             if not (sleep_s and device.error) and await self.update(alone=False):
                 return 0
             if state["report"]:
@@ -164,20 +168,20 @@ class Supervisor:
         device = self.device
         connection, log, began_ms = device.connection, device.log, device.clock.now()
         within_ms = self.deadline("send_within_s", max(15, device.config.get("timeout_s", 0))) - began_ms
-        if within_ms < 100:  # a setting of 0 asks for one attempt, however long that takes
+        if within_ms < 100:  # `send_within_s` = 0 means one attempt with no time limit
             await device.flush()
             return
         task, connect_s, mark = asyncio.create_task(self._deliver()), connection.connect_s, 0
         while not task.done():
             now = device.clock.now()
-            if 0 < mark < log.mark:  # a node is taking the backlog
+            if 0 < mark < log.mark:  # More events were acknowledged, so restart the timeout.
                 began_ms = now
             mark, left_ms = log.mark, began_ms + within_ms - now
             if left_ms <= 0:
                 task.cancel()
                 device.error = device.error or "no response within send_within_s"
                 break
-            # A node that is switched off must leave time for the other nodes.
+            # Limit the connect timeout, so that an unreachable node leaves time to try the other nodes.
             connection.connect_s = min(connect_s, max(1, left_ms / 3000))
             await asyncio.sleep(0.05)
         connection.connect_s = connect_s
@@ -187,13 +191,16 @@ class Supervisor:
             await asyncio.sleep(0.5)
 
     async def update(self, *, alone: bool) -> bool:
-        """Install any offered release, and return True on success. `alone` means that no application is loaded."""
+        """Install the software release that the node offers, if any, and return True on success.
+
+        `alone` means that the user's application is not loaded.
+        """
         device, state = self.device, self.state
         version = device.offer
         if state["trial"] or version in (0, state["rejected"]) or device.clock.now() < self.retry_ms:
             return False
         try:
-            # Save the flag before the download, which may exhaust memory.
+            # If the download exhausts memory, this flag makes the next boot update before it loads the application.
             slots.save(state, update_first=not alone)
             from . import ota
 

@@ -14,7 +14,7 @@ def _head(major: int, value: int) -> bytes:
 
 def dumps(value: object) -> bytes:
     """Encode `value` as CBOR. A float is encoded in single precision if that is exact, and as null if not finite."""
-    if isinstance(value, float) and value - value:  # only a finite number gives 0
+    if isinstance(value, float) and value - value:  # x - x is non-zero only for NaN and infinity
         value = None
     if value is None or isinstance(value, bool):
         return _head(7, 22 if value is None else 20 + value)

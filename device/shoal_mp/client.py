@@ -31,11 +31,11 @@ class Client:
         self.retry_s = 0  # the longest Retry-After received during the last attempt
         self.error: str | None = None
         self._printed: dict[str, object] = {}
-        self._reported: object = None  # the flash's state in the last `hello`
+        self._reported: object = None  # the flash status last reported to a node in `hello`
         self.connection = Connection(config.get("ca"), config.get("timeout_s", 15))
         self.connection.addresses.update(config.get("addresses", {}))
         self.lock = asyncio.Lock()
-        # If a deep sleep interrupts the first attempt of a start, the next start continues that attempt at this step.
+        # If deep sleep interrupts the first attempt to reach a node, the device resumes at this step when it wakes.
         # Otherwise a device that is awake only briefly might never reach the later steps.
         self.first_step: int = config.get("first_step", 0)
         self._attempts = 0
@@ -48,8 +48,8 @@ class Client:
             if connection.offline is not None:
                 self.error = connection.offline or self.error
                 return None
-            # Try in turn: the open connection, the last good URL, the configured URLs, multicast, broadcast.
-            # Name lookups come last, because they block a chip.
+            # Try in turn: the open connection, the last good URL, the configured URLs, multicast, broadcast. DNS
+            # lookups come last, because they block the whole microcontroller.
             places = [connection.url if connection.writer else "", config.get("last_url", "")]
             places += config.get("urls", [])
             known = len(places)
@@ -65,13 +65,13 @@ class Client:
             skipped, has_all_time = self.first_step * is_first, True
             for index, place in enumerate(places):
                 url, connection.retry_s = place, 0
-                if index < skipped:  # this step failed before the deep sleep
+                if index < skipped:  # an attempt before the last deep sleep already tried this address
                     if "/" in url and url not in tried:
                         tried.append(url)
                         places.append(url)
                     continue
                 if is_first and url:
-                    # The next start repeats an interrupted step, unless no other step has taken time from it.
+                    # If deep sleep interrupts this step, repeat it later, unless it had the whole time awake.
                     self.first_step, has_all_time = index + has_all_time, False
                 try:
                     if index < known:
@@ -88,12 +88,12 @@ class Client:
                     result = await work(*arguments)
                 except (OSError, ValueError, MemoryError, asyncio.TimeoutError) as error:
                     connection.close()
-                    # Keep the most telling reason: a node's refusal, then a node's error, then a failed probe.
+                    # Report a node's refusal in preference to a node's error, and either one before a failed probe.
                     if not self.retry_s and ("/" in url or len(tried) < 2):
                         reason = "%s: %r" % (url, error)
                     self.retry_s = max(self.retry_s, connection.retry_s)
-                    # Index 0 is the already open connection, which may merely have gone stale. If it fails without a
-                    # refusal, its node may be tried again.
+                    # The first attempt uses the open connection, which may just be stale. Its node may therefore be
+                    # tried again, unless the node itself refused the request.
                     if index or self.retry_s:
                         tried.append(url)
                         if index < searched and "/" in url:
@@ -132,8 +132,8 @@ class Client:
         """Send the records that are in the log now. Does not wait for records that are added meanwhile."""
         log, clock, earlier_error = self.log, self.clock, self.config.get("last_error")
         last, flash = log.last, (log.dropped, log.error and repr(log.error))
-        # Send `hello` if the connection is new, the acknowledged record number is unknown, there are no records to
-        # send, or the flash's state has changed. It needs no flash, so it can report what the log cannot.
+        # Send `hello` if the connection is new, the last acknowledged record is unknown, there is nothing to send, or
+        # the flash status changed. A `hello` is not stored on flash, so it can report flash failures.
         if not self.connection.writer or log.mark in (0, last) or flash != self._reported:
             report = {
                 "start_ms": clock.start_ms,
@@ -153,8 +153,8 @@ class Client:
                 break
             await self.exchange("events", struct.pack("<IHI", first, count, previous), data)
             if log.mark < first:
-                # Allow one batch without progress. That happens when the local log no longer matches the node's copy,
-                # and starts over under a new id.
+                # Tolerate one batch that the node does not store. This happens when the device's log no longer matches
+                # what the node has, and the log restarts under a new id.
                 setbacks += 1
                 if setbacks > 1:
                     raise OSError("batch not stored")

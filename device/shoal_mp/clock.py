@@ -15,7 +15,8 @@ except ImportError:  # CPython
 class Clock:
     """A monotonic millisecond clock that never wraps around. `id` changes whenever the count restarts.
 
-    After a deep sleep or a planned reset it continues from the file `path`. The time in between is an estimate.
+    After a deep sleep or a planned reset, the count resumes from the value saved in `path`, plus an estimate of the
+    time that has passed.
     """
 
     def __init__(self, path: str) -> None:
@@ -30,26 +31,27 @@ class Clock:
         boot_ms = self.now()
         try:
             saved = files.read(path)
-            files.write(path, "wb")  # a saved clock is valid for one start only
-        except OSError:  # the file is missing or the flash fails, so a new clock starts
+            files.write(path, "wb")  # empty the file, because a saved clock is valid for one boot only
+        except OSError:  # no saved clock can be read, so keep the new clock id and count from zero
             saved = b""
         if len(saved) == 36:
             clock_id, set_ms, saved_ms, rtc_ms, sleep_ms = struct.unpack("<4sqqqq", saved)
             if self.woke:  # an ESP32's RTC runs during deep sleep
                 self.id, self.set_ms, self._ms = clock_id, set_ms, saved_ms + max(0, _rtc_ms() - rtc_ms)
-            # `machine.reset` gives HARD_RESET on an ESP32. An RP2 reports it, and every wake, as WDT_RESET (3).
+            # After `machine.reset`, an ESP32 reports HARD_RESET. An RP2 reports WDT_RESET (3), as it also does after
+            # waking.
             elif sleep_ms >= 0 and cause == getattr(machine, "HARD_RESET", 3):
-                # Many ticks mean that the counter was not reset, so they are not the duration of the boot.
+                # Add the boot time, unless it is implausibly long, which means that the tick counter was not reset.
                 self.id, self.set_ms, self._ms = (
                     clock_id,
                     set_ms,
                     saved_ms + sleep_ms + boot_ms * (boot_ms < 9000),
                 )
                 self.woke = sleep_ms > 0
-        self.start_ms = self._ms  # readings of the clock from here on are exact
+        self.start_ms = self._ms  # later times are measured in this boot, not estimated across a sleep
 
     def now(self) -> int:
-        """Read the clock. Ticks wrap around, so this must be called at least every 12 days."""
+        """Return the time in ms. Call this at least every 12 days, because the tick counter wraps around."""
         ticks = time.ticks_ms() if hasattr(time, "ticks_ms") else time.monotonic_ns() // 1_000_000
         # The tick counter wraps at 2**30 on 32-bit boards, and at a multiple of that elsewhere. This mask suits both.
         self._ms += (ticks - self._ticks) & 0x3FFFFFFF
@@ -70,21 +72,22 @@ class Clock:
         return 0, now
 
     def save(self, sleep_ms: int, *, renew: bool) -> None:
-        """Save the clock for the next start, which follows in `sleep_ms` (-1 if unknown). Raises OSError.
+        """Save the clock for the next boot, which is due in `sleep_ms` (-1 if unknown). Raises OSError.
 
-        With `renew`, the next start gets a new clock that shows Unix time. Its readings then remain useful after a
-        power cut, but a node can no longer convert the readings of this clock.
+        With `renew`, the next boot uses a new clock id and counts in Unix time, so its timestamps stay meaningful after
+        a power cut. The cost is that a node can no longer convert timestamps of the old clock to real time.
         """
         clock_id, set_ms, now, rtc_ms = self.id, self.set_ms, self.now(), _rtc_ms()
         if renew:
             clock_id = os.urandom(4)
             set_ms = now = now + self.offset_ms
         if sleep_ms < 0:
-            # An application may put an ESP32 to sleep by itself. To spare the flash, save only after a clock was set.
+            # Save in case the application starts a deep sleep itself. To limit flash wear, skip this if the clock has
+            # not changed relative to the RTC.
             unchanged = self._ahead_ms is not None and abs(now - rtc_ms - self._ahead_ms) < 2000
             if unchanged or not hasattr(machine, "DEEPSLEEP_RESET"):
                 return
-        if self.reset_cause is not None:  # a computer has a real clock
+        if self.reset_cause is not None:  # skip this on a desktop computer, which keeps time by itself
             self._ahead_ms = now - rtc_ms
             files.write(self.path, "wb", struct.pack("<4sqqqq", clock_id, set_ms, now, rtc_ms, sleep_ms))
 

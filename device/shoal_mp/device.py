@@ -14,7 +14,8 @@ def _finite(value: object) -> object:
         return {key: _finite(each) for key, each in value.items()}
     if isinstance(value, (list, tuple)):
         return list(map(_finite, value))
-    return None if isinstance(value, float) and value - value else value  # only a finite number gives 0
+    # `value - value` is 0 only if `value` is finite.
+    return None if isinstance(value, float) and value - value else value
 
 
 class Device(Client):
@@ -25,7 +26,8 @@ class Device(Client):
         self.inherited = self.log.last  # the last record number written before this boot
         self._unsynced: list[bytes] = []
         self._due_ms = 0  # the deadline for writing the oldest unsynced event to flash
-        self._dated = 0  # all records after this number have a node's time; 0 until a node has sent its time
+        # Later records are timestamped with time from a node; 0 until a node has sent its time.
+        self._dated = 0
         self._wake = asyncio.Event()
         clock = self.clock
         if not clock.woke:
@@ -77,7 +79,8 @@ class Device(Client):
 
         Returns True if a node has acknowledged every event that was stored before the call.
         """
-        for _ in range(2):  # sending may free space for the `device.dropped` event
+        # A second round sends the `device.dropped` event, once the first has freed space for it.
+        for _ in range(2):
             self.sync()
             if not await self.attempt(self.push):
                 return False
@@ -121,9 +124,12 @@ class Device(Client):
         }
 
     def close(self, sleep_s: float = -1) -> None:
-        """Sync and disconnect. Call this before a reset or deep sleep, with its seconds so that the clock continues."""
+        """Save events to flash and disconnect. Call this before a reset or deep sleep.
+
+        Pass the length of a deep sleep as `sleep_s`, so that the clock is correct after waking.
+        """
         self.sync()
-        if self.error:  # a later start tells the node
+        if self.error:  # save the error, to report it to the node after the restart
             self.save("last_error", self.error)
         if self.first_step or "first_step" in self.config:
             self.save("first_step", self.first_step)
@@ -131,7 +137,10 @@ class Device(Client):
         self.connection.close()
 
     def _save_clock(self, sleep_ms: int) -> None:
-        """Save the clock. This also reads it, which tracks the wraparound of the tick counter."""
+        """Save the clock's state to flash.
+
+        Saving also reads the clock, so that tick counter wraparounds are noticed.
+        """
         log = self.log
         self._dated = self._dated or (self.clock.offset_ms and log.last)
         try:
@@ -154,7 +163,7 @@ class Device(Client):
             body = dumps(data)
         else:
             text = json.dumps(data, separators=(",", ":"))
-            if "nan" in text.lower() or "inf" in text.lower():  # copy the data only if necessary
+            if "nan" in text.lower() or "inf" in text.lower():  # `_finite` copies, so call it only if needed
                 text = json.dumps(_finite(data), separators=(",", ":"))
             body = text.encode()
         type_bytes, stream_bytes = len(type.encode()), len(stream.encode())

@@ -32,7 +32,7 @@ def _add(left: tuple[int, ...], right: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def _decode(value: int) -> tuple[int, ...]:
-    """Decode a curve point. Returns () if the encoding is invalid, or if x is 0 (true of no real key)."""
+    """Decode a curve point. Returns () if the encoding is invalid, or if x is 0, which no real key has."""
     odd, y = divmod(value, 1 << 255)
     square = _divide(y * y - 1, _D * y * y + 1)
     x = pow(square, (_PRIME + 3) // 8, _PRIME)

@@ -9,7 +9,7 @@ from struct import pack, unpack_from
 
 from . import files
 
-if False:  # for the type checker: MicroPython has no such module
+if False:  # imports for the type checker only, which MicroPython lacks
     from collections.abc import Iterator
 
 
@@ -93,7 +93,7 @@ class Log:
             # id. If there are any, also set `parent` (the log's previous id) to a random value, so that the node checks
             # those records for duplicates.
             state = os.urandom(16 if self.last else 8) + bytes(12)
-        # `dropped` counts the events that were lost before they got a record number, and are not yet reported.
+        # `dropped` counts lost events that never got a record number. Only losses not yet reported are counted.
         self.id, self.parent, self.dropped = unpack_from("<8s8sI", state)
 
     def append(self, payloads: list[bytes]) -> int:
@@ -108,8 +108,8 @@ class Log:
                         self._size = 0
                         raise
                     if len(self._firsts) < 2 and self._size:
-                        # Other files have filled the flash. Appending needs a free block, but littlefs keeps a small
-                        # new file in its directory. The old segment's block is freed once it is acknowledged.
+                        # Other files have filled the flash, so start a new segment. littlefs stores a small new file
+                        # inside its directory, without needing a free block.
                         self._size = 0
                     elif self.full == "refuse" or len(self._firsts) < 2:
                         raise
@@ -176,7 +176,8 @@ class Log:
                 yield _scan(self._load(first), first, stop)
 
     def _agrees(self, mark: int, crc: int) -> bool:
-        # Accept an acknowledgement that is older than every intact record, since it discards nothing.
+        # If `mark` is older than every intact record, its CRC cannot be checked. Accept it, since doing so discards no
+        # records.
         older = True
         for segment in self.read(0):
             for seq, previous, own, _, _ in segment:

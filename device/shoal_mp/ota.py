@@ -61,14 +61,15 @@ def _require(valid: object, name: str) -> None:
 
 async def _manifest(device: "Device", state: "slots.State", version: int) -> "Any":
     """Download and return the manifest. Raises ValueError unless it is authentic and meant for this device."""
-    # The file begins with the signature. Fetching that separately saves a copy of the manifest.
+    # The file begins with a 64-byte signature. Fetch it separately, because slicing it off later would copy the whole
+    # manifest in memory.
     signature, text = (await device.fetch(version, "", 0))[:64], b""
     while chunk := await device.fetch(version, "", 64 + len(text)):
         text += chunk
         _require(len(text) <= MAX_MANIFEST_BYTES, "size")
     from . import ed25519
 
-    # Keep only the local reference to this module, because the download needs the heap that it takes.
+    # Unregister the module so that its memory is freed when this function returns. The download needs that memory.
     del sys.modules[ed25519.__name__], sys.modules["shoal_mp"].ed25519
     authentic = False
     for key in device.config.get("ota_keys", ()):

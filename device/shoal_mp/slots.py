@@ -32,7 +32,7 @@ def decode(text: str | bytes = "") -> "State":
 
 
 def other(slot: str) -> str:
-    """The slot that is not `slot`."""
+    """Return the name of the other update slot."""
     return "b" if slot == "a" else "a"
 
 
@@ -54,16 +54,16 @@ def start(*, hung: bool) -> "State":
                 update_first=True,
                 report=["device.crashed", {"version": state["version"], "reason": "watchdog"}],
             )
-        elif state.get("update_first"):  # the flag applies to this start only
+        elif state.get("update_first"):  # clear the saved flag, so that it affects only this boot
             save(state.copy(), update_first=False)
-        # A brown-out or a wake-up from deep sleep does not count as a failure of the trial. The number of boots is
-        # therefore limited too, so that every trial ends.
+        # Limit the number of boots on trial. Otherwise the trial of a new version might never end, because brown-outs
+        # and deep sleep restart the device without counting as failures.
         version = state["trial"]
         if version and state["starts"] >= 30:
             reject(state, version, "unconfirmed")
         elif version:
             save(state, starts=state["starts"] + 1, report=["device.update_trying", {"version": version}])
-    except (OSError, ValueError) as error:  # skip the trial: it might never end if starts cannot be counted
+    except (OSError, ValueError) as error:  # skip the trial boot: without a boot count it might never end
         state.update(trial=0, report=["device.boot_error", {"reason": repr(error)}])
     return state
 
@@ -77,13 +77,13 @@ def fail(state: "State", reason: str) -> None:
 
 
 def reject(state: "State", version: int, reason: str) -> None:
-    """Keep the confirmed application, and ignore offers of `version`."""
+    """Reject the update `version`: stay on the last confirmed application, and ignore further offers of `version`."""
     outcome = "device.update_failed" if state["trial"] else "device.update_refused"
     save(state, trial=0, rejected=version, report=[outcome, {"version": version, "reason": reason}])
 
 
 def confirm(state: "State") -> None:
-    """Confirm the version on trial, so that its slot becomes the active one."""
+    """Confirm the newly installed version, which is on trial, and make its slot the active one."""
     version = state["trial"]
     save(
         state,
@@ -102,5 +102,5 @@ def report(state: "State", device: "Device") -> None:
         if device.emit(outcome[0], outcome[1], urgent=True):
             try:
                 save(state)
-            except OSError as error:  # the event is then emitted again at the next boot
+            except OSError as error:  # the report stays on flash, so it is emitted again at the next boot
                 device.log.error = error

@@ -6,7 +6,7 @@ import socket
 from binascii import a2b_base64
 from hashlib import sha256
 
-if False:  # for the type checker: MicroPython has no such module
+if False:  # for the type checker only: MicroPython has no `typing` module
     from typing import Any
 
 
@@ -38,8 +38,9 @@ class Connection:
         self.writer: Any = None
         self.retry_s = 0  # how long to wait, if the node has refused a request
         self.addresses: dict[str, str] = {}  # the last known IP address of each host name
-        self.offline: str | None = None  # why Wi-Fi is down, "" while it joins, or None
-        self.look_up: Any = None  # set on a chip, where a name lookup blocks and must be rare
+        self.offline: str | None = None  # why Wi-Fi is down; "" while connecting; None if it is up
+        # The DNS lookup function, set only on a microcontroller, where lookups block.
+        self.look_up: Any = None
 
     async def post(self, path: str, *parts: bytes | memoryview) -> bytes:
         """Send the concatenated parts and return the body of the response, which is not yet authenticated."""
@@ -93,7 +94,7 @@ class Connection:
     async def resolve(self, url: str) -> bool:
         """Look up the host name of `url`, and return whether its address has changed."""
         host = _host(url)
-        # On a computer, asyncio looks the name up when it connects.
+        # `look_up` is not set on a computer, where asyncio resolves the name when it connects.
         return self.learn(host, await self.look_up(host) if self.look_up and _is_name(host) else host)
 
     def learn(self, host: str, address: "Any") -> bool:
@@ -102,7 +103,7 @@ class Connection:
             return False
         if isinstance(address, tuple):
             address = address[0]
-        elif not isinstance(address, str):  # the unix port has the bytes of a sockaddr_in
+        elif not isinstance(address, str):  # MicroPython's unix port gives a raw sockaddr_in
             address = "%d.%d.%d.%d" % tuple(address[4:8])
         changed = self.addresses.get(host, host) != address
         if changed:
@@ -144,8 +145,8 @@ async def probe(
 ) -> str:
     """Send a discovery datagram, and return the URL of the first node that responds with a valid MAC.
 
-    If the URL has a host name, `connection` learns the sender's address for it. URLs in `tried` are ignored unless
-    that address is new. Returns "" if no such response arrives within a second.
+    If the URL has a host name, `connection` maps that name to the responder's IP address. A URL in `tried` is ignored,
+    unless its IP address is new. Returns "" if no usable response arrives within a second.
     """
     message = b"EVQ1" + os.urandom(8) + name.encode()
     signature = mac(key, message)

@@ -34,7 +34,7 @@ PAGED_IN_SOAK = (
     *("test_append", "test_skip_known", "test_event_ids", "test_limits", "test_payloads", "test_deleting"),
     *("test_settling", "test_consumers", "test_matching", "test_definitions", "test_occurred_at"),
 )
-"""Modules that read few events. Only `make soak` runs them with small pages."""
+"""Test modules that read few events. To save time, only `make soak` repeats them with a small page size."""
 
 
 @pytest.hookimpl(tryfirst=True)  # This hook must run before pytest selects tests by their marks.
@@ -100,7 +100,7 @@ class TickingClock(FakeClock):
 
 
 def memory(_shoald: Shoald, name: str) -> Any:
-    """The fake of `shoal.testing`, which has no subscriptions."""
+    """Returns the in-memory store from `shoal.testing`. It does not support subscriptions."""
     return MemoryStore(name, TickingClock())
 
 
@@ -126,7 +126,7 @@ def served(request: pytest.FixtureRequest) -> tuple[StoreFactory, Shoald]:
 
 @pytest.fixture(params=(*FACTORIES, memory), ids=lambda factory: factory.__name__)
 def any_served(request: pytest.FixtureRequest) -> tuple[StoreFactory, Shoald]:
-    """Like `served`, but includes the in-memory fake."""
+    """Like the `served` fixture, but also runs the test against the in-memory fake store."""
     return request.param, request.getfixturevalue(_SERVERS.get(request.param, "shoald"))
 
 

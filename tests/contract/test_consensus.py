@@ -1,4 +1,4 @@
-"""What every implementation of `Consensus` guarantees. Three adapters share one log, without nodes above them."""
+"""Contract tests that every `Consensus` implementation must pass, run on three instances that share one log."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def until(condition):
 
 
 class Replica:
-    """One adapter, and everything that it has delivered."""
+    """One implementation of the `Consensus` interface under test, and the entries that it has delivered."""
 
     def __init__(self, consensus, resources):
         self.consensus, self.resources = consensus, resources
@@ -73,7 +73,7 @@ class Replica:
 
 
 class Group:
-    """The replicas of one log. A subclass creates their adapters."""
+    """The replicas of one log. A subclass supplies the `Consensus` implementation for each replica."""
 
     def __init__(self, directory, stack):
         self.directory, self.stack = directory, stack
@@ -113,7 +113,7 @@ class Group:
         self.running.pop(replica.consensus.own.node_id).consensus.stop()
 
     async def leader(self):
-        """Wait until all running replicas follow one of them, and return it and the others."""
+        """Wait until all running replicas agree on a leader. Return the leader, followed by the other replicas."""
 
         def agreed():
             names = {replica.consensus.leader for replica in self.running.values()}

@@ -1,6 +1,6 @@
-"""Tests the real board agent through the real `shoald`, in a temporary root directory.
+"""Tests the board agent against a real `shoald`, with a temporary directory as the board's root file system.
 
-That directory lists no network interfaces, so mDNS does not run.
+The temporary root has no entries for network interfaces, so mDNS does not run.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ async def test_the_agent_and_the_store_do_not_depend_on_each_other(board: Board)
 
 
 def supervise(board: Board, stop: threading.Event) -> None:
-    """Run the current program with the supervisor that init uses."""
+    """Run the user program that is installed on `board`, under the same supervisor that the board's init uses."""
     paths = board.paths
     with selectors.DefaultSelector() as selector:
         processes = Processes(paths, selector)

@@ -1,4 +1,4 @@
-"""Real nodes send to real databases, and are killed while they do."""
+"""Tests that outputs to real databases still deliver the events when the sending nodes are killed."""
 
 from __future__ import annotations
 

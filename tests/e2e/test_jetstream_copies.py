@@ -1,4 +1,7 @@
-"""Real nodes are killed while they copy, and paused while the log is purged. No acknowledged event is lost."""
+"""Tests that no acknowledged event is lost if nodes fail during JetStream log compaction.
+
+Real nodes are killed while they copy their databases to NATS, and paused while the log is purged.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
         try:
             for _ in range(KILLS):
                 leader = int((await cluster.until_leader_elected())[1:]) - 1
-                while not (places[leader].data_dir / "copy").exists():  # noqa: ASYNC110 - another process makes it
+                while not (places[leader].data_dir / "copy").exists():  # noqa: ASYNC110 - the node creates this path
                     await asyncio.sleep(0.005)
                 await asyncio.sleep(random.uniform(0, 0.4))
                 await cluster.kill(leader)
@@ -63,7 +66,7 @@ async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
 
             paused = cluster.nodes[int((await cluster.until_leader_elected())[1:]) % 3].child.process.pid
             os.kill(paused, signal.SIGSTOP)
-            servers.kill()  # Otherwise NATS buffers the entries for the paused node.
+            servers.kill()  # Restart NATS to discard the entries that it buffers for the paused node.
             servers.start()
             downloads = logged("downloading the databases")
             wanted = logged("stored a copy") + 3

@@ -1,4 +1,4 @@
-"""Real nodes on a real NATS server: a paused leader, and the manual's steps for a lost stream."""
+"""Tests real nodes on a real NATS server: a paused leader, and the documented recovery from a lost NATS stream."""
 
 from __future__ import annotations
 
@@ -59,7 +59,9 @@ async def test_a_paused_leader_serves_no_stale_read_when_it_resumes(
     async with shoal.connect(old, timeout_ms=30_000) as store, shoal.connect(new) as other:
         await store.streams.read("s")
         os.kill(pid, signal.SIGSTOP)
-        servers.kill()  # Otherwise the node finds the new claim in its socket before it handles the reads.
+        # Break the paused node's NATS connection, so that it cannot learn of the new leader before it handles the
+        # reads.
+        servers.kill()
         servers.start()
         while True:  # a read succeeds only after the other node has taken over
             with suppress(Unavailable):

@@ -38,7 +38,7 @@ class Ledger:
     made: int = 0
 
     def events(self, group_size: int, *, own_ids: bool) -> list[Event]:
-        """Return the events of a new group."""
+        """Return `group_size` new events, and record them as a group that is appended together."""
         self.made += 1
         group = f"g{self.made}"
         self.groups[group] = group_size
@@ -62,7 +62,7 @@ class Ledger:
             self.enough.set()
 
     def check(self, events: list[Event]) -> None:
-        """Compare the ledger with all events in the store."""
+        """Check that the store has each acknowledged event exactly once, and no partial or unsent appends."""
         for stream_id, stored in by_stream(events):
             assert [event["version"] for event in stored] == list(range(len(stored))), (
                 f"{stream_id} has a gap in its versions"
@@ -253,7 +253,7 @@ async def test_a_kill_under_load_loses_and_duplicates_nothing(node: Shoald) -> N
 
 @pytest.mark.soak
 async def test_kill_while_recovering_changes_nothing(node: Shoald) -> None:
-    """The node is killed several more times before it is ready."""
+    """The node is killed under load, and then three more times while it starts up."""
     ledger = Ledger(target=2_000)
     await node.start()
     async with under_load(node, ledger):
@@ -317,7 +317,7 @@ def change(path: Path, offset: int, data: bytes) -> None:
 
 
 async def killed_after_load(node: Shoald) -> Ledger:
-    """Kill the node under load, while all events are still in its journal, and return the ledger."""
+    """Kill the node under load, while all events are still in its journal. Return the clients' record of appends."""
     ledger = Ledger(target=1_000)
     await node.start()
     async with under_load(node, ledger):

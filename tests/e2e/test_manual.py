@@ -54,7 +54,7 @@ BLOCKS = [
 PYTHON = [block for block in BLOCKS if block.language == "python" and not block.title]
 SHELL = [block for block in BLOCKS if block.language == "sh" and not block.title]
 TITLED = {block.title: block for block in BLOCKS if block.title}
-"""Blocks that need more setup than one running node, and so have their own tests."""
+"""The manual's code blocks that have a title. They need extra setup, so each has its own test."""
 
 
 def test_every_example_states_its_expected_output() -> None:
@@ -70,7 +70,7 @@ async def node(tmp_path: Path) -> AsyncIterator[Shoald]:
 
 
 def activated() -> dict[str, str]:
-    """The environment of a reader who has activated `.venv`."""
+    """Returns the environment variables of a shell in which `.venv` is activated."""
     return clean_environ() | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
 
 

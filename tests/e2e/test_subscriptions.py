@@ -31,7 +31,8 @@ SHOAL = (sys.executable, "-m", "shoal_host.cli")
 PATIENCE_S = 30
 ROUNDS = in_soak(8)
 STREAMS = ("attic", "cellar", "hall")
-# A killed consumer times out quickly, and no number of kills causes an event to be parked.
+# The timeouts are short, so a killed consumer is noticed quickly. The retry limit is high, so kills never cause an
+# event to be parked.
 OPTIONS = {
     "ack_timeout_ms": 1_000,
     "consumer_timeout_ms": 200,
@@ -48,7 +49,7 @@ def _stored(event: Event) -> Event:
 
 
 async def until(holds: Callable[[], bool], what: str) -> None:
-    """Poll until the condition holds. It depends on another process, so there is no event to wait for."""
+    """Poll until `holds()` is true. Polling is necessary because the condition depends on another process."""
     deadline = time.monotonic() + PATIENCE_S
     while not holds():
         assert time.monotonic() < deadline, f"timed out: {what}"
@@ -81,7 +82,7 @@ class Session:
 
 
 class Consumers:
-    """The consumers of subscription `sub`, one after the other."""
+    """Starts successive consumer processes for the subscription `sub`, and checks what they received."""
 
     def __init__(self, url: str, directory: Path) -> None:
         self.sessions: list[Session] = []
@@ -193,7 +194,7 @@ async def check_end(session: aiohttp.ClientSession, node: Shoald, consumers: Con
 
 
 def an_event(number: int) -> Event:
-    """Return an event. Two out of three have the type `wanted`."""
+    """Return an event. Its type is `other` if `number` is a multiple of 3, and `wanted` otherwise."""
     return {"event_type": "wanted" if number % 3 else "other", "data": {"n": number}}
 
 
@@ -224,7 +225,7 @@ async def test_consumers_killed_in_the_middle_miss_nothing(
 async def test_a_killed_consumer_is_replaced_immediately(
     node: Shoald, session: aiohttp.ClientSession, consumers: Consumers
 ) -> None:
-    """Otherwise the next consumer would wait for an hour."""
+    """The timeouts are set to an hour, so the test passes only if the node notices the kill itself."""
     async with session.patch(
         f"{node.url}/v1/subscriptions/sub",
         json={"consumer_timeout_ms": 3_600_000, "ack_timeout_ms": 3_600_000},
@@ -379,5 +380,6 @@ async def test_a_closed_pipe_ends_the_consumer_quietly(node: Shoald, session: ai
     out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
     assert (process.returncode, out.count(b"\n"), err) == (0, 1, SETTLING_NOTE)
     now = await stats(session, node)
-    # Events left unread in the pipe are acked too. Its 64 KiB hold 16 of them, and `head` reads a few more.
+    # Events that were written to the pipe but never read are acked too. The 64 KiB pipe holds 16 events, and `head`
+    # reads a few more.
     assert (1 <= now["checkpoint"] <= 40, now["in_flight"]) == (True, 0)

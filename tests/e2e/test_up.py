@@ -1,4 +1,4 @@
-"""`shoal up`: what `make run` does, with the real `shoald` and this machine's real readings."""
+"""Tests for `shoal up` (which `make run` uses), with a real `shoald` and real readings from this machine."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ async def test_json_lists_the_nodes_and_a_restart_keeps_the_data(tmp_path: Path)
 
 @pytest.mark.soak
 async def test_a_node_with_tokens_shows_its_readings_too(tmp_path: Path) -> None:
-    """A token is created for the run and removed afterwards. Other tokens remain."""
+    """`shoal up` creates a token for its agent, and removes that token on exit. Other tokens remain."""
     file = TokenFile(tmp_path / "data")
     await asyncio.to_thread(file.add, "admin", name="mine")
     async with up(tmp_path / "data", "--agent", "--interval", "0.2") as process:
@@ -125,7 +125,7 @@ async def test_a_node_with_tokens_shows_its_readings_too(tmp_path: Path) -> None
 
 @pytest.mark.soak
 async def test_the_first_token_of_a_running_node_does_not_end_its_agent(tmp_path: Path) -> None:
-    """`shoal up` creates a token for itself, and uses it to restart the measuring agent and the display of readings."""
+    """Once tokens are required, `shoal up` creates its own token and restarts its agent and display with it."""
     file = TokenFile(tmp_path / "data")
     async with up(tmp_path / "data", "--agent", "--interval", "0.2") as process:
         assert process.stderr is not None
@@ -164,7 +164,8 @@ async def test_a_damaged_directory_ends_with_7(tmp_path: Path, *, missing: bool,
     await node.start()
     events = [{"event_type": "t", "data": f"reading {number}"} for number in range(9)]
     async with aiohttp.ClientSession() as session:
-        for event in events:  # Without later records, a damaged record would look like a torn write.
+        # Append several events: damage to the last journal record would look like a torn write.
+        for event in events:
             async with session.post(f"{node.url}/v1/streams/s", json=[event]) as response:
                 assert response.status == 201
     await node.kill9()

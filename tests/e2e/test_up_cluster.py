@@ -135,7 +135,7 @@ async def test_three_nodes_share_one_store_and_keep_it_across_restarts(tmp_path:
     async with cluster(tmp_path / "data", listen) as running:
         assert [node["id"] for node in running.nodes] == ["n1", "n2", "n3"]
         assert running.nodes[0]["url"] == f"http://{listen}"
-        for node in running.nodes:  # every node accepts appends as soon as it is announced
+        for node in running.nodes:  # every node must accept appends as soon as `shoal up` has printed its URL
             assert await running.append(node, f"from {node['id']}")
         for node in running.nodes:
             assert await running.stored(node) == ["from n1", "from n2", "from n3"]

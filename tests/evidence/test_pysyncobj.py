@@ -34,7 +34,7 @@ _WAIT_S = 30
 
 
 class Node:
-    """One process of the cluster, and the directory that outlives it."""
+    """One PySyncObj process, and its data directory, which is kept across restarts."""
 
     def __init__(self, directory: Path, addresses: list[str], own: str, *, dumps: bool) -> None:
         self.directory = directory
@@ -135,7 +135,7 @@ def kill_all_and_start_again(nodes: list[Node]) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("dumps", [False], indirect=True)
 def test_with_a_journal_and_no_dump_file_compaction_loses_what_was_acknowledged(nodes: list[Node]) -> None:
-    """`journalFile` alone: compaction moves the journal's entries into a snapshot that is in memory only."""
+    """With only `journalFile` set, PySyncObj compacts the journal into a snapshot that exists only in memory."""
     acked = set(nodes[0].request("add", 0, 3 * COMPACT_AT))
     assert len(acked) > COMPACT_AT
     for node in nodes:
@@ -144,17 +144,20 @@ def test_with_a_journal_and_no_dump_file_compaction_loses_what_was_acknowledged(
     committed = nodes[0].request("state")["committed"]
     kill_all_and_start_again(nodes)
     for node in nodes:
-        # Once the new leader's own entry is committed, the cluster considers its state complete.
+        # Wait until the new leader commits its first entry. After that, the node will recover no more old entries.
         until(lambda node=node: node.request("state")["committed"] > committed)
         state = node.request("state")
         assert state["numbers"] == []
-        assert state["first_index"] > COMPACT_AT  # and no disk has the earlier entries
+        assert state["first_index"] > COMPACT_AT  # the compacted entries are not on disk either
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("dumps", [True], indirect=True)
 def test_with_both_files_a_kill_during_a_dump_loses_what_was_acknowledged(nodes: list[Node]) -> None:
-    """A forked dump finishes after its node is killed, and the next start then discards the journal."""
+    """Pysyncobj writes its snapshot (dump) in a forked process, which finishes after the node is killed.
+
+    At the next start, the node discards its journal and so loses the commands that followed the snapshot.
+    """
     before = set(nodes[0].request("add", 0, COMPACT_AT - 50))
     for node in nodes:
         assert node.applied() >= before

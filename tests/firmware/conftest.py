@@ -1,4 +1,4 @@
-"""The image that the firmware tests share, and the figures that they print."""
+"""Fixtures of the firmware tests: a shared firmware image, and measurements to print after the run."""
 
 from __future__ import annotations
 

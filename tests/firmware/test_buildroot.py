@@ -1,4 +1,4 @@
-"""The BR2_EXTERNAL tree, as far as it can be tested without Buildroot."""
+"""Tests for shoal's Buildroot external tree (BR2_EXTERNAL) that do not need Buildroot itself."""
 
 from __future__ import annotations
 
@@ -106,7 +106,8 @@ def test_the_scripts_make_a_card_whose_boot_image_has_arguments_for_both_slots(t
                 rf"boot_partition={LAYOUT.boot(slot).number}]\ncmdline=(.*)", read("config.txt")
             )
             arguments = read(file)
-            # Firmware that does not know the filter uses the default file, or the last one that is named.
+            # Pi firmware that does not support the `boot_partition` filter reads either cmdline.txt or the last
+            # `cmdline=` file. These must be the same file.
             assert re.findall(r"cmdline=(.*)", read("config.txt"))[-1] == "cmdline.txt"
             assert "rauc.slot=A" in read("cmdline.txt")
         else:

@@ -1,4 +1,4 @@
-"""Keys and bundles of small images. RAUC verifies the signatures."""
+"""Tests for signing keys and update bundles, using small images. RAUC verifies the signatures."""
 
 from __future__ import annotations
 

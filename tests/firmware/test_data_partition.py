@@ -20,7 +20,7 @@ SIZE = 8 * 2**30
 
 
 class FakeBoard(CardFile):
-    """A card and a kernel. The power is cut after `steps` writes and commands."""
+    """A fake SD card and kernel. It simulates a power cut after `steps` operations (writes or commands)."""
 
     def __init__(self, path: Path, steps: int = 99, exit_code: int = 0) -> None:
         super().__init__(path)

@@ -29,7 +29,7 @@ def _own_directory(tmp_path, monkeypatch):
 
 
 def delta_between(old: bytes, new: bytes) -> bytes:
-    """Returns the delta between two builds. Both have the same version, as builds without `--version` do."""
+    """Return the delta between two builds that have the same version number, like builds without `--version`."""
     cache_delta_base(small_image(Path("old.img"), KEYS, root=old))
     cache_delta_base(small_bundle(BUNDLE, KEYS, root=new).with_suffix(".img"))
     assert make_delta(BUNDLE, "1", DELTA)

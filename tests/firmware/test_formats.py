@@ -1,4 +1,4 @@
-"""Generated files and the boot environment, checked by the programs that read them."""
+"""Checks the generated firmware files and the boot environment with the real programs that read them."""
 
 from __future__ import annotations
 

@@ -75,7 +75,7 @@ def test_each_enabled_node_has_its_driver_in_the_image(base: Bases, board, inter
 
     @cache
     def has_driver(compatible: str) -> bool:
-        # A driver lists its devices as `struct of_device_id`, whose third field has 128 bytes.
+        # Search for the `compatible` field of the driver's `struct of_device_id`, which is padded to 128 bytes.
         entry = FOUND_ON_THE_BUS.get(compatible, b"\0" + compatible.encode().ljust(128, b"\0"))
         return any(entry in each for each in code)
 
@@ -144,7 +144,7 @@ def test_u_boot_reads_no_input_and_does_not_scan_usb(base: Bases, board):
 def test_the_initramfs_loads_the_driver_that_restarts_the_board_first(base: Bases, board):
     initramfs = gzip.decompress((base(board) / "boot/initrd.gz").read_bytes())
     assert b"modules/00-bcm2835_wdt.ko\0" in initramfs
-    # With `max_hw_heartbeat_ms`, the kernel accepts a timeout above the hardware's. The script relies on that.
+    # The driver's `max_hw_heartbeat_ms` lets the init script set a watchdog timeout above the hardware's limit.
     assert struct.pack("<3I", 0, 0, 15_999) in initramfs
 
 
@@ -153,7 +153,7 @@ def test_the_kernel_the_initramfs_and_the_tree_do_not_overlap_in_memory(base: Ba
     kernel = base(board) / "boot/kernel.gz"
     with gzip.open(kernel) as file:
         offset, size = struct.unpack_from("<2Q", file.read(64), 8)
-    assert 2 * MIB + offset + size <= BOARDS[board].scratch_address  # U-Boot moves it to a multiple of 2 MiB
+    assert 2 * MIB + offset + size <= BOARDS[board].scratch_address  # U-Boot aligns the kernel to 2 MiB
     assert max(kernel.stat().st_size, (base(board) / "boot/initrd.gz").stat().st_size) < 31 * MIB
 
 
@@ -166,7 +166,8 @@ class UBoot:
         self.boot = make_boot(BOARDS[board], base(board), ["1-wire"], directory / "boot")
         kernel = struct.pack("<2I6Q4sI", 0x14000000, 0, 0, 64, 0xA, 0, 0, 0, b"ARM\x64", 0)
         (self.boot / "kernel.gz").write_bytes(gzip.compress(kernel))
-        (self.boot / "initrd.gz").write_bytes(gzip.compress(b""))  # the emulated card is slow
+        # empty, because the emulated card is slow to read.
+        (self.boot / "initrd.gz").write_bytes(gzip.compress(b""))
 
     def pretend_firmware_gave(self, tree: DeviceTree) -> None:
         (self.first / "firmware.bin").write_bytes(encode_tree(tree))
@@ -174,7 +175,10 @@ class UBoot:
         compile_script(prefix + boot_script(LAYOUT, BOARDS["rpi3"]), self.first / "boot.scr")
 
     def run(self, until: str | None = "Starting kernel", **variables: str) -> str:
-        """Return the console's output up to `until` or a reset. The serial port receives Ctrl-C all the time."""
+        """Boot U-Boot, and return its console output up to the text `until` or a reset.
+
+        Ctrl-C is sent to the serial port throughout, to simulate noise.
+        """
         card, console = self.directory / "card.img", self.directory / "console"
         contents = {
             "bootloader": self.directory / "1",
@@ -245,7 +249,7 @@ def test_what_the_firmware_sets_on_a_newer_pi_4_reaches_the_tree_of_the_slot(bas
     u_boot.pretend_firmware_gave(firmware)
     root = u_boot.tree_for_linux().root
     assert root.at("emmc2bus").cells("dma-ranges") == (0, 0, 0, 0, 0xFC000000)
-    for path, name in FROM_FIRMWARE[:-1]:  # U-Boot replaces the seed with that of the emulator
+    for path, name in FROM_FIRMWARE[:-1]:  # skip the last item, the KASLR seed, which U-Boot replaces
         assert root.at(path).cells(name) == firmware.root.at(path).cells(name)
 
 
@@ -269,7 +273,7 @@ def test_a_slot_without_its_tree_gives_way_to_the_other_slot(base: Bases, tmp_pa
 
 @pytest.mark.soak
 def test_a_kernel_on_trial_that_hangs_is_reset_by_the_watchdog(base: Bases, tmp_path):
-    # QEMU's watchdog has no timer, so it resets the board as soon as it is started.
+    # QEMU's watchdog has no timer: starting the watchdog resets the board immediately.
     text = UBoot(base, "rpi3", tmp_path).run(None, BOOT_ORDER="B", BOOT_TRY="A")
     assert "Uncompressed size" in text
     assert "cannot be started" not in text

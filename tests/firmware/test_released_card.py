@@ -1,4 +1,4 @@
-"""A card that release b6116b1 built and provisioned takes today's release over the air, and goes back."""
+"""Tests that a card made by release b6116b1 can be updated over the air to this release and rolled back."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.fixtures.firmware import LAYOUT
 from tests.support.processes.emulated_board import EmulatedBoard, shoal_command, until
 from tests.support.released.build import NoHistory, build, environ_of
 
-# Debian 13 has moved the name of this time zone to a separate package.
+# Asia/Calcutta is a legacy time zone name, which Debian 13 ships in a separate package.
 SETTINGS = """
 cluster = "barn"
 time_zone = "Asia/Calcutta"
@@ -35,7 +35,7 @@ shoald.discovery.methods = ["static"]
 
 @pytest.fixture
 def board(tmp_path: Path) -> EmulatedBoard:
-    """A cluster of one board with HTTPS, as `shoal flash` of the release makes it."""
+    """A one-board cluster with HTTPS, whose SD card was built and flashed by an earlier release."""
     try:
         release = build("b6116b1")
     except NoHistory as error:
@@ -50,7 +50,7 @@ def board(tmp_path: Path) -> EmulatedBoard:
     (tmp_path / "barn.toml").write_text(SETTINGS.format(port=made.ports[4589]))
     flashed = shoal_command("flash", "0.img", made.card, "--provision", "barn.toml", "--yes", "--json", **old)
     os.truncate(made.card, CARD_BYTES)
-    # The release ignores this setting, and today's firmware starts a broker for it.
+    # Set an MQTT password. The old release ignores it, but the current firmware then starts a broker.
     card, block = CardFile(made.card), LAYOUT.blocks["provisioning"]
     settings = replace(read_record(card, block, Provisioning), mqtt_password="correct horse")
     card.write(block.offset, encode_record(settings, block))
@@ -61,7 +61,7 @@ def board(tmp_path: Path) -> EmulatedBoard:
     return made
 
 
-@pytest.mark.timeout(1800)  # three boots and a whole bundle take a quarter of an hour on a busy machine
+@pytest.mark.timeout(1800)  # three boots and a full firmware update take 15 minutes on a busy machine
 def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
     board: EmulatedBoard, image: Path, tmp_path: Path, figure
 ) -> None:
@@ -70,7 +70,10 @@ def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
         return CardFile(board.card).read(partition.offset, partition.size)
 
     def visit() -> tuple[str, list[str], str]:
-        """Append the version of Python. Return it, the versions that are stored, and what must never change."""
+        """Append an event that names the board's Python version.
+
+        Returns that version, all versions appended so far, and the board's time zone and key hashes.
+        """
         python, unchanged = board.ssh("python3 -V; date +%z; sha256sum /data/keys/*").split("\n", 1)
         python = python.rpartition(".")[0]
         with board.connect() as store:

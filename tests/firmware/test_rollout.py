@@ -1,4 +1,4 @@
-"""`shoal ota` with real stores and agents, without an emulator. The tests of the cluster build on each other."""
+"""Tests for `shoal ota` with real stores and agents, but no emulator. The cluster tests depend on their order."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def test_a_board_is_repaired_through_its_repair_port_and_then_updated_alone(bund
         assert " 0 bytes were sent" in single.ota("push", bundles["1"])
         assert "is for shoal-rpi4" in single.ota("push", bundles["other"], code=2)
         assert len(list(board.paths.bundles.iterdir())) == 1
-        # This board has no partitions that a delta could be applied to.
+        # This fake board has no real partitions, so the delta update fails and the full bundle is sent.
         output = single.ota("push", bundles["2"], "--no-reboot")
         assert (
             output.index("sending a delta")

@@ -1,4 +1,4 @@
-"""The tryboot selector on a FAT file system that mtools writes and reads."""
+"""Tests the Raspberry Pi tryboot slot selector on a FAT file system that is created and read with mtools."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ def install(board: EmulatedBoard, bundle: Path) -> None:
 
 
 def build(directory: Path, version: str, added_line: str) -> Path:
-    """The bundle of an image in which the module that starts the store has one more line."""
+    """Build an update bundle in which `added_line` is added to the module that starts the store."""
     module = (
         Path(shoal.__file__)
         .with_name("__main__.py")

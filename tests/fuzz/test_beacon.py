@@ -1,4 +1,4 @@
-"""Anybody on the LAN may send anything to the discovery port."""
+"""Fuzz tests for decoding discovery beacons, since anybody on the LAN can send datagrams to the discovery port."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A peer may be authenticated and still send anything."""
+"""Fuzzes the bootstrap messages, because even an authenticated peer may send any bytes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Any file may be given as a bundle. The reader describes it or raises ValueError."""
+"""Fuzzes the reader of update bundles. For any file, it must return a description or raise ValueError."""
 
 from __future__ import annotations
 

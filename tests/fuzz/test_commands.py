@@ -201,7 +201,7 @@ def test_an_entry_of_a_later_release_is_named(proposal):
 
 @given(st.builds(Proposal, u53, u53, st.lists(commands | on_subscriptions, min_size=1, max_size=2)), plain)
 def test_an_entry_with_a_field_of_a_later_release_is_refused_at_any_level(proposal, field):
-    """A node that skipped the field, as the first release does, would apply a different command than the leader."""
+    """If a node ignored the unknown field, it would apply a different command than the leader did."""
     for place in range(len(proposal.commands)):
         whole = msgspec.msgpack.decode(encode(proposal)[1:])
         command = whole[2][place]

@@ -1,4 +1,4 @@
-"""An arbitrary value as a subscription's definition, option or name is accepted or refused with InvalidRequest."""
+"""Fuzzes subscription definitions, options and names. The only error allowed is InvalidRequest."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Arbitrary bytes in what microcontrollers send."""
+"""Fuzz tests for decoding the requests that microcontrollers send."""
 
 from base64 import b64decode
 from contextlib import suppress

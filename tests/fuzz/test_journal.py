@@ -1,4 +1,4 @@
-"""A damaged journal is opened unchanged, truncated at a torn tail, or refused. No other outcome is allowed."""
+"""Tests that a damaged journal either opens unchanged, loses only a torn last write, or fails to open."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_damage_never_produces_entries_that_were_not_written(tmp_path_factory, d
     found = entries(again)
     again.close()
     if path == segments(directory)[-1] and kind in {"cut", "zero", "garbage"} and at < used - 1:
-        # Damage that extends to the end can erase several batches without leaving evidence.
+        # Damage that reaches the end of the last segment can erase several batches undetectably.
         assert found == written[: len(found)]
     else:
         assert found == written[: len(found)]

@@ -1,4 +1,4 @@
-"""The parser of line protocol returns what was written, and survives any bytes."""
+"""Tests that the InfluxDB line protocol parser decodes valid input correctly, and never crashes on any input."""
 
 from __future__ import annotations
 

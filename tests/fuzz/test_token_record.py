@@ -1,4 +1,4 @@
-"""A node's token record: arbitrary bytes are read or refused, and a refused file never grants access."""
+"""Fuzzes a node's `TokenRecord` file: any content is parsed or refused, and a refused file grants no access."""
 
 from __future__ import annotations
 

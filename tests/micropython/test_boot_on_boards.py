@@ -1,4 +1,4 @@
-"""The watchdog and deep sleep, on the stand-ins for the chips. No node is reachable here."""
+"""Tests for the watchdog and deep sleep on simulated chips that cannot reach a node."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def logged(directory):
     [
         ("RP2040", 600, {}),
         ("RP2040", 60, {"timer_never_stops": True}),
-        ("RP2350", 20 * 86_400, {}),  # longer than a light sleep, and than the period of the ticks
+        ("RP2350", 20 * 86_400, {}),  # exceeds the longest light sleep, and the tick counter wraps around
         ("ESP32", 86_400, {}),
     ],
 )
@@ -56,7 +56,7 @@ def test_a_program_that_blocks_is_reset_and_reported(tmp_path, chip):
 
 @pytest.mark.parametrize(("chip", "cause"), [("RP2040", "reset"), ("ESP32", "watchdog")])
 def test_a_reset_that_only_looks_like_the_watchdog_is_no_crash(tmp_path, chip, cause):
-    """The first silicon of the ESP32 reports the watchdog after each power cut (ESP-IDF issue 168)."""
+    """The ESP32's first chip revision reports a watchdog reset after every power cut (ESP-IDF issue 168)."""
     install(tmp_path, program("pass"))
     start(tmp_path, chip, limit_s=6, cause=cause)
     assert b"sample" in logged(tmp_path)

@@ -1,4 +1,4 @@
-"""Emitting without a node: syncing, limits, time, deep sleep, and the encoders."""
+"""Tests how a microcontroller encodes, timestamps and stores emitted events when no node is reachable."""
 
 import hmac
 import json

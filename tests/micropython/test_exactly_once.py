@@ -74,7 +74,7 @@ class Sensor:
 
 
 def numbered(*counts: int) -> list:
-    """Return the events of runs 0, 1, ..., given the number of events in each run."""
+    """Return the expected `[run, number]` of every event, given how many events each run of the device emits."""
     return [[run, number] for run, count in enumerate(counts) for number in range(count)]
 
 

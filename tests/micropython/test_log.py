@@ -59,7 +59,7 @@ def test_the_log_follows_its_model(check):
             log_checks.follows_model(directory, full, steps)
         cases.append((full, steps))
 
-    explore()  # Hypothesis shrinks failures here; the examples are then replayed in a single process
+    explore()  # runs on CPython to collect cases and shrink failures; MicroPython replays them below
     assert check("all_follow_model", cases[:100]) >= 40
 
 

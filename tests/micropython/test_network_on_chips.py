@@ -1,4 +1,4 @@
-"""Wi-Fi, name lookups and silent nodes, on the stand-ins for the chips. All times are virtual."""
+"""Tests Wi-Fi, DNS lookups and unresponsive nodes on simulated microcontrollers, with a simulated clock."""
 
 import asyncio
 import base64

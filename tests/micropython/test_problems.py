@@ -31,7 +31,7 @@ async def last_error(sender):
 
 
 async def start(sender, directory, program, **settings):
-    """Start the device in a thread, since its files block. The first start writes its settings."""
+    """Run the device in a thread, because its file I/O blocks. The first call also writes the device's settings."""
 
     async def main():
         if not (directory / "dev.json").exists():

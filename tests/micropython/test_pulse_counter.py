@@ -1,4 +1,4 @@
-"""The interrupt handler of the example that counts pulses."""
+"""Tests for the interrupt handler in the pulse counter example."""
 
 from types import SimpleNamespace
 

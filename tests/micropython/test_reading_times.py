@@ -1,4 +1,4 @@
-"""The times that a node gives to readings from before and after sleeps, resets and outages."""
+"""Tests for the timestamps that a node assigns to a device's readings across sleeps, resets and outages."""
 
 import asyncio
 from datetime import datetime
@@ -54,7 +54,7 @@ class Site:
         device.close(sleep_s)
 
     async def times(self):
-        """The quality of each reading's time, and how many seconds it is wrong."""
+        """Return each reading's time quality, and the error of its timestamp in seconds."""
         return [
             (
                 event["metadata"]["time_quality"],

@@ -1,4 +1,4 @@
-"""SHA-512 and Ed25519 of the device against RFC 8032, hashlib and `cryptography`."""
+"""Checks the MicroPython SHA-512 and Ed25519 code against RFC 8032 vectors, hashlib and `cryptography`."""
 
 import hashlib
 from random import Random
@@ -74,7 +74,7 @@ async def test_other_encodings_and_the_neutral_key_are_refused():
     unreduced = (int.from_bytes(signature[32:], "little") + ed25519._ORDER).to_bytes(32, "little")
     neutral = b"\1" + bytes(31)
     assert not await ed25519.verify(key, signature[:32] + unreduced, message)
-    assert not await ed25519.verify(key, signature[:-1], message)  # Dropping a final 0 byte keeps the value.
+    assert not await ed25519.verify(key, signature[:-1], message)  # Too short, but numerically the same.
     assert not await ed25519.verify(neutral, neutral + bytes(32), message)
     assert not await ed25519.verify(b"", b"", b"")
 

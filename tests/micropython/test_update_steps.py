@@ -1,4 +1,4 @@
-"""Installing, trying and confirming a release: each refusal, the counting of tries, and power cuts."""
+"""Tests that a device installs a release, refuses a bad one, limits its trial boots and survives power cuts."""
 
 import asyncio
 import json

@@ -84,7 +84,7 @@ def library(tmp_path_factory):
 
 
 class Site:
-    """One registered device. Its release target is its own name, so it gets only the releases that are made for it."""
+    """One registered device. It has its own release channel (`target`), so it gets no other device's releases."""
 
     def __init__(self, directory, url, session, library):
         self.directory, self.url, self.session, self.library = directory, url, session, library

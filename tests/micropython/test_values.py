@@ -1,4 +1,4 @@
-"""NaN, infinity and floats of single precision, in the client and on the node."""
+"""Tests how the MicroPython client and the node handle NaN, infinity and single-precision floats."""
 
 import struct
 

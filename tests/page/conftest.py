@@ -1,4 +1,4 @@
-"""A real Chromium, and a real node on which each test has its own store."""
+"""Fixtures for web page tests: a real Chromium browser, and a real node with one store for each test."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ expect.set_options(timeout=20_000)
 
 @pytest.fixture(scope="session", autouse=True)
 def nothing_blocks_the_loop() -> None:
-    """Disables the check for a blocked loop: Playwright's blocking API marks a loop as running in this thread."""
+    """Disable the check for blocking calls on the event loop.
+
+    Playwright's synchronous API makes this thread appear to run an event loop.
+    """
 
 
 @pytest.fixture(scope="session")
@@ -41,7 +44,10 @@ def expected_errors() -> list[str]:
 
 @pytest.fixture
 def page(browser, expected_errors):
-    """A tab in a half-hour time zone. Console errors, exceptions and requests to other hosts fail the test."""
+    """A browser tab in the time zone UTC+5:30.
+
+    Console errors, exceptions and requests to other hosts fail the test.
+    """
     errors, urls = [], []
     with browser.new_context(timezone_id="Asia/Kolkata", locale="en-GB") as context:
         context.on(

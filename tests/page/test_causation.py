@@ -1,4 +1,4 @@
-"""The graph of an event's causes and effects."""
+"""Tests for the web page's graph of an event's causes and effects."""
 
 from __future__ import annotations
 

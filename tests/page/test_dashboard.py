@@ -1,4 +1,4 @@
-"""The dashboard: adding and editing charts, edits from several browsers, pins of earlier releases, and tokens."""
+"""Tests for the web page's dashboard, including editing charts, concurrent edits and access tokens."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CELLAR, TANK, DOOR = (
 
 @pytest.fixture
 def stored(node, store_name):
-    """Returns the stored charts, after replacing them if any are given."""
+    """Returns a function that gets the dashboard's charts, or replaces them if it is called with charts."""
     path = f"/v1/stores/{store_name}/dashboard"
     return lambda *charts: (node.call("PUT", path, {"charts": charts}) if charts else node.call("GET", path))[
         "charts"

@@ -1,4 +1,4 @@
-"""Events and streams: following, searching, reading and appending."""
+"""Tests for the web page's views of events and streams."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The first view shows the user's sensors without being set up."""
+"""Tests that the web page's start view shows the user's sensors without any configuration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The first view of many sensors, timed against the last release's, which had only the board's charts."""
+"""Tests how fast the web page first draws many sensors, compared with the last release's simpler page."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ def test_50_sensors_with_a_month_each_cost_one_page_of_series(browser, tmp_path,
             rounds = [
                 (drawn_ms(browser, old.url, []), drawn_ms(browser, new.url, requests)) for _ in range(ROUNDS)
             ]
-    # Other work on the machine only adds time, so the fastest round of each is compared.
+    # Compare the fastest round of each release, because other load on the machine can only slow a round down.
     old_ms, new_ms = map(min, zip(*rounds, strict=True))
     print(f"first view: {new_ms:.0f} ms with 50 sensors, {old_ms:.0f} ms before")  # noqa: T201 - the measurement
-    # Times vary too much on a shared machine to be asserted, so the test limits the work.
+    # Timings are too noisy to assert, so check how many streams were requested instead.
     assert len(set(re.findall(r"series\?stream=(room-\d+)", " ".join(requests)))) == 12

@@ -1,4 +1,4 @@
-"""The cluster view of nodes on JetStream, which have no list of members to edit."""
+"""Tests for the web page's cluster view in JetStream mode, where there is no member list to edit."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
 
 @pytest.fixture
 def url(tmp_path):
-    """The address of one of two nodes."""
+    """Start a two-node cluster on JetStream, and yield the URL of one node."""
     options = ("--mode", "jetstream", "--nats", shared_nats().urls[0], "--cluster-id", uuid4().hex[:12])
     with ExitStack() as stack:
         for name in ("n1", "n2"):

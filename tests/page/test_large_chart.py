@@ -1,4 +1,4 @@
-"""One chart in full width: its lines, its controls, and its address."""
+"""Tests for the web page's full-width chart: its lines, its controls and its URL."""
 
 from __future__ import annotations
 

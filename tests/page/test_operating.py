@@ -127,7 +127,7 @@ def cluster(tmp_path):
 
 
 def test_a_killed_node_is_shown_at_once_and_members_can_be_changed(cluster, page, expected_errors) -> None:
-    expected_errors.append("503")  # while there is no leader
+    expected_errors.append("503")  # requests fail with 503 while there is no leader
     until(lambda: all(each.call("GET", "/v1/info")["stores"] for each in cluster))
     leader = cluster[0].call("GET", "/v1/cluster")["leader"]
     own, other = (each for each in cluster if each.name != leader)

@@ -1,4 +1,4 @@
-"""Tokens, several tabs, the keyboard, and a node that becomes unreachable."""
+"""Browser tests for signing in with tokens, using several tabs or the keyboard, and losing the node."""
 
 from __future__ import annotations
 

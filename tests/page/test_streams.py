@@ -1,4 +1,4 @@
-"""The list of streams, and a stream's charts, table and download."""
+"""Browser tests for the list of streams, and for a stream's charts, table and CSV download."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""After any history, a node restored from any number of incremental backups has the same data and keeps working."""
+"""Tests that a node restored from a chain of incremental backups has the original data and keeps working."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ROUNDS = 12
 
 
 class History:
-    """A node, the steps applied to it, its backups, and its contents at the time of each backup."""
+    """Runs a sequence of steps on a node, and records each backup with the node's contents at that time."""
 
     def __init__(self, path: Path, seed: int) -> None:
         self.path = path
@@ -70,14 +70,14 @@ class History:
                 self.shown.append(await everything(node))
 
     async def work(self, node: Node) -> None:
-        """Runs some rounds on each store, and checks every response against the model."""
+        """Runs `ROUNDS` rounds of each store's workload, and checks every response against the model."""
         for name, workload in self.workloads.items():
             await workload.run(node.store(name), ROUNDS)
 
     async def check_restore(self, count: int) -> None:
-        """Restores the first `count` backups and compares the contents.
+        """Restores the first `count` backups, and checks that the data is as it was at the last of them.
 
-        After a full restore, the workload continues.
+        If all backups were restored, the workload then continues on the restored node.
         """
         name = f"new-{count}"
         config = await restored(self.chain[:count], self.path / name, self._config(name))

@@ -1,4 +1,4 @@
-"""Bootstrap under network, disk and operator faults: no node joins two groups, and all nodes start after healing."""
+"""Tests that bootstrap survives faults: no node joins two Raft groups, and all nodes start once the faults end."""
 
 from __future__ import annotations
 

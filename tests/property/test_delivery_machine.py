@@ -1,4 +1,4 @@
-"""Under any sequence of operations, a delivery behaves like a simple model of it and loses no event."""
+"""Tests that `Delivery` matches a simple reference model under any sequence of operations, and loses no event."""
 
 from __future__ import annotations
 
@@ -33,9 +33,10 @@ class DeliveryMachine(ConsumersMachine):
             event.pending = False
 
     def _passed(self, settlement: Any) -> None:
-        """Updates the model for events that the checkpoint has skipped because they blocked it for too long.
+        """Updates the model for unacknowledged events that the checkpoint has moved past.
 
-        Such an event keeps its lease or backoff, or is read again.
+        This happens when an event holds the checkpoint back for too long. The event is not lost: it keeps its lease or
+        backoff, or is read again.
         """
         for event in self.leader.events.values():
             item = self.delivery._window.get(event.position)
@@ -58,7 +59,7 @@ class DeliveryMachine(ConsumersMachine):
         self._decide(outcome)
 
     def _decide(self, outcome: str) -> None:
-        """The outcome "lost" means that the settlement was committed, but the response did not arrive."""
+        """Finish the proposed settlement. The outcome "lost" means that it was committed, but no response arrived."""
         if self.proposal_in_flight is None:
             return
         (settlement, positions, leases), self.proposal_in_flight = self.proposal_in_flight, None
@@ -183,15 +184,15 @@ class DeliveryMachine(ConsumersMachine):
             assert position <= self.replica.position
 
     def _is_done(self) -> bool:
-        """Returns whether all events are settled and none is in flight or waiting.
+        """Returns whether all events are settled, and no delivery is in flight or waiting.
 
-        Both must be checked, because a settled event is redelivered if the response to its settlement was lost.
+        The second check is needed because a settled event is redelivered if the confirmation of its ack was lost.
         """
         decided = self.replica.state.checkpoint == self.replica.position and not self.replica.replaying()
         return decided and not self.delivery.in_flight + self.delivery.waiting
 
     def teardown(self) -> None:
-        """Acking everything delivers all unsettled events and moves the checkpoint to the head."""
+        """Acks all remaining events, then checks that none was lost and that the checkpoint reached the last event."""
         settlement_module.SETTLED_AHEAD = SETTLED_AHEAD
         if not hasattr(self, "delivery"):
             return

@@ -40,7 +40,7 @@ def test_timestamps_stay_within_twenty_years_of_the_build(
 def test_an_unknown_clock_gains_no_more_than_time_passed_and_a_second(
     history: list[tuple[WallReading, int]], last_us: int
 ) -> None:
-    """With a clock of unknown quality, timestamps advance by the elapsed time, plus at most a second in a whole run."""
+    """With a clock of unknown quality, timestamps gain at most one second on the elapsed time over a whole run."""
     event_time, now_ms, begin_us, begin_ms = EventTime(), 0, last_us, None
     for reading, passed_ms in history:
         now_ms += passed_ms

@@ -1,4 +1,4 @@
-"""Aggregating (folding) events gives the same state in two steps as in one. Sums do not depend on the events' order."""
+"""Tests that folding events into a state gives the same result in two steps as in one, and that sums ignore order."""
 
 from __future__ import annotations
 

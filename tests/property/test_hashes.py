@@ -1,4 +1,4 @@
-"""The pure Python XXH3 equals the native one for every input and seed."""
+"""Tests that the pure Python XXH3 gives the same hash as the native XXH3, for every input and seed."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ def test_a_signature_is_valid_until_a_bit_or_the_message_changes(
 def test_no_signature_is_valid_for_a_key_of_small_order() -> None:
     keys = {int.from_bytes(encoded(point), "little") for point in TORSION}
     assert (len(keys), encoded(times(8, TORSION[1]))) == (8, encoded(NEUTRAL))
-    keys |= {ed25519._P, ed25519._P + 1}  # 0 and 1, not reduced
+    keys |= {ed25519._P, ed25519._P + 1}  # non-canonical encodings of 0 and 1 modulo p
     for key in keys | {key ^ 1 << 255 for key in keys}:
         for point in TORSION:
             assert (

@@ -1,4 +1,4 @@
-"""The C extension folds to the same state as the pure version, down to types, key order and errors."""
+"""Tests that the C extension aggregates exactly as pure Python does, including types, key order and errors."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ ITEMS = st.builds(lambda wrap, fields: wrap(fields), st.sampled_from(WRAPPINGS),
 
 
 def outcome(function, *arguments, **options) -> str:
-    """The result or the error as text, in which 1, 1.0 and True differ, and so do 0.0 and -0.0."""
+    """Return the `repr` of the result or the error. Unlike `==`, it distinguishes 1, 1.0 and True, and 0.0 and -0.0."""
     try:
         return repr(function(*arguments, **options))
     except Exception as error:  # noqa: BLE001 - the errors are compared

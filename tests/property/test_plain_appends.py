@@ -1,4 +1,4 @@
-"""The loop for plain appends decides exactly as the general rules do."""
+"""Tests that the state machine's fast path for plain appends gives the same results as its general path."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ NOW_US = 1_800_000_000_000_000
 
 
 class Member:
-    """A decider with a database in memory. It records everything that callers and the database receive."""
+    """A state machine with an in-memory database. It records everything that callers and the database receive."""
 
     backlog = 0
 
@@ -82,7 +82,7 @@ class Member:
         self.seen += [(m.events_appended, m.bytes_appended) for m in self.decider.stores.values()]
 
     def commit(self):
-        """Free the memory, so that the next entry depends on what it reads from the database."""
+        """Drop the state held in memory, so that applying the next entry must read from the database."""
         for memory in self.decider.stores.values():
             memory.forget(self.decider.applied_index, memory.state.position)
             memory.heads.clear()
@@ -134,7 +134,7 @@ def history(seed):
     random = Random(seed)
     member = Member(random.randint(FIRST_LEVEL, LATEST_LEVEL))
     for _ in range(8):
-        clock_us = NOW_US + random.randrange(60)  # the clock also stands still and goes back
+        clock_us = NOW_US + random.randrange(60)  # random, so the clock may also stand still or go back
         commands = [random_command(random, member.heads) for _ in range(random.randrange(16))]
         for retry in random.sample(commands, len(commands) // 4):
             commands.insert(random.randrange(len(commands)), retry)

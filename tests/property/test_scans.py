@@ -1,4 +1,4 @@
-"""Scans equal what a naive reader computes from all events, whether those are in memory or in SQLite."""
+"""Tests that scans give the same results as a naive implementation, for events in memory and in SQLite."""
 
 from __future__ import annotations
 

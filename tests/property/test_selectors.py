@@ -20,7 +20,7 @@ from shoal.types import CBOR, Limits
 
 LIMITS = Limits()
 KEYS = st.sampled_from("abc")
-# There are few values, and Python treats several as equal, so that collisions are frequent.
+# A small set, so that generated values often match. Some, such as 1, 1.0 and True, are equal in Python.
 SCALARS = st.sampled_from(
     [None, True, False, 0, 1, 1.0, 1.5, 2, 2**53 + 1, 2.0**53, 10**30, "", "1", "b", "é"]
 )
@@ -144,7 +144,7 @@ def written_twice(draw: st.DrawFn) -> tuple[Any, Any]:
 
 @st.composite
 def nearly_matching(draw: st.DrawFn) -> tuple[Any, Any]:
-    """Generates data from the selector's own values, so that selectors with several keys also match."""
+    """Generates a selector, and data that reuses its values, so that even selectors with several keys often match."""
     wanted = draw(PAYLOADS)
     data = {key: value for key, value in wanted.items() if draw(st.integers(0, 3))}
     return wanted, {**data, **draw(st.dictionaries(KEYS, VALUES, max_size=1))}

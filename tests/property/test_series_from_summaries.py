@@ -1,4 +1,7 @@
-"""A series from summaries equals what a naive reader computes, whatever happens to the store between requests."""
+"""Tests that a time series built from cached summaries equals one computed directly from the events.
+
+The store is changed in arbitrary ways between requests.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes share their tokens, with power cuts between any two writes. A revoked token never returns on any node."""
+"""Tests that a revoked access token never becomes valid again on any node, even after power cuts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ class ModelNode:
         self.record = TokenRecord()
 
     def poll(self, shared: SharedTokens, *, dies: bool = False) -> ChangeTokens | None:
-        """Merges the shared tokens once. With `dies`, the power fails between the writes of the two files."""
+        """Merges the cluster's shared tokens into this node's tokens once.
+
+        `dies` simulates a power cut after the tokens are saved, but before the record of the merge is saved.
+        """
         found = merge(self.held, self.record, shared)
         if found.tokens is not None:
             self.held = list(found.tokens)
@@ -65,7 +68,7 @@ def test_all_nodes_converge_on_the_tokens_that_were_created_and_not_revoked(seed
             node.held, lost = None, True
         else:
             proposed = node.poll(shared, dies=random.random() < 0.3)
-            if proposed is not None and random.random() < 0.8:  # Otherwise the proposal is lost.
+            if proposed is not None and random.random() < 0.8:  # One proposal in five is lost.
                 index += 1
                 shared = decode_shared(encode_shared(change(shared, proposed, index)))
     for node in nodes * 2:

@@ -140,7 +140,7 @@ class Model:
         return [self._store(write) for write in writes]
 
     def _refuse_deleted(self, write: StreamWrite) -> None:
-        """A deleted event may be appended again only if `reuse_ids` identifies the stream's last deletion."""
+        """Reject a deleted event's id with EventDeleted, unless `reuse_ids` is the last deleted version."""
         stream = self.streams[write.stream_id]
         readable = {stored.event.event_id for stored in stream.readable}
         deleted = {stored.event.event_id for stored in stream.events} - readable - {None}
@@ -188,7 +188,7 @@ class Model:
 
 
 def outcome(call: Any) -> tuple[Any, ...]:
-    """Returns a comparable result of a call: its value, or its error type with the specified facts."""
+    """Returns the outcome of `call` for comparison: its value, or its error type and any relevant `facts`."""
     try:
         return ("ok", call())
     except (WrongExpectedVersion, ConditionFailed, EventDeleted, StreamTombstoned, StreamNotFound) as error:
@@ -244,8 +244,8 @@ class StoreMachine(RuleBasedStateMachine):
     ) -> None:
         """Appends to the store and to the model, and compares the outcomes.
 
-        With a `reuse_offset` of 0, the append may reuse the ids of deleted events. With -1, it simulates a late retry
-        of an append from before the last deletion.
+        `reuse_offset` is added to the version of the stream's last deletion to give `reuse_ids`. 0 allows the ids of
+        deleted events to be reused. -1 simulates a late retry of an append from before that deletion.
         """
         deletion = (
             None if reuse_offset is None else self.model.streams[stream_id].visible_from - 1 + reuse_offset

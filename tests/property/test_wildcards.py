@@ -1,4 +1,4 @@
-"""Wildcards: the compiled form agrees with a naive implementation, for every pattern and text."""
+"""Tests that compiled wildcards match the same texts as a naive implementation."""
 
 from __future__ import annotations
 

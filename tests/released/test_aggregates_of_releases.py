@@ -1,4 +1,4 @@
-"""Earlier releases cannot aggregate with exact sums or up to a time, so the current client does that work."""
+"""Tests that the client itself computes exact sums and aggregates up to a time when an older node cannot."""
 
 from __future__ import annotations
 

@@ -112,7 +112,8 @@ async def test_the_release_leads_with_the_alarms_that_todays_code_has_saved(leve
             refused = await node.call("PUT", "/v1/alarms/new", {"condition": condition, "for_ms": 1})
             assert "update every node, then run `shoal cluster confirm`" in refused.json["detail"]
         await measure(node, "oven", 20)
-        while (text := await hook.next()).startswith("[firing]"):  # "[firing]" may be sent again.
+        # The new leader may repeat the firing notification.
+        while (text := await hook.next()).startswith("[firing]"):
             pass
         assert text == "[over] hot: celsius in oven is 20"
         assert sorted(await firing(node)) == ["hot", "slow"]

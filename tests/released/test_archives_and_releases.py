@@ -1,4 +1,4 @@
-"""A node of an earlier release never removes events that were to be archived."""
+"""Tests that a node too old to support archives refuses to archive events, instead of just removing them."""
 
 from __future__ import annotations
 

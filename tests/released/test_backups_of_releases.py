@@ -1,6 +1,6 @@
-"""A backup keeps its feature level.
+"""Tests which backups an older release can restore.
 
-An earlier release can start from a backup only if the backup was taken before a higher level was confirmed.
+A backup keeps the feature level that it was taken at, so an older release can use it only if it supports that level.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ TIMEOUT_S = 30.0
 
 @asynccontextmanager
 async def running(data_dir: Path, release: Path | None = None) -> AsyncIterator[tuple[Shoald, Writer]]:
-    """Runs a node on the directory, and yields the node with a writer for it."""
+    """Runs a node on `data_dir`, and yields the node and a `Writer` that sends requests to it."""
     node = Shoald(data_dir, environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
     async with aiohttp.ClientSession() as session:
         try:

@@ -1,4 +1,4 @@
-"""A card that runs an MQTT broker can go back to b6116b1 until the operator confirms feature level 3."""
+"""Tests that a board with an MQTT broker can roll back to release b6116b1 until feature level 3 is confirmed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an earlier release stored can be traced at once, and gets its index when the feature level is confirmed."""
+"""Tests that events stored by an earlier release can be traced before and after the causation index is built."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients and nodes are not updated together, so either can be older than the other."""
+"""Tests old clients against new nodes and new clients against old nodes, because the two are updated separately."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.released.responses import lost
 
 
 def used_by(release: Path, url: str, store: str) -> Any:
-    """The results that the release's own client gets."""
+    """Runs a test script with an earlier release's client library, and returns its results."""
     command = [sys.executable, client.__file__, url, store]
     return json.loads(
         subprocess.run(command, env=environ_of(release), check=True, stdout=subprocess.PIPE).stdout

@@ -46,7 +46,7 @@ async def test_a_release_refuses_its_data_once_a_later_level_is_confirmed(
             assert (await writer.call("GET", "cluster/level"))["confirmed"] < LATEST_LEVEL
             done = await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
             assert done["confirmed"] == LATEST_LEVEL
-            # The files record the new level before it takes effect, so a kill cannot lose it.
+            # The new feature level is saved to disk before it takes effect, so it survives a kill.
             await today.kill9()
             output = await refusal(Shoald(data_dir, environ=environ_of(release)))
             assert kept.TOO_NEW.search(output)
@@ -68,7 +68,7 @@ async def test_what_the_first_release_deleted_is_stored_again_once_the_level_is_
             await today.start()
             writer = Writer(session, today.url)
             for stream_id in ("deleted", "begun-anew"):
-                await writer.append(stream_id, again, 200)  # The release also treated this as a duplicate.
+                await writer.append(stream_id, again, 200)  # a duplicate, as in the first release
                 refused = await writer.call("POST", f"streams/{stream_id}?reuse_ids=1", again, 400)
                 assert "shoal cluster confirm" in refused["detail"]
             await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})

@@ -1,4 +1,4 @@
-"""Inputs and outputs are refused, with the remedy, while a release of feature level 2 may still run."""
+"""Tests that inputs and outputs are refused below feature level 3, with an error that says how to upgrade."""
 
 from __future__ import annotations
 

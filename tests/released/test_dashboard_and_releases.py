@@ -1,4 +1,4 @@
-"""A dashboard is refused, with the remedy, while a release of feature level 2 may still run."""
+"""Tests that a dashboard cannot be saved until feature level 3 is confirmed, and that the error says so."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from tests.released.test_alarms_of_releases import level_2, released_node  # noq
 from tests.support.fixtures.http_node import running_node
 
 
-async def test_a_dashboard_needs_a_confirmed_level_3(level_2, tmp_path):  # noqa: F811 - the fixture
+async def test_a_dashboard_needs_a_confirmed_level_3(level_2, tmp_path):  # noqa: F811 - `level_2` is a fixture
     async with released_node(tmp_path / "board", level_2):
         pass
     body = {"charts": [{"title": "Tank", "query": {"stream": "tank", "field": "litres"}}]}

@@ -1,4 +1,4 @@
-"""The current code opens the data of each release, and the release reopens that data after additions."""
+"""Tests that the current code opens each earlier release's data, and that the release can reopen it after writes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ DELETED_TODAY = {"sensor-2", "begun-anew"}
 
 @pytest.fixture
 def data_dir(commit: str, tmp_path: Path) -> Path:
-    """The data directory of a released node that was killed."""
+    """The data directory left by a node that ran an earlier release and was killed."""
     return kept.unpack(commit, kept.BOARD, tmp_path / "board")
 
 
@@ -73,13 +73,14 @@ async def add_more(writer: Writer) -> None:
     await writer.call("PUT", "stores/made-today", status=201)
     await writer.append("other", readings(0, 1), store="made-today")
     await writer.call("DELETE", "stores/second", status=204)
-    await writer.append("sensor-0", readings(0, 2), status=200)  # a duplicate of the release's events
+    # The old release already stored these events.
+    await writer.append("sensor-0", readings(0, 2), status=200)
     await writer.append("sensor-0", readings(500, 3))
     await writer.append("made-today", readings(510, 3))
     for version in (3, 4):
         await writer.call("PUT", f"streams/sensor-0/snapshots/{version}", {"data": {"sum": version}}, 204)
     for name in ("payload", "tagged"):
-        # This event was in flight when the release was killed, so it is redelivered alone.
+        # This event was in flight when the earlier release's process was killed, so it is redelivered alone.
         (in_flight,) = await writer.pull(name, 1)
         await writer.settle(name, "ack", leases=[in_flight])
         parked, acked = await writer.pull(name, 2)
@@ -123,7 +124,7 @@ async def test_the_release_reopens_its_data_with_everything_that_was_added(
     assert list(lost(left, {position: after.get(position) for position in left})) == []
     assert len(after) == len(left) + 6
 
-    assert (await verified(data_dir)).pending > 0  # The current node was killed too.
+    assert (await verified(data_dir)).pending > 0  # The node was killed, so entries are still pending.
     async with running(data_dir, release) as (node, writer):
         shown = await get_all(writer.session, node.url, with_more)
         await writer.append("sensor-0", readings(500, 3), status=200)

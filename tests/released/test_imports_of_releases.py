@@ -1,6 +1,6 @@
-"""CSV rows that an earlier release imported are not stored again.
+"""Tests that importing a CSV file again skips the rows that an earlier release imported.
 
-If the feature level is too low to store the rows' times, the import is refused rather than dropping the times.
+If the feature level is too low to store the rows' timestamps, the import must be refused.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.parametrize("commit", ["b6116b1"], scope="session")
 
 
 async def send(node: Shoald, file: Path, text: str, *options: str, by: Path | None = None) -> str:
-    """Import a table into the stream that has the file's name, with a release's command line or with today's."""
+    """Import `text` into the stream named after `file`, using the CLI of release `by` or else the current CLI."""
     await asyncio.to_thread(file.write_text, text)
     arguments = ("append", file.stem, "t", "--file", str(file), "--url", node.url, *options)
     if by is None:

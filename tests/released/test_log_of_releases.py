@@ -1,4 +1,4 @@
-"""The outcomes of a release's commands never change: replaying its log gives the same state."""
+"""Tests that replaying the log of an earlier release gives the same state as it did in that release."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.support.released.responses import get_all, lost
 
 @pytest.fixture
 def data_dir(commit: str, tmp_path: Path) -> Path:
-    """A data directory with only the release's journal. The databases have yet to be built from it."""
+    """A data directory that has a journal written by an earlier release, but no databases yet."""
     return kept.unpack(commit, kept.LOG, tmp_path / "board")
 
 
 def test_the_state_machine_decides_every_command_as_the_release_did(commit: str, data_dir: Path) -> None:
-    """The log contains state digests, so a different state is refused as it would be on a diverged member."""
+    """Replaying the log of an earlier release gives the same outcomes and state as in that release."""
     summary = kept.read(commit, "log.json")
     again = json.loads(json.dumps(decide_again(data_dir)))
     assert list(lost(summary["outcomes"], again["outcomes"])) == []

@@ -1,4 +1,7 @@
-"""Devices that the last release deployed work with today's node and tools, and today's client with that release."""
+"""Tests that microcontroller clients and nodes are compatible between this release and the last one.
+
+An old client must work with this release's node and tools, and a new client with the old release.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def update_by_air_and_cable(home, url, release):
     settings = read_json(flash / "dev.json")
     offline = {"urls": [], "last_url": "", "boot": {"send_within_s": 0}}
     (flash / "dev.json").write_text(json.dumps(settings | offline))
-    start()  # leaves a reading in the log
+    start()  # the device is offline, so its reading stays unsent in the flash log
     app.write_text(APP % 3)
     mp("deploy", "barn", "app", "--folder", "flash")
     assert read_json(flash / "dev.json")["key"] == settings["key"]

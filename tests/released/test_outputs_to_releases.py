@@ -1,4 +1,7 @@
-"""An output to an earlier release keeps its events until that node is updated and its feature level is confirmed."""
+"""Tests that an output connector holds back its events while the receiving node runs an earlier release.
+
+Sending resumes once that node is updated and its feature level is confirmed.
+"""
 
 from __future__ import annotations
 

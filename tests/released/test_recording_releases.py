@@ -1,4 +1,4 @@
-"""The next release can be recorded in the same way as the earlier ones."""
+"""Tests that the current code can generate the data files that the compatibility tests keep for each release."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster is updated from a release and rolled back, node by node, while clients append, read and consume."""
+"""Tests a rolling update from an earlier release, and the rollback, while clients keep using the cluster."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.released.cluster import cluster, replace_release
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
 ROUNDS = in_soak(4)
-"""How often the cluster is updated and rolled back."""
+"""The number of times that the cluster is updated and rolled back."""
 ROUND_LIMIT_S = 120
 SEED = FIRST_SEED + 1
 CLIENTS = 2
@@ -51,12 +51,12 @@ class Seen:
     acknowledged: list[float] = field(default_factory=list)
     """When each append was acknowledged, by `time.monotonic`."""
     delivered: dict[int, str] = field(default_factory=dict)
-    """Streams by position, in the order in which events were pushed for the first time."""
+    """Maps each pushed event's position to its stream id, in order of first delivery."""
     owed: set[int] = field(default_factory=set)
     """The positions of the events whose acks were refused, and that have not been delivered again yet."""
 
     def out_of_order(self) -> list[str]:
-        """Events that came after a later one of their stream."""
+        """Return the events that were delivered after a later event of the same stream."""
         last: dict[str, int] = {}
         found = []
         for position, stream_id in self.delivered.items():
@@ -67,7 +67,7 @@ class Seen:
 
 
 async def append(urls: Sequence[str], number: int, seen: Seen) -> None:
-    """Appends events one by one, each at the version from the previous response. No error is expected."""
+    """Appends events one by one, using the previous response as the expected version. No append may fail."""
     async with shoal.connect(*urls, store=TIMED) as store:
         append_next = writer(store, f"writer-{number}")
         while True:
@@ -89,7 +89,7 @@ async def consume(urls: Sequence[str], seen: Seen) -> None:
                 seen.owed.discard(event.position)
                 await subscription.ack(event)
             except LeaseExpired as error:
-                # A new leader refuses the leases of the earlier one for events that it has leased itself.
+                # A new leader refuses a lease from the previous leader if it has since leased that event again.
                 seen.owed.update(read_lease(lease).position for lease in error.facts["leases"])
 
 
@@ -119,7 +119,7 @@ class Outcome:
 
 
 async def roll(directory: Path, release: Path) -> Outcome:
-    """Updates and rolls back under load, then compares the nodes' data with what was delivered."""
+    """Updates and rolls back a cluster under load, then checks its data against what the clients saw."""
     update_gaps: list[float] = []
     return_gaps: list[float] = []
     with Recorder(directory / "history.ndjson") as recorder:

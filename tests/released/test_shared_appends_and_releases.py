@@ -1,4 +1,4 @@
-"""Concurrent appends reach a node that has no route for shared requests."""
+"""Tests that the client sends concurrent appends separately if an older node cannot accept them in one request."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that is behind the leader's compacted journal receives a snapshot, whichever releases the two run."""
+"""Tests that a lagging node can install a Raft snapshot from a leader that runs a different release."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An earlier release opens a data directory that has summaries, and what it changes there is reflected afterwards."""
+"""Tests that time series summaries stay correct after an older release has changed the data directory."""
 
 from __future__ import annotations
 

@@ -236,7 +236,7 @@ def test_the_unit_matches_the_configuration_and_signals_of_shoald() -> None:
     assert float(unit_values("TimeoutStopSec")[0]) > DRAIN_S
     assert (
         "adjtimex" in unit_values("SystemCallFilter")[0].split()
-    )  # The store checks its clock with this call.
+    )  # shoald calls adjtimex to check its clock.
     assert not unit_values("ProtectClock")
 
 
@@ -250,4 +250,4 @@ def test_systemd_understands_the_unit_and_finds_it_confined(tmp_path: Path) -> N
             ("systemd-analyze", *check, str(unit)), capture_output=True, check=False, text=True
         )
         assert ran.returncode == 0, ran.stdout + ran.stderr
-        assert unit.name not in ran.stderr  # Some mistakes only cause a warning.
+        assert unit.name not in ran.stderr  # systemd only warns about some mistakes.

@@ -1,4 +1,4 @@
-"""The generated modules of `shoal.sync` follow the interface of a store."""
+"""Tests that the generated modules of `shoal.sync` are up to date."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The arguments and variables that the Makefile passes on, in a directory whose path contains a space."""
+"""Tests that the Makefile passes arguments and variables correctly from a path that contains a space."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def place(tmp_path: Path) -> Path:
-    """The files of a checkout that make reads, in a directory whose name contains a space."""
+    """Create a minimal checkout for running `make`, in a directory whose name contains a space."""
     place = tmp_path / "my boards"
     place.mkdir()
     for name in ("Makefile", "constraints.txt", "pyproject.toml"):

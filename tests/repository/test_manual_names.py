@@ -43,7 +43,7 @@ COMMANDS = dict(walk("shoal", main)) | {"shoal bench": bench}
 
 @cache
 def options_of(path: str) -> set[str]:
-    """The options that help shows: the manual must not teach former spellings."""
+    """Return the options that `--help` lists for a command. The manual must not use the hidden, older spellings."""
     if path == "shoald":
         return set(OPTION.findall(parser().format_help()))
     shown = [param for param in COMMANDS[path].params if isinstance(param, click.Option) and not param.hidden]
@@ -86,7 +86,10 @@ def unknown_options(code: str) -> Iterator[str]:
 
 
 def unknown_routes(code: str) -> Iterator[str]:
-    """A path that begins with `...` is a suffix of a route, and a path that ends with `...` is a prefix."""
+    """Yields the routes and query parameters that `code` mentions but the API does not have.
+
+    In a path, `...` stands for any text.
+    """
     start = r"(?:^(GET|PUT|POST|PATCH|DELETE) |:4589(?=/)|^(?=/v1/|/(?!data$)[\w.]+$|\?\w))"
     for method, path, query in re.findall(start + r"([^\s?'\"]*)([^\s'\"]*)", code):
         operations = [

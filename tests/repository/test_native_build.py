@@ -1,4 +1,4 @@
-"""The build of the optional C extension follows its sources, and never stops `make`."""
+"""Tests that the optional C extension is rebuilt when its sources change, and never makes `make` fail."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ needs_compiler = pytest.mark.skipif(
 
 @pytest.fixture
 def target(tmp_path: Path) -> Path:
-    """A build of other sources than those beside it."""
+    """Returns the path of a stale library, which was not built from the C sources in its directory."""
     (tmp_path / "one.c").write_text(
         '#include "one.h"\n__attribute__((used)) const char d[] = SOURCE_DIGEST;\n'
     )

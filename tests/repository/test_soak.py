@@ -1,4 +1,4 @@
-"""`make soak`: how it divides its time, and how it reports a failure."""
+"""Tests for how `make soak` divides its time among the test sets, and how it reports a failure."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ FAULTS_MS = 30_000
 
 
 class SimulatedNode:
-    """One run of a node's process. `entries` is its journal."""
+    """A simulated node, from its start until its process ends. `entries` is its journal."""
 
     def __init__(self, world: World, name: str, entries: list[Entry]) -> None:
         self.world, self.name, self.entries = world, name, entries
@@ -75,14 +75,15 @@ class SimulatedNode:
                     self.entries.append(entry)
                     assert entry.index == len(self.entries)
                     assert world.entries.setdefault(entry.index, entry) == entry
-                    if entry.kind == Kind.NORMAL:  # a follower acknowledges the commands that it forwarded
+                    # Count the entry as acknowledged on any node, because followers respond to clients too.
+                    if entry.kind == Kind.NORMAL:
                         world.acknowledged = max(world.acknowledged, entry.index)
             case Outcome(done, result) | ReadIndex(done, result):
                 done(result)
 
 
 class World:
-    """The stream, the network, three nodes and their clients."""
+    """The simulated NATS stream, network, three nodes and their clients."""
 
     def __init__(self, seed: int, make_log: type[JetStreamLog] = JetStreamLog) -> None:
         self.random, self.make_log = Random(seed), make_log

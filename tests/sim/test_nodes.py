@@ -1,4 +1,4 @@
-"""Seeded simulations of whole nodes: responses to clients stay true under node, disk and network faults."""
+"""Seeded simulations that check that nodes respond correctly under node, disk and network faults."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from tests.support.simulation.subscription_sim import simulate_block
 
 SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or in_soak(40))
 BLOCK = 5
-"""The seeds per process. Most of the time is spent waiting for the disk, which processes can do in parallel."""
+"""The number of seeds per process. A run mostly waits for the disk, so several processes run in parallel."""
 STEPS = 150
 
 

@@ -29,12 +29,12 @@ def record(store, stream: str, event_type: str, readings: Iterable[tuple[float, 
 
 
 def every_five_minutes(oldest: int = WEEK, newest: int = 0) -> range:
-    """The ages of readings in minutes, oldest first. The last one is two minutes older than `newest`."""
+    """The ages in minutes of readings taken five minutes apart, from about `oldest` to about `newest`."""
     return range(oldest - 3, newest, -5)
 
 
 def daily(ago: float, middle: float, swing: float, random: Random) -> float:
-    """A value that follows day and night, with some weather and noise."""
+    """A simulated sensor value that follows a daily cycle, plus a faster variation and random noise."""
     wave = math.cos(ago / DAY * math.tau + 1) + 0.4 * math.sin(ago / 900) + random.uniform(-0.04, 0.04)
     return round(middle + swing * wave, 1)
 
@@ -70,13 +70,13 @@ def record_farm(store) -> None:
     # The thermostat's setting last changed two days ago.
     settings = ((6.5, 18), (6.2, 20), (4, 17), (3.9, 21), (2, 19.5))
     record(store, "thermostat", "set", [(days * DAY, {"target_celsius": value}) for days, value in settings])
-    # The tank's sensor has been silent for a day.
+    # The simulated tank sensor sent its last reading a day ago.
     levels = [(ago, {"litres": 400 + ago % (2 * DAY + 600) // 6}) for ago in every_five_minutes(WEEK, DAY)]
     record(store, "tank", "level_measured", levels)
 
 
 def record_hostile(store) -> None:
-    """Append an hour of readings whose stream, fields and state look like markup or formulas."""
+    """Append an hour of readings whose names and values look like HTML or spreadsheet formulas."""
     readings = [
         (ago, {HOSTILE_FIELD: ago, "<script>": HOSTILE_STATE if ago % 2 else "=1+1"})
         for ago in every_five_minutes(HOUR)
@@ -85,7 +85,7 @@ def record_hostile(store) -> None:
 
 
 def board_reading(epoch_us: int, celsius: float) -> dict:
-    """Return the data of a board's reading in which 2,000 bytes were received since the previous reading."""
+    """Return sample data for a board's health reading, with 2,000 network bytes received in the interval."""
 
     def state(received: int) -> Reading:
         disks, temperatures = {"/data": Space(1000, 420, 580)}, {"cpu": celsius}

@@ -1,4 +1,4 @@
-"""In-process nodes on JetStream whose copies are made by the test."""
+"""In-process JetStream nodes for tests that control when database copies are stored in NATS."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.waiting import until
 
 
 class Log:
-    """One cluster's log. `connection` belongs to the test, and not to any node."""
+    """A test cluster's log in JetStream. `connection` is the test's own NATS connection, not a node's."""
 
     connection: Connection
 
@@ -41,7 +41,7 @@ class Log:
     async def node(
         self, name: str, *, leads: bool = True, dependencies: Dependencies | None = None, **nats: Any
     ) -> AsyncIterator[Node]:
-        """Run a node, and wait until it has its stores and, if wanted, leads."""
+        """Run a node and wait until its stores exist. With `leads`, also wait until it is the leader."""
         async with await JetStreamNode.open(self.config(name, **nats), dependencies=dependencies) as running:
             await running.start()
             node = running.node
@@ -49,11 +49,11 @@ class Log:
             yield node
 
     def copies(self, node: Node) -> Copies:
-        """Makes copies of `node` over the test's connection."""
+        """Return a `Copies` object that uploads the databases of `node` over the test's NATS connection."""
         return Copies(node, self.connection, node.consensus.record_copy)
 
     async def folders(self) -> set[str]:
-        """The folders that have chunks in the bucket."""
+        """Return the names of the folders that have at least one chunk in the NATS object store bucket."""
         names = self.connection.names
         request = {"subjects_filter": f"{names.objects}.C.>"}
         info = await self.connection.api(f"STREAM.INFO.{names.bucket_stream}", request)

@@ -1,4 +1,4 @@
-"""The file format returns what was written, and refuses every other file with the cause and the line."""
+"""Tests that export files survive a round trip, and that invalid files are refused with a cause and a line."""
 
 from __future__ import annotations
 

@@ -275,7 +275,7 @@ class TestDeclarations:
         nothing: dict[Any, Any] = {}
         lookup = min(timeit.repeat(lambda: nothing.get(STOP), number=5000, repeat=7))
         emitting = min(timeit.repeat(lambda: telemetry.emit(STOP, MEASURED, ABOUT), number=5000, repeat=7))
-        assert emitting < 20 * lookup  # The factor is about 2 on an idle machine.
+        assert emitting < 20 * lookup  # On an idle machine, emitting costs about 2 lookups.
 
 
 def assert_declared(recorder: Recorder) -> None:
@@ -288,7 +288,7 @@ def assert_declared(recorder: Recorder) -> None:
 def mismatches(path: Path) -> list[str]:
     """Finds the calls `emit(telemetry.NAME, {...}, {...})` whose literal keys differ from the declared keys."""
     text = path.read_text()
-    if "emit(" not in text:  # most files, which need not be parsed
+    if "emit(" not in text:  # skip parsing, since most files emit nothing
         return []
     wrong = []
     for node in ast.walk(ast.parse(text)):

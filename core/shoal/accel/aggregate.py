@@ -53,14 +53,17 @@ def aggregate_events(
 def fold_payloads(
     payloads: Iterable[Any], state: Mapping[str, Any], *, exact: bool = False
 ) -> dict[str, Any]:
-    """Fold decoded payloads into a copy of `state`, and keep the tags. A payload that is not a mapping is skipped."""
+    """Fold decoded payloads into a copy of `state`. The result keeps its `Sum` and `Overwrite` tags.
+
+    A payload that is not a mapping is skipped.
+    """
     return _fold(payloads, state, exact=exact, wrapped=False)
 
 
 def merge_tagged_batch(
     pairs: Iterable[tuple[str, Any]], state: Mapping[str, Any], *, exact: bool = False
 ) -> dict[str, Any]:
-    """Fold pairs of a field name and a value into a copy of `state`, and keep the tags."""
+    """Fold (field name, value) pairs into a copy of `state`. The result keeps its `Sum` and `Overwrite` tags."""
     return fold_payloads(({name: value} for name, value in pairs), state, exact=exact)
 
 
@@ -113,7 +116,10 @@ def _fields(events: Iterable[Any], *, exact: bool = False) -> Iterator[Mapping[s
 def _fold(
     items: Iterable[Any], initial: Mapping[str, Any] | None, *, exact: bool, wrapped: bool
 ) -> dict[str, Any]:
-    """Fold `items`, which are payloads unless they are `wrapped` in events or mappings."""
+    """Fold `items` into a state. If `wrapped` is true, the items are events or mappings that contain the payloads.
+
+    Otherwise the items are the payloads themselves.
+    """
     state = {} if initial is None else dict(initial)
     fields: Callable[[Any], Mapping[str, Any] | None] = _if_mapping
     if wrapped:
@@ -134,7 +140,7 @@ def _if_mapping(payload: Any) -> Mapping[str, Any] | None:
     return payload if type(payload) is dict or isinstance(payload, Mapping) else None
 
 
-def _added(current: Any, number: Any, name: str, exact: bool) -> Any:  # noqa: FBT001 - the extension calls it
+def _added(current: Any, number: Any, name: str, exact: bool) -> Any:  # noqa: FBT001 - called by native code
     """Add `number` to a field's current value. If either is not a number, the result is `number`."""
     if type(current) is Sum and type(current.value) is int and type(number) is int:
         # A fast path: the general code below gives the same result but takes three times as long.

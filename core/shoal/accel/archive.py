@@ -67,7 +67,10 @@ def supports(algorithm: str) -> bool:
 
 
 def compressor(algorithm: str, level: int | None = None) -> Compressor:
-    """Begin a frame. The pure LZ4 ignores `level`. Raises ValueError for an unknown algorithm or level."""
+    """Return a compressor for one frame. Raises ValueError for an unknown algorithm or level.
+
+    The pure-Python LZ4 implementation ignores `level`.
+    """
     lowest, default, highest = _levels(algorithm)
     level = default if level is None else level
     if not lowest <= level <= highest:
@@ -156,7 +159,7 @@ def compression_stats(data: bytes, algorithm: str) -> CompressionStats:
 
 
 class _NativeLz4:
-    """Adds the header, which the lz4 package returns separately, to the first output."""
+    """An LZ4 compressor that uses the `lz4` package, and prepends the frame header to its first output."""
 
     def __init__(self, lz4: ModuleType, level: int) -> None:
         self._frame: Any = lz4.LZ4FrameCompressor(compression_level=level, content_checksum=True)

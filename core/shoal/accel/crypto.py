@@ -16,7 +16,7 @@ _LIBRARY = "cryptography.hazmat.primitives.asymmetric.ed25519"
 
 
 def is_native() -> bool:
-    """Return whether the cryptography package verifies signatures."""
+    """Return whether signatures are verified by the native `cryptography` package rather than in Python."""
     return native.load(_LIBRARY) is not None
 
 
@@ -67,7 +67,7 @@ def base64_decode_urlsafe(text: str | bytes) -> bytes:
         data = base64.urlsafe_b64decode(given + b"=" * (-len(given) % 4))
     except ValueError:
         data = b""
-    # The decoder skips unknown characters, so only encoding the result again shows that the text was valid.
+    # The decoder silently skips invalid characters, so validate by re-encoding the result and comparing.
     padded = base64.urlsafe_b64encode(data)
     if given not in (padded, padded.rstrip(b"=")):
         raise ValueError("the text is not valid URL-safe Base64")

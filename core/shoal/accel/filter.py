@@ -33,7 +33,7 @@ __all__ = [
 
 
 def is_native() -> bool:
-    """Return whether the C extension matches wildcards over lists. Regular expressions always use `re`."""
+    """Return whether the C extension is available for wildcard matching. Regular expressions always use `re`."""
     return native.load(native.EXTENSION) is not None
 
 

@@ -39,24 +39,24 @@ def is_native() -> bool:
 
 
 def implementation() -> native.Implementation:
-    """The name of the implementation in use."""
+    """Return whether the native or the pure Python implementation is in use, as its name."""
     return native.name(is_native())
 
 
 def build_edges(events: Iterable[tuple[Id, Id | None]]) -> list[tuple[Id, Id]]:
-    """The edges of (event id, causation id or None) pairs. A cause that is not among the events gives no edge."""
+    """Return a (cause id, event id) edge for each event whose cause is also in `events`."""
     pairs = list(events)
     known = {event for event, _ in pairs}
     return [(cause, event) for event, cause in pairs if cause is not None and cause in known]
 
 
 def find_roots(nodes: Iterable[Id], edges: Iterable[tuple[Id, Id]]) -> list[Id]:
-    """The nodes without a cause, in the order of `nodes`."""
+    """Return the graph nodes that have no incoming edge, in the order of `nodes`."""
     return _roots(_effects(nodes, edges))
 
 
 def find_leaves(nodes: Iterable[Id], edges: Iterable[tuple[Id, Id]]) -> list[Id]:
-    """The nodes without an effect, in the order of `nodes`."""
+    """Return the nodes that have no outgoing edge, in the order of `nodes`."""
     return [node for node, effects in _effects(nodes, edges).items() if not effects]
 
 
@@ -87,12 +87,12 @@ def has_path(nodes: Iterable[Id], edges: Iterable[tuple[Id, Id]], start: Id, end
 
 
 def get_descendants(nodes: Iterable[Id], edges: Iterable[tuple[Id, Id]], node: Id) -> list[Id]:
-    """The direct and indirect effects of `node`, nearest first, each once and without `node` itself."""
+    """Return the graph nodes reachable from `node`, nearest first, without duplicates or `node` itself."""
     return list(_depths(_effects(nodes, edges), [node]))[1:]
 
 
 def get_ancestors(nodes: Iterable[Id], edges: Iterable[tuple[Id, Id]], node: Id) -> list[Id]:
-    """The direct and indirect causes of `node`, nearest first, each once and without `node` itself."""
+    """Return the graph nodes that lead to `node`, nearest first, without duplicates or `node` itself."""
     return get_descendants(nodes, ((effect, cause) for cause, effect in edges), node)
 
 

@@ -16,7 +16,7 @@ PURE_VARIABLE: Final = "SHOAL_PURE"
 EXTENSION: Final = "shoal_native"
 INTERFACE: Final = 1  # the same number is in core/native/module.c
 ZSTD: Final = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
-# The library that makes each module of `shoal.accel` native.
+# Maps each module of `shoal.accel` to the library that provides its native implementation.
 LIBRARIES: Final = {
     "crypto": "cryptography",
     "archive": "lz4",
@@ -49,7 +49,7 @@ def optional(module: str) -> ModuleType | None:
 
 
 def name(native: bool) -> Implementation:  # noqa: FBT001 - the only argument
-    """The name of the native or the pure implementation."""
+    """Return the label of an implementation: "native" or "python"."""
     return "native" if native else "python"
 
 
@@ -58,7 +58,7 @@ def implementations() -> dict[str, Implementation]:
 
     A large library counts as usable if it is installed, unless importing it has already failed.
     """
-    load(EXTENSION)  # the extension is small, and only an import detects a build for another Python
+    load(EXTENSION)  # cheap to import, and an import fails if it was built for another Python version
     return {module: name(_usable(library)) for module, library in LIBRARIES.items()}
 
 

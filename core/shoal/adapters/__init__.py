@@ -1,1 +1,1 @@
-"""Adapters that let other libraries keep their events in shoal. Each needs the extra of the same name."""
+"""Adapters that let other libraries store their events in shoal. Each needs the pip extra of its own name."""

@@ -25,7 +25,7 @@ SETTLE_MS: Final = 2_000
 The old event may be the first of a backlog, whose later events show that the condition has ended.
 """
 OVERFLOW_PAUSES_MS: Final = (0, 1_000, 5_000, 15_000, 60_000, 300_000)
-"""The growing pauses between notifications about the subjects that exceed `MAX_FIRING`."""
+"""The growing pauses between the combined notifications that are sent when over `MAX_FIRING` subjects match."""
 NAMED_SUBJECTS: Final = 5
 NAME_CHARACTERS: Final = 80
 
@@ -63,7 +63,7 @@ class Overflow:
 
     def __init__(self, announced: int) -> None:
         self.subjects: dict[str, None] = {}
-        """The subjects, as a set in insertion order."""
+        """The subjects that cannot fire because `MAX_FIRING` is reached. The dict serves as an ordered set."""
         self.announced = announced
         self._new: dict[str, None] = {}
         self._restored = announced
@@ -78,9 +78,9 @@ class Overflow:
                 self._new[subject] = None
 
     def announce(self, now_ms: int, *, scanning: bool = False) -> str | None:
-        """Return a notification's message about the subjects beyond `MAX_FIRING`, or None if none is due.
+        """Return a message about the subjects that fire beyond the limit `MAX_FIRING`, or None if no message is due.
 
-        `scanning` is true while the probe has not yet checked every subject.
+        `scanning` is true while the alarm's probe has not yet checked every subject.
         """
         if scanning or self._scanned_ms is None:
             self._scanned_ms = now_ms
@@ -129,7 +129,7 @@ class Evaluator:
 
     @property
     def holding(self) -> list[str]:
-        """The subjects for which the condition held when they were last observed."""
+        """The subjects (such as streams or nodes) that met the alarm's condition when last observed."""
         return [name for name, subject in self._subjects.items() if subject.latest.holds]
 
     @property
@@ -152,7 +152,7 @@ class Evaluator:
                 return
             subject = self._subjects[observation.subject] = _Subject(observation, since_ms)
         if observation.holds != subject.latest.holds:
-            # Check now whether to fire, because a spike may begin and end between two calls of `changes`.
+            # Check now whether the alarm should fire. Otherwise a spike between two calls of `changes` would be missed.
             held_ms = (
                 observation.at_ms - subject.since_ms if observation.held_ms is None else observation.held_ms
             )
@@ -169,7 +169,7 @@ class Evaluator:
             del self._subjects[observation.subject]
 
     def move_wait(self, name: str, held_ms: int) -> None:
-        """Correct how long the condition had held for subject `name`, after an event arrived out of order."""
+        """Correct how long the alarm condition has been true for `name`, after an event arrived out of order."""
         self._restored.pop(name, None)
         subject = self._subjects.get(name)
         if subject is not None and subject.latest.holds:
@@ -190,8 +190,8 @@ class Evaluator:
 
         The observation's `holds` is true if the subject has started firing.
         """
-        # `_restored` has the start times that were saved before a restart or leader change. Drop the old ones, whose
-        # subjects are no longer observed (for example, removed members).
+        # `_restored` records when each subject's condition began, as saved before a restart or leader change. Drop old
+        # entries, since their subjects (such as removed members) are no longer observed.
         self._restored = {
             name: since
             for name, since in self._restored.items()

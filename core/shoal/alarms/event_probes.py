@@ -40,7 +40,7 @@ READ_COST: Final = 10
 SCAN_COST: Final = 5_000
 """The work budget of one poll for scanning streams. The unit is the cost of decoding one event."""
 PAUSE_FACTOR: Final = 20
-"""After checking its streams, a silence probe pauses for this multiple of the time that the check took."""
+"""A probe for silent streams pauses after each check. The pause is the check's duration times this factor."""
 LATE_WARNING_MS: Final = 600_000
 """Warn if a stream's readings keep arriving out of order for this long, as after a reset of the device's clock."""
 RESTART_REPORTS: Final = frozenset(
@@ -174,9 +174,9 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """Return `{pattern: start time}` while the stream pattern matches no stream, and otherwise `{}`.
+        """Return `{pattern: time since which it has matched no stream}`, or `{}` if a stream matches.
 
-        The result omits existing streams, because a stream's last event already shows when its silence began.
+        An existing stream needs no entry, because its last event shows when its silence began.
         """
         return {} if self._unmatched_since_ms is None else {self._condition.stream: self._unmatched_since_ms}
 
@@ -242,8 +242,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
                 silence.seen_ms, silence.began_us = self._now_ms(), newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
-                # If the alarm was firing before a restart, only a new event may end the firing. A clock change that
-                # makes an old event look recent must not end it.
+                # An alarm that was firing before a restart may be cleared only by a new event, not by a clock change
+                # that makes an old event look recent.
                 fired_at = self._fired_at.get(stream_id)
                 if silence.age_ms < self._for_ms and (fired_at is None or newest.version > fired_at):
                     self._observe_now(stream_id, "gets events again", holds=False)
@@ -322,7 +322,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 self._observe_now(stream_id, "was deleted", holds=False)
                 self._unreadable.pop(stream_id, None)
                 self._late_ms.pop(stream_id, None)
-                if stream_id == self._stream_with_value:  # rescan for another stream with a value
+                # Rescan for another stream that has the alarm's field.
+                if stream_id == self._stream_with_value:
                     self._stream_with_value, self._has_events = None, False
                     self._scan_after, self.scanning = "", True
 
@@ -350,15 +351,15 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 if batch and self._ends_batch(batch[-1][0], event, len(batch)):
                     await self._evaluate_batch(batch)
                 batch.append((event, value))
-            await asyncio.sleep(0)  # a read from memory does not yield to other tasks
+            await asyncio.sleep(0)  # yield to other tasks, which a read served from memory never does
         await self._evaluate_batch(batch)
         self.position = after
 
     def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
         if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # same append
             return size >= REPLAYED_EVENTS
-        # With `for_ms`, a backlog of delayed readings is evaluated as one batch, because any reading in the backlog may
-        # show that the condition was interrupted. The first undelayed reading ends the batch.
+        # If the alarm has a duration (`for_ms`), evaluate late readings together, because any of them may show that the
+        # condition stopped holding. The first reading that arrived on time ends the batch.
         return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
 
     async def _evaluate_batch(self, batch: list[tuple[Event, Value]]) -> None:

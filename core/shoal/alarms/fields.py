@@ -32,7 +32,7 @@ class FieldCache:
         self._values: OrderedDict[int, dict[str, Value]] = OrderedDict()
 
     def watch(self, fields: Iterable[str]) -> None:
-        """Set the fields that the alarms compare."""
+        """Set the payload fields that alarms check, and clear the cached values."""
         self._paths = {field: field_path(field, "field") for field in fields}
         self._values.clear()
 

@@ -46,7 +46,7 @@ class Probe(ABC, Generic[C]):
 
     interval_s = 1.0
     scanning = False
-    """Whether there are subjects that the probe has not checked since it started."""
+    """Whether the probe has yet to check some of the alarm's subjects for the first time."""
 
     def __init__(self, condition: C, state: AlarmState, sources: Sources) -> None:
         self._condition = condition
@@ -65,7 +65,7 @@ class Probe(ABC, Generic[C]):
         return self.evaluator.waiting_since_ms
 
     def backdate(self, first_check_ms: int) -> None:
-        """Correct the conditions' start times from their stored timestamps, once the wall clock has been set.
+        """Recompute when each condition began to hold, from stored timestamps, once the wall clock has been set.
 
         This affects only conditions that have held since `first_check_ms`, the time of the alarm's first check.
         """
@@ -92,7 +92,7 @@ class Probe(ABC, Generic[C]):
 
 
 class AwayProbe(Probe[AwayCondition]):
-    """Checks which members respond to the leader."""
+    """Checks for cluster members that do not respond to the leader."""
 
     async def poll(self) -> None:
         members = self._members.responding()
@@ -123,7 +123,7 @@ class DiskProbe(Probe[DiskCondition]):
 
 
 class LagProbe(Probe[LagCondition]):
-    """Checks how far a subscription is behind. If there is none of that name, it checks the output of that name."""
+    """Checks the lag of the named subscription. If no subscription has that name, checks the output with that name."""
 
     async def poll(self) -> None:
         name = self._condition.subscription
@@ -132,7 +132,7 @@ class LagProbe(Probe[LagCondition]):
             stats = await subscriptions.stats(
                 name if await subscriptions.exists(name) else OUTPUT_PREFIX + name
             )
-        except (NotFound, InvalidRequest):  # the name with the prefix may be too long
+        except (NotFound, InvalidRequest):  # InvalidRequest: adding OUTPUT_PREFIX may make the name too long
             self.warning = f"there is no subscription {short(name)}"
             self._observe_now(name, "does not exist as a subscription", holds=True)
         else:

@@ -133,9 +133,9 @@ def check_level_2(condition: AlarmCondition) -> None:
 
 
 def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -> AlarmRule:
-    """Validate a rule, and return it with the full URL of each target. Raises InvalidRequest.
+    """Validate an alarm rule, and return it with complete notification URLs. Raises InvalidRequest.
 
-    A target URL with hidden secrets is replaced by the matching URL in `former_targets`.
+    A URL whose secrets are masked is replaced by the matching URL from the rule's previous version (`former_targets`).
     """
     match rule.condition:
         case SilentCondition(stream, types):

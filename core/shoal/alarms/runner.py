@@ -1,4 +1,4 @@
-"""Runs the alarms, or the connectors, of all stores while this node is the leader. Without any, no timer runs."""
+"""Runs the alarms or connectors of all stores while this node is the leader. If none exist, no timer runs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class StoreTasks(Protocol):
 
     @property
     def current(self) -> bool:
-        """Whether the store still exists, and the term has not ended."""
+        """Whether the store still exists, and this node's term as leader has not ended."""
 
     async def start(self) -> None:
         """Load the definitions, and start their tasks. Raises Unavailable."""
@@ -46,9 +46,10 @@ T = TypeVar("T", bound=StoreTasks)
 
 
 class LeaderRunner(Generic[T]):
-    """Runs the tasks of all stores on the leader. `create` receives a store, and a function to call if a task fails.
+    """Runs each store's background tasks, such as its alarms, while this node is the leader.
 
-    Start `run` as a task, and restart it if it fails. Call `wake` whenever the leader may have changed.
+    `create` builds the tasks of one store. It receives the store, and a function to call if a task fails. Start `run`
+    as a task, and restart it if it fails. Call `wake` whenever the leader may have changed.
     """
 
     def __init__(
@@ -70,7 +71,10 @@ class LeaderRunner(Generic[T]):
         return [tasks for tasks in self._stores.values() if tasks.current]
 
     async def of(self, store_name: str) -> T:
-        """The tasks of a store. Raises NotFound, Unavailable."""
+        """Return the tasks that the leader runs for a store, loading them if necessary.
+
+        Raises NotFound, Unavailable.
+        """
         async with self._loading:
             await self._close_outdated()
             if not self._node.leads:

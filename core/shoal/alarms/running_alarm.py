@@ -119,7 +119,7 @@ class RunningAlarm:
             state.position, state.pending, state.overflow = self._store.head, {}, 0
             for subject in self.state.firing:
                 state.record(self._notice("over", subject, "the condition of the alarm was changed"))
-            state.past = ()  # charts would show these incidents with the new condition's field
+            state.past = ()  # drop past incidents, which charts would attribute to the new condition
         return state
 
     async def test(self) -> AlarmTest:
@@ -174,7 +174,8 @@ class RunningAlarm:
         pending: dict[str, int] = {}
         for subject, since_ms in self._probe.waiting_since_ms.items():
             since_us = now_us - (now_ms - since_ms) * 1_000
-            # Keep the stored start time, unless the condition was interrupted or the clock has jumped.
+            # Keep the stored time at which the condition began to hold, unless it has stopped holding since or the
+            # clock has jumped.
             if subject in stored and (
                 self._awaits_clock or abs(stored[subject] - since_us) <= (minimum_ms + 1_000) * 1_000
             ):

@@ -31,9 +31,10 @@ class Notice(msgspec.Struct, frozen=True):
 
 
 def marked_id(uuid: str, store: str, history: str) -> str:
-    """Mark a notice's id, so that its store recognises the notice if an MQTT input receives it.
+    """Return a notification id that contains a hash identifying the sending store.
 
-    The UUID's last 12 digits are replaced with a hash of its other digits, `store` and `history`. This is idempotent.
+    The hash replaces the UUID's last 12 digits. It lets the store recognise its own notifications if they return
+    through an MQTT input. Marking an id twice changes nothing.
     """
     return uuid[:24] + blake2b(f"{uuid[:24]} {store} {history}".encode(), digest_size=6).hexdigest()
 
@@ -76,7 +77,10 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     past: tuple[PastIncident, ...] = ()
 
     def record(self, notice: Notice, version: int | None = None) -> None:
-        """Record that a subject started or stopped firing, and queue the notice for every target."""
+        """Record that the alarm started or stopped firing for a subject, such as a stream or a node.
+
+        The notification is also queued for each of the alarm's destinations.
+        """
         if notice.state == "firing":
             self.firing[notice.subject] = Incident(notice.time, notice.message, version)
         else:
@@ -85,7 +89,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         self.queue(notice)
 
     def queue(self, notice: Notice) -> None:
-        """Queue a notice for every target."""
+        """Queue a notification for each of the alarm's destinations."""
         self.outbox.append(notice)
         self.waiting = [min(count + 1, MAX_WAITING) for count in self.waiting]
         self._trim()
@@ -120,7 +124,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
 
 
 def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
-    """Encode an alarm as two JSON documents: its state with secrets hidden, and the full URLs of its targets."""
+    """Encode an alarm as two JSON documents: its state with secrets hidden, and its notification URLs in full."""
     public = replace(alarm, rule=replace(alarm.rule, notify=tuple(map(hide_secrets, alarm.rule.notify))))
     if level_2:
         public = replace(public, pending={}, overflow=0, past=())
@@ -128,7 +132,7 @@ def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
 
 
 def decode(content: bytes, secrets: bytes | None) -> AlarmState:
-    """Decode the output of `encode`. If `secrets` is None, as after a restore, the target URLs stay hidden."""
+    """Decode the output of `encode`. If `secrets` is None, as after a restore, notification URLs stay redacted."""
     alarm = msgspec.json.decode(content, type=AlarmState)
     if secrets is not None:
         alarm.rule = replace(alarm.rule, notify=msgspec.json.decode(secrets, type=tuple[str, ...]))

@@ -44,7 +44,10 @@ def time_of(event: Event, now: WallReading) -> int:
 
 
 def age_ms(event: Event, now: WallReading, *, just_arrived: bool) -> int:
-    """Return how long ago an event happened. With `just_arrived`, ignore clock jumps since the event arrived."""
+    """Return how long ago an event happened.
+
+    If `just_arrived` is true, the time since its arrival counts as zero, even if the clock has jumped.
+    """
     arrived_us = min(event.epoch_us, now.epoch_us)
     delay_us = arrived_us - time_of(event, now)
     since_arrival_us = 0 if just_arrived else now.epoch_us - arrived_us
@@ -52,14 +55,14 @@ def age_ms(event: Event, now: WallReading, *, just_arrived: bool) -> int:
 
 
 class Timeline:
-    """Tracks a stream's latest reading, and the time since which the condition has held continuously."""
+    """Tracks a stream's latest reading, and since when the alarm's condition has held without a break."""
 
     __slots__ = ("_holding_us", "cleared_us", "latest")
 
     def __init__(self) -> None:
         self.latest: Reading | None = None
         self.cleared_us = EARLIEST_US
-        """The time of the latest reading that does not meet the condition."""
+        """The time of the latest reading that does not meet the alarm's condition."""
         self._holding_us: list[int] = []
 
     @property
@@ -68,7 +71,7 @@ class Timeline:
         return self._holding_us[0] if self._holding_us else None
 
     def held_ms(self, until_us: int) -> int:
-        """Return how long the condition had held at the time `until_us`."""
+        """Return for how many milliseconds the alarm's condition had been true at the time `until_us`."""
         return 0 if self.since_us is None else max(0, until_us - self.since_us) // 1_000
 
     def add(self, reading: Reading) -> bool:

@@ -1,4 +1,4 @@
-"""The data about alarms that clients and targets receive. It contains no secrets."""
+"""The data about alarms that is sent to API clients and in notifications. It contains no secrets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Firing(msgspec.Struct, frozen=True):
 
 
 class More(msgspec.Struct, frozen=True):
-    """A summary of the firing subjects that exceed the limit and are not listed individually.
+    """Stands in for the subjects that an alarm is firing for, but that do not fit in its `firing` list.
 
     `message` has the form `and 3 more: ...`, and names the most recent subjects.
     """

@@ -21,7 +21,7 @@ _NUMBER_SHAPES: Final = bytes.maketrans(b"123456789.E", b"0000000000e")
 
 
 def _may_be_rounded(raw: bytes) -> bool:
-    """Whether JSON may have a number that a double rounds: one with over 15 digits or a negative exponent."""
+    """Whether `raw` may contain a number that loses precision as a float (over 15 digits, or a negative exponent)."""
     shapes = bytes(raw).translate(_NUMBER_SHAPES)  # many times faster than a regular expression
     return b"0000000000000000" in shapes or b"0e-" in shapes
 
@@ -30,8 +30,8 @@ def exact_value(raw: bytes, content_type: str | None) -> Any:
     """Decode like `shoal.types.decode_payload`, but return numbers that a double would round as Decimal."""
     if content_type not in {None, JSON} or not _may_be_rounded(raw):
         return decode_payload(raw, content_type)
-    # Most long numbers were printed from doubles. If encoding them gives the same text again, no digit was lost.
-    with suppress(msgspec.ValidationError):  # a number is beyond the range of doubles
+    # Fast path: decode the numbers as doubles. If re-encoding gives the original text, no digit was lost.
+    with suppress(msgspec.ValidationError):  # raised if a number is too large for a double
         value = decode_payload(raw, content_type)
         if msgspec.json.encode(value).translate(None, _SPACES) == bytes(raw).translate(None, _SPACES):
             return value
@@ -63,9 +63,10 @@ def add_exactly(left: float | Decimal, right: float | Decimal, field: str) -> in
     if isinstance(left, int) and isinstance(right, int):
         return left + right
     if type(left) is float and type(right) is float and abs(left) + abs(right) < 1e9:
-        # A fast path for numbers with up to six decimal places. Doubles hold their 15 digits without loss.
+        # A fast path for numbers with up to six decimal places. Here they have at most 15 digits, which a double holds
+        # without loss.
         a, b = round(left * 1e6), round(right * 1e6)
-        if a + b and a / 1e6 == left and b / 1e6 == right:  # an int would lose the sign of a zero
+        if a + b and a / 1e6 == left and b / 1e6 == right:  # skip a zero sum: ints have no -0.0
             return (a + b) / 1e6
     try:
         total = _SUMS.add(_written(left), _written(right))

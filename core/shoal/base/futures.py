@@ -1,4 +1,4 @@
-"""Completes futures whose waiter may have been cancelled, and starts and stops tasks."""
+"""Helpers to start and stop tasks, and to complete a future that may already be cancelled."""
 
 from __future__ import annotations
 

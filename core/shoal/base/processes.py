@@ -1,4 +1,4 @@
-"""Notifies objects of a fork, after which the child has the parent's open files but not its threads.
+"""Tells registered objects when the process has forked. The child keeps open files, but loses other threads.
 
 Register an object with `own`. Its `inherited` method is then called in the child, before any other code runs.
 """
@@ -13,7 +13,7 @@ from shoal.errors import OtherProcess
 
 
 class ForkAware(Protocol):
-    """An object that belongs to the process that created it, and so must know of a fork."""
+    """An object that only its creating process may use. Its copy in a forked child is notified of the fork."""
 
     def inherited(self) -> None:
         """Called in a forked child of the owning process. It must neither block nor raise."""

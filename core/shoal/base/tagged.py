@@ -23,7 +23,7 @@ class Sum(msgspec.Struct, frozen=True):
 
 
 class Overwrite(msgspec.Struct, frozen=True):
-    """A tag that replaces the state's field with `value`."""
+    """Marks a value in event data that replaces the field of the aggregated state."""
 
     value: Any = msgspec.field(name="$overwrite")
 
@@ -32,7 +32,7 @@ _TAGS = {"$sum": Sum, "$overwrite": Overwrite}
 
 
 def read_tag(value: Any) -> Any:
-    """Convert the JSON form of a tag to `Sum` or `Overwrite`. Any other value is returned unchanged."""
+    """Convert a JSON operator such as `{"$sum": 5}` to `Sum` or `Overwrite`. Return other values unchanged."""
     if type(value) is dict and len(value) == 1:
         ((key, inner),) = value.items()
         tag = _TAGS.get(key)

@@ -1,4 +1,4 @@
-"""Causes, effects and correlations in a remote store."""
+"""The client's queries for an event's causes, its effects, and the events that are correlated with it."""
 
 from __future__ import annotations
 

@@ -63,10 +63,10 @@ class SendState:
         self.post: PostConnection | None = None
         """The connection on which the request is in flight, if it is a small POST."""
         self.waited_ms = 0
-        """How long `HttpExchange.try_post` has waited in vain for the response."""
+        """How long `HttpExchange.try_post` waited for the response without receiving it."""
 
     def release(self) -> None:
-        """Give up the connection in `post`, if any."""
+        """Release the connection that `self.post` holds, if any."""
         if self.post is not None:
             self.post.release()
             self.post = None
@@ -121,8 +121,8 @@ class HttpExchange:
     ) -> Response | None:
         """Send a small POST on an idle connection, and return the response if it succeeds within `wait_ms`.
 
-        Otherwise return None. `send` with the same `sending` then continues the request, and does not send it twice.
-        The caller must release `sending` in the end.
+        Otherwise return None. The caller can then pass the same `sending` to `send`, which resumes the request without
+        sending it twice. The caller must always release `sending` afterwards.
         """
         pool = self._posts.get(url)
         if pool is None or self._closed or self.is_inherited or not _is_small_post(outgoing):
@@ -170,7 +170,10 @@ class HttpExchange:
         return reply
 
     def _add_pool(self, url: str) -> PostPool | None:
-        """Return None if the URL or the token is unusual, so that aiohttp's client checks it."""
+        """Create and return the connection pool for small POST requests to `url`.
+
+        Returns None if the URL or a header looks invalid. The request then goes through aiohttp, which validates both.
+        """
         from shoal.client.small_post import PostPool
 
         connector, text = self._open().connector, "".join([url, *self._headers.values()])
@@ -182,7 +185,7 @@ class HttpExchange:
         self, pool: PostPool, outgoing: HttpRequest, connect_ms: int, sending: SendState
     ) -> Response:
         if sending.post is None:
-            self._open()  # raises if this exchange is closed or inherited
+            self._open()  # Raises if closed, or if used in a forked child.
             sending.post = pool.send_if_idle(outgoing) or await pool.connect_and_send(outgoing, connect_ms)
             sending.connected = True
         post = sending.post
@@ -275,7 +278,7 @@ class HttpExchange:
 
 
 def _is_small_post(outgoing: HttpRequest) -> bool:
-    """Whether the request is a POST with a small body, in which nothing needs to be escaped."""
+    """Whether the request is a small POST that needs no escaping and has no query parameters or extra headers."""
     return (
         outgoing.method == "POST"
         and outgoing.body is not None
@@ -287,7 +290,7 @@ def _is_small_post(outgoing: HttpRequest) -> bool:
 
 
 def _connection_trace() -> aiohttp.TraceConfig:
-    """Return an aiohttp trace config that sets `Sending.connected` when a request obtains a connection."""
+    """Return an aiohttp trace config that sets `SendState.connected` when a request obtains a connection."""
     import aiohttp
 
     async def note(_session: aiohttp.ClientSession, context: SimpleNamespace, _given: object) -> None:

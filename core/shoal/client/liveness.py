@@ -31,7 +31,7 @@ class LivenessCheck:
 
     @asynccontextmanager
     async def monitor(self, node: Endpoint, stream: aiohttp.ClientResponse) -> AsyncIterator[None]:
-        """Monitor `stream`, which comes from `node`, for the duration of the `with` block."""
+        """Check that `node` stays alive while the `with` block reads its streaming response `stream`."""
         watched = self._nodes.get(node)
         if watched is None:
             streams: set[aiohttp.ClientResponse] = set()

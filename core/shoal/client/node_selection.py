@@ -54,7 +54,7 @@ class NodePool:
         - The leader, if `leader_first` is set.
         """
         if leader_first and not tried and not busy and self._leader_id is not None:
-            for index, node in enumerate(self._nodes):  # the usual case of a write, without building lists
+            for index, node in enumerate(self._nodes):  # fast path for the first attempt of a write
                 if node.node_id == self._leader_id and node.avoid_until_ms <= now_ms:
                     self._turn = (index + 1) % len(self._nodes)
                     return node

@@ -47,7 +47,7 @@ def error_of(status: int, body: bytes) -> ShoalError:
 
 
 def is_unknown_route(error: NotFound) -> bool:
-    """Return whether the node does not have the route that was requested. Every release uses the same words."""
+    """Return whether `error` means that the node lacks the requested route. All releases use this message text."""
     return error.detail.startswith("nothing is at")
 
 

@@ -68,7 +68,7 @@ class RemoteStore:
 
     @property
     def inputs(self) -> RemoteConnectors[Input]:
-        """The store's inputs. Only a remote store has this property, because only shoald runs them."""
+        """The store's input connectors. Only a remote store has them, because only shoald runs connectors."""
         from shoal.client.connectors import RemoteConnectors
         from shoal.connectors.views import Input
 

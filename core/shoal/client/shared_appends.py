@@ -23,19 +23,25 @@ from shoal.types import JSON
 
 APPENDS_PER_REQUEST: Final = 128
 BYTES_PER_REQUEST: Final = 128 * 1024
-"""The limit on the appends' bodies in a shared request. With their stream ids, it stays below the node's limit."""
+"""The maximum total size of the append bodies that are combined into one request.
+
+It leaves room for the stream ids within the node's request size limit.
+"""
 SHAREABLE_BYTES: Final = 16 * 1024
 """A larger append is sent alone. It would gain little, and would delay the others."""
 MAX_CONCURRENT_APPENDS: Final = 1_024
 """The maximum number of shareable appends in progress. Further ones wait, so that a burst does not flood the node."""
 MAX_SHARED_REQUESTS: Final = 32
-"""The maximum number of shared requests in flight. Further appends are sent alone."""
+"""The limit on in-flight requests that combine several appends. Beyond it, each append is sent alone."""
 REFUSED_MS: Final = 30_000
-"""How long appends are sent alone after a shared request was refused. The node may have been updated by then."""
+"""After a node refuses a request that combines several appends, each append is sent separately for this long.
+
+Combining is then tried again, because the node may have been upgraded.
+"""
 
 
 class _Append:
-    """An append that waits for its first attempt."""
+    """An append that is waiting to be sent in a batch with other appends, or waiting for that batch's response."""
 
     __slots__ = ("began_ms", "body", "first", "late", "request", "skip_known", "stream_id")
 
@@ -45,7 +51,10 @@ class _Append:
         self.skip_known = skip_known
         self.began_ms = began_ms
         self.first: asyncio.Future[Response | Attempt | None] = asyncio.Future()
-        """The response, or an attempt that failed or is overdue, or None if the append has yet to be sent alone."""
+        """The outcome of the shared request: a response, or an `Attempt` that failed or is overdue.
+
+        None tells the caller to send this append in a request of its own.
+        """
         self.late: asyncio.Future[Response] | None = None
         """Receives the result of an attempt that was handed to the transport."""
         self.request: _SharedRequest | None = None
@@ -57,7 +66,10 @@ class _Append:
         return Request("POST", path, Effect.KEYED, params, body.raw, body.content_type)
 
     def resume_caller(self, node: Endpoint) -> None:
-        """Let the caller continue with the transport's retries, unless it has already continued or was cancelled."""
+        """Hand this append back to its caller, which then retries it alone.
+
+        Does nothing if the caller is not waiting.
+        """
         if not self.first.done():
             self.late = asyncio.Future()
             self.first.set_result(Attempt(node, self.late))
@@ -70,14 +82,17 @@ class _Append:
             futures.resolve(self.late, reply)
 
     def fail(self, node: Endpoint, error: Exception) -> None:
-        """Deliver the error of the attempt."""
+        """Pass the error from the request to `node` on to the caller of this append."""
         self.resume_caller(node)
         if self.late is not None:
             futures.fail(self.late, error)
 
 
 class SharedAppends:
-    """Sends the appends of one client. No append waits for a timer or for the response to another one."""
+    """Combines a client's concurrent appends into shared HTTP requests.
+
+    An append never waits for a timer, or for the response to another append.
+    """
 
     def __init__(self, transport: HttpTransport) -> None:
         self._transport = transport
@@ -116,7 +131,10 @@ class SharedAppends:
             ) from error
 
     async def _gather(self, append: _Append) -> None:
-        """Add an append to the next request. The first caller lets the other ready tasks run, and then starts it."""
+        """Add an append to the next batch request.
+
+        The first caller yields to the event loop once, so that other appends can join. It then sends the batch.
+        """
         self._gathered.append(append)
         if len(self._gathered) > 1:
             return
@@ -160,7 +178,7 @@ def _groups(appends: list[_Append]) -> Iterator[list[_Append]]:
 
 
 class _SharedRequest:
-    """One attempt of several appends. It is cancelled when none of their callers is left."""
+    """One HTTP request that carries several appends. It is cancelled once no caller is waiting for it."""
 
     def __init__(
         self, transport: HttpTransport, appends: list[_Append], on_refusal: Callable[[], None]
@@ -175,7 +193,7 @@ class _SharedRequest:
         self.task = asyncio.create_task(self._run(), name="shared appends")
 
     def leave(self, append: _Append) -> None:
-        """Note that the call of `append` has ended."""
+        """Record that the caller of `append` has stopped waiting. Cancel the request if no caller is left."""
         append.request = None  # breaks the reference cycle, so that the bodies are freed at once
         self._callers -= 1
         if not self._callers:
@@ -192,7 +210,7 @@ class _SharedRequest:
         finally:
             overdue.cancel()
             for append in self._appends:
-                append.first.cancel()  # if this task is cancelled from outside, no caller may wait forever
+                append.first.cancel()  # Wake any caller still waiting, in case this task was cancelled.
 
     async def _send(self) -> None:
         appends, options = self._appends, self._transport.options
@@ -210,7 +228,7 @@ class _SharedRequest:
                 append.succeed(Response(reply.status, reply.headers, bytes(outcome.appended)))
 
     def _hedge(self) -> None:
-        """Let each append also try another node, because this one has not responded in time."""
+        """Let each append also try another node, because the first node has not responded in time."""
         if self._transport.has_several_nodes:
             for append in self._appends:
                 append.resume_caller(self._node)
@@ -218,8 +236,8 @@ class _SharedRequest:
     def _fail(self, error: Exception) -> None:
         """Handle a failure of the whole request."""
         if isinstance(error, ShoalError) and not error.retryable and error.outcome == "not-applied":
-            # The node is of an older release, or has lower limits, or one append spoils the body. Sent alone, each
-            # append gets its own result.
+            # Resend each append separately, so that each gets its own result. The batch may have failed because of one
+            # bad append, or because the node is older or has lower limits.
             if type(error) is not InvalidRequest:
                 self._on_refusal()
             for append in self._appends:
@@ -230,7 +248,7 @@ class _SharedRequest:
 
 
 def _copy(error: Exception) -> Exception:
-    """Return a separate error for one caller, because each call records its own outcome and event ids in it."""
+    """Copy `error` for one caller, because each caller records its own outcome and event ids in the error."""
     if not isinstance(error, ShoalError):
         return error
     copy = rebuild(error.code, error.detail, error.facts)

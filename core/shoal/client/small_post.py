@@ -56,7 +56,7 @@ class PostPool:
         return None
 
     async def connect_and_send(self, outgoing: HttpRequest, connect_ms: int) -> PostConnection:
-        """Send the request on a further connection. If this raises one of aiohttp's errors, nothing was sent."""
+        """Get another connection and send the request on it. An aiohttp error means that nothing was sent."""
         timeout = aiohttp.ClientTimeout(sock_connect=connect_ms / 1000, ceil_threshold=inf)
         try:
             opened = await self._connector.connect(self._template, [], timeout)
@@ -108,7 +108,7 @@ class PostConnection(BaseProtocol):
         return True
 
     def wait(self, timeout_s: float | None) -> asyncio.Future[None]:
-        """Return a future that is done when there is an `outcome`, or after `timeout_s`. It can be called again."""
+        """Return a future that completes once `outcome` is set or `timeout_s` has passed. Safe to call repeatedly."""
         self._waiter = self._loop.create_future()
         if self.outcome is None:
             self._set_timer(inf if timeout_s is None else timeout_s)
@@ -117,7 +117,10 @@ class PostConnection(BaseProtocol):
         return self._waiter
 
     def release(self) -> None:
-        """Make the connection idle. Close it if the response is incomplete, or the next request would receive it."""
+        """Return the connection to the idle pool.
+
+        If the response is incomplete, close the connection instead, so that the next request cannot receive the rest.
+        """
         self._waiter = None
         if self.outcome is None or self.transport is None:
             self._abort()
@@ -165,7 +168,7 @@ class PostConnection(BaseProtocol):
         self._opened.close()
 
     def pause_reading(self) -> None:
-        """Ignore the parser's request to pause, because the body is read only when it is complete."""
+        """Ignore the parser's request to pause. Nothing consumes a partial body, so a pause would never end."""
 
     def resume_reading(self, resume_parser: bool = True) -> None:  # noqa: FBT001, FBT002 - aiohttp's signature
         """Do nothing, because reading is never paused."""
@@ -194,7 +197,7 @@ class PostConnection(BaseProtocol):
     def _abort(self) -> None:
         transport, self.transport = self.transport, None
         if transport is not None:
-            transport.abort()  # `close` would first wait until a node that hangs has read everything
+            transport.abort()  # `close` would first flush the send buffer, which never ends if the node hangs
 
     def _set_timer(self, delay_s: float) -> None:
         """Run `_on_timer` after `delay_s` at the latest. A timer is costly, so keep one that expires earlier."""

@@ -129,7 +129,7 @@ class RemoteStreams(Streams):
         body = wire.append_many_body(prepared, condition, reuse_ids)
         check_flag("skip_known", skip_known)
         params = {"skip_known": "true"} if skip_known else {}
-        # A restore or recovery may invalidate the position in a condition.
+        # The position `condition.after` may refer to another event once the store is restored or recovered.
         needs_history = condition is not None and condition.after > 0
         request = Request(
             "POST", "/append", Effect.KEYED, params, body.raw, body.content_type, needs_history=needs_history
@@ -386,7 +386,11 @@ class RemoteStreams(Streams):
 
 
 def _explain(error: ShoalError, writes: Sequence[Write]) -> None:
-    """Add the event ids to an append's unknown outcome. Raises a clearer error if the node lacks `skip_known`."""
+    """Make the error from an append more helpful.
+
+    If the outcome is unknown, add the event ids to `error`. If the node does not support `skip_known`, raise an error
+    that asks for an update.
+    """
     if isinstance(error, OutcomeUnknown):
         error.facts["event_ids"] = [unpack(event.event_id) for write in writes for event in write.events]
     elif error.facts.get("pointer") == "skip_known" and "is not a parameter" in error.detail:

@@ -41,7 +41,7 @@ _log = logging.getLogger(__name__)
 
 
 class _RetryDelay:
-    """Delays a consumer's retries with backoff, and reports the first failure and the recovery to `on_tail`."""
+    """Applies backoff to a consumer's retries. Calls `options.on_tail` when an outage begins and when it ends."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
@@ -222,8 +222,8 @@ class RemoteSubscriptions(Subscriptions):
     async def _pull_slice(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
         """Pull events from a subscription.
 
-        The node refuses a retried pull while the abandoned first attempt is still waiting there. In that case, wait for
-        the first attempt to expire, and pull once more.
+        If the client retries a pull while the node is still serving the first attempt, the node refuses the retry. In
+        that case, wait for the first attempt to expire, and pull once more.
         """
         try:
             return await self._pull(name, fields)
@@ -330,7 +330,7 @@ def _change_parked(name: str, action: str, **numbers: int | None) -> Request:
 
 
 def _definition(kind: Any, selector: Any) -> Definition:
-    """Build a subscription's definition in a normal form that is the same for nodes of every release."""
+    """Build a subscription's definition, normalised so that it compares equal across node releases."""
     return round_numbers(make_definition(kind, selector, None, UNLIMITED))
 
 

@@ -124,7 +124,7 @@ def _params(selection: EventFilter) -> dict[str, str]:
 
 
 def _matches(selection: EventFilter, stream_id: str | None) -> Matches | None:
-    """Return a predicate for the part of the filter that the client must apply, or None if the node applies all."""
+    """Return a predicate for filtering events on the client, or None if the node applies the whole filter."""
     if stream_id is None:
         return None if fits_parameters(selection) else compile_filter(selection)
     return compile_within_stream(selection)

@@ -120,12 +120,15 @@ class HttpTransport:
         return wire.decode((await self.call(request)).body, shape)
 
     async def resume(self, request: Request, began_ms: int, first: Attempt | None) -> Response:
-        """Like `call`, for a call that began at `began_ms`. `first` is its attempt that has failed or is overdue."""
+        """Continue a call that began at `began_ms`, with the same retries as `call`.
+
+        `first` is the call's first attempt, if one was already made and has failed or is overdue.
+        """
         outgoing = self._outgoing(request)
-        if request.wait_ms:  # `MAX_CONCURRENT_CALLS` does not limit long polls: a consumer has only one
+        if request.wait_ms:  # Long polls bypass `MAX_CONCURRENT_CALLS`; each consumer has only one.
             return await self._attempts(request, outgoing, began_ms).run()
         if not self._slots.locked():
-            await self._slots.acquire()  # this does not wait, so it needs no timer
+            await self._slots.acquire()  # a slot is free, so this returns at once and needs no timeout
         elif reply := await self._wait_for_slot(request.effect, began_ms, first):
             return reply
         sending = SendState()
@@ -160,7 +163,7 @@ class HttpTransport:
         )
 
     async def send_once(self, node: Endpoint, request: Request, timeout_ms: int) -> Response:
-        """Make one attempt, which does not count towards `MAX_CONCURRENT_CALLS`. Raises ShoalError."""
+        """Send a request once, with no retry, ignoring the `MAX_CONCURRENT_CALLS` limit. Raises ShoalError."""
         return await self._send(self._outgoing(request), node, timeout_ms, SendState())
 
     def _outgoing(self, request: Request) -> HttpRequest:
@@ -177,9 +180,10 @@ class HttpTransport:
         )
 
     async def _wait_for_slot(self, effect: Effect, began_ms: int, first: Attempt | None) -> Response | None:
-        """Take a slot once fewer than `MAX_CONCURRENT_CALLS` calls are in progress.
+        """Wait until fewer than `MAX_CONCURRENT_CALLS` calls are in progress, acquire a slot, and return None.
 
-        If the call times out before that, return the response to `first` if there is one, or raise the final error.
+        `first` is an attempt that was already sent, if any. If the wait times out, return that attempt's response. If
+        there is no such response, raise the call's final error.
         """
         timeout_ms = self.options.timeout_ms
         try:
@@ -329,19 +333,19 @@ class _Attempts:
         self._returned_error: ShoalError | None = None
 
     async def run(self) -> Response:
-        """Returns the response. Raises ShoalError, with an outcome that takes all attempts into account."""
+        """Returns the response. Raises ShoalError, whose `outcome` covers all attempts, not only the last."""
         self._start()
         return await self._continue()
 
     async def take_over(self, node: Endpoint, timeout_ms: int, sending: SendState) -> Response:
-        """Like `run`, for a first attempt at `node` that `HttpExchange.try_post` may have begun."""
+        """Like `run`, but first continue the attempt on `node` that `HttpExchange.try_post` may already have sent."""
         self._add(asyncio.ensure_future(self._send(node, timeout_ms, sending)), node, sending)
         return await self._continue(overdue=self._options.attempt_ms <= sending.waited_ms < timeout_ms)
 
     async def resume(self, first: Attempt) -> Response:
-        """Like `run`, after a first attempt that has failed or is overdue."""
+        """Continue like `run`, after the attempt `first` has failed or has taken too long."""
         sending = SendState()
-        sending.connected = True  # this is not known, so assume that the node has the request
+        sending.connected = True  # the first attempt may have reached the node, so assume that it did
         self._add(first.reply, first.node, sending)
         return await self._continue(overdue=not first.reply.done())
 
@@ -386,7 +390,10 @@ class _Attempts:
         return (self._options.attempt_ms + self._wait_ms) / 1000
 
     async def _wait_for_attempt(self) -> asyncio.Future[Response] | None:
-        """Return a finished attempt, preferably a successful one, or None when it is time to try another node too."""
+        """Wait for a request to finish and return it, preferring a success.
+
+        Returns None if it is time to try another node.
+        """
         done, _ = await asyncio.wait(
             self._open, timeout=self._hedge_after_s(), return_when=asyncio.FIRST_COMPLETED
         )

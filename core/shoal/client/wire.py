@@ -115,14 +115,14 @@ class AppendedManyResponse(msgspec.Struct):
 
 
 class AppendOutcome(msgspec.Struct):
-    """The outcome of one append in a shared request: its response, or its problem document."""
+    """The outcome of one append in a request that batches several: a response, or an error (`problem`)."""
 
     appended: Raw = Raw()
     problem: Raw = Raw()
 
 
 class AppendOutcomes(msgspec.Struct):
-    """The response to a shared request."""
+    """The response to a request that combines several appends, with one outcome for each append."""
 
     outcomes: list[AppendOutcome]
 
@@ -199,7 +199,7 @@ def append_body(events: Sequence[ProposedEvent], expected_version: int, reuse_id
 
 
 def appends_body(appends: Iterable[tuple[str, Body, bool]]) -> bytes:
-    """The body of a shared request, from each append's stream id, JSON body and `skip_known`."""
+    """Encode several appends as one request body. Each is given as (stream id, JSON body, `skip_known`)."""
     items = [
         b'{"stream_id":%b,%b%b'
         % (_encode(stream_id), b'"skip_known":true,' if skip_known else b"", body.raw[1:])
@@ -209,7 +209,7 @@ def appends_body(appends: Iterable[tuple[str, Body, bool]]) -> bytes:
 
 
 def outcomes(raw: bytes, count: int) -> list[AppendOutcome]:
-    """Decode the response to a shared request of `count` appends. Raises InternalError."""
+    """Decode the response to a request that combined `count` appends. Raises InternalError."""
     found = decode(raw, AppendOutcomes).outcomes
     if len(found) != count:
         raise InternalError(f"the node returned {len(found)} outcomes for {count} appends", outcome="unknown")

@@ -52,9 +52,9 @@ Message = AskGrant | BootstrapGrant | Refuse | Begin
 
 
 class Promise(msgspec.Struct, frozen=True):
-    """This node's promise to join only the cluster of `members`, a list that begins with the initiator.
+    """This node's bootstrap promise to join no cluster but the one formed by `members`.
 
-    The promise is binding until the node's data is wiped.
+    The first member is the node that initiated the bootstrap. The promise is binding until this node's data is wiped.
     """
 
     members: tuple[Member, ...]
@@ -115,7 +115,10 @@ def members_hash(members: tuple[Member, ...]) -> bytes:
 
 
 def save_promise(data_dir: Path, promise: Promise) -> None:
-    """Save the promise durably. Call this before sending any message that depends on it. Blocks. Raises OSError."""
+    """Save this node's bootstrap promise durably. Blocks. Raises OSError.
+
+    Call this before sending any message that depends on the promise.
+    """
     file = _File(_FORMAT, promise, _digest(promise))
     write_durably(data_dir / BOOTSTRAP_FILE, msgspec.json.format(msgspec.json.encode(file)) + b"\n")
 

@@ -110,13 +110,16 @@ class CatchUp:
                 str(error) or "the node does not respond",
             )
             await asyncio.sleep(RETRY_S)
-        except Exception as error:  # noqa: BLE001 - without a copy this node would stay behind permanently
+        except Exception as error:  # noqa: BLE001 - any other error must stop the node
             self._node.fail(error)
         else:
-            _log.warning("the databases from %s are complete: this node reopens with them", source)
+            _log.warning(
+                "the databases from %s are complete: this node now reopens and uses the copied databases",
+                source,
+            )
             self._node.install = copy
             self._arrived()
-            return  # `_receiving` stays set, so that no other copy begins before the node has closed
+            return  # keep `_receiving` set, so no second database copy starts before the restart
         self._receiving = None
 
     async def _receive_copy(self, source: str) -> Importer | ManifestOnly:
@@ -196,8 +199,8 @@ class CatchUp:
         members = self._node.consensus.configuration.members
         witness = any(m.witness and m.node_id == sending.node_id for m in members)
         if witness:
-            # A witness receives only the copy's first part. Commit the databases now, so that this part already lists
-            # the witness as a member.
+            # A witness receives only the first chunk of the Raft snapshot. Commit to SQLite now, so that this chunk
+            # lists the witness as a member.
             await self._node.hold()
         await run_job(self._thread(), partial(exporter.begin, sending.ask.cursor or None))
         if witness:
@@ -227,7 +230,7 @@ class CatchUp:
         return self._worker
 
     async def close(self) -> None:
-        """Cancel all transfers. What was received is kept, so that the copy can continue later."""
+        """Cancel all Raft snapshot transfers. Received data is kept, so that a transfer can resume later."""
         tasks = [task for _, task in self._sending.values()]
         if self._receiving is not None:
             tasks.append(self._receiving)

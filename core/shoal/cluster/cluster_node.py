@@ -105,7 +105,7 @@ class ClusterNode:
             clock=node.dependencies.clock,
             random=node.random,
             enrol=None if self._enroller is None else self._enroller.protocol,
-            http=lambda: self.peer_http(),  # noqa: PLW0108 - set after the transport is made
+            http=lambda: self.peer_http(),  # noqa: PLW0108 - peer_http is replaced later
             timekeeper=node.clock,
         )
         self.members = Membership(
@@ -131,7 +131,7 @@ class ClusterNode:
             tls_dir,
             lambda: self.transport.identity.key_hash,
             clock=self.node.clock,
-            taken=lambda node_id, key_hash: self.members.has_other_key(node_id, key_hash),  # noqa: PLW0108 - made later
+            taken=lambda node_id, key_hash: self.members.has_other_key(node_id, key_hash),  # noqa: PLW0108 - late bound
         )
 
     def _begin_group(self, members: Sequence[Member]) -> None:
@@ -352,7 +352,10 @@ class ClusterNode:
                 place, before = await asyncio.to_thread(find_addresses), self.members.advertised
             except OSError as error:  # listing the interfaces needs a file descriptor, and none may be free
                 if not failing:
-                    _log.warning("cannot list the network interfaces, so the addresses are kept: %s", error)
+                    _log.warning(
+                        "cannot list the network interfaces, so this node keeps its previous addresses: %s",
+                        error,
+                    )
                 failing = True
                 continue
             failing = False

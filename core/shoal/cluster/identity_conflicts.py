@@ -13,7 +13,10 @@ from shoal.peers.hello import MOVED, PeerSeen, Refusal
 
 DUPLICATES_MAX: Final = 8
 SILENT_MS: Final = 30_000
-"""A duplicate or moved node is forgotten after this long without contact. A running one retries every second or two."""
+"""How long a conflicting node (a clone, or one on new hardware) is remembered after its last contact.
+
+Such a node reconnects every second or two while it is running.
+"""
 
 
 class DuplicateIdentities:
@@ -38,7 +41,7 @@ class DuplicateIdentities:
         return sorted({address for address, _ in self._contacts.values()})
 
     def conflict(self) -> str:
-        """Return a message for the operator about the duplicates, or "" if there are none."""
+        """Return a message for the operator about other nodes with this node's identity, or "" if there are none."""
         addresses = self.addresses()
         if not addresses:
             return ""

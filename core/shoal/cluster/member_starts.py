@@ -61,7 +61,7 @@ class MemberProcesses:
         return tuple(self._known[node_id] for node_id in sorted(self._known))
 
     def keep_only(self, node_ids: Collection[str]) -> None:
-        """Forget the nodes that are no longer members, so that they cannot displace a member in `restore`."""
+        """Forget all nodes except `node_ids`. Otherwise former members could use up the size limit in `restore`."""
         self._known = {node_id: known for node_id, known in self._known.items() if node_id in node_ids}
 
     def restore(self, processes: Sequence[KnownProcess]) -> None:
@@ -106,7 +106,7 @@ class MemberProcesses:
     def keep(self, node_id: str, incarnation: bytes, instance: ProcessInstance) -> bool:
         """Record a member's process, and return whether the record changed.
 
-        If the process reports no hardware digests, the member's previous digests are kept.
+        If the process reports no digests that identify its hardware, the digests recorded earlier are kept.
         """
         before, hardware = self._known.get(node_id), instance.hardware.digests
         if not hardware and before is not None and before.incarnation == incarnation:

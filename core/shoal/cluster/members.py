@@ -37,7 +37,10 @@ SHARED_ADDRESSES_MAX: Final = 3
 POLL_S: Final = 0.01
 """The polling interval during a leadership transfer."""
 SILENT_MS: Final = 30_000
-"""A non-member is forgotten after this long without contact. A running one connects every few seconds."""
+"""A node that is not a member is forgotten after this long without contact.
+
+A running node connects every few seconds, so it is not forgotten.
+"""
 DISCOVERY_TIMEOUT_S: Final = 5.0
 """How long `Membership.add` waits to discover the new node."""
 
@@ -73,7 +76,7 @@ class Membership:
         self.is_reported_removed: Callable[[], bool] = lambda: False
         """Whether the other members report that this node was removed."""
         self.waiting_member: Callable[[], str] = lambda: ""
-        """Returns a message about a member that is waiting for approval of its new hardware, or "" if none is."""
+        """Returns a message naming a member whose hardware change awaits an operator's approval, or "" if none does."""
 
     # -- members and other nodes ----------------------------------------------------------------
 
@@ -149,10 +152,11 @@ class Membership:
         return None
 
     def on_hello(self, seen: PeerSeen) -> bool:
-        """Record a node that has connected. Return False if its key is retired or too many nodes are known.
+        """Record a node that has connected. Return False if the node is rejected.
 
-        A key is retired when it is replaced or its member is removed. A retired key is still accepted if no other node
-        uses the node id, so that a removed node can be added again.
+        A new node is rejected if too many nodes are known. A node is also rejected if its key is retired (replaced, or
+        its member removed) and its node id now has a valid key. Otherwise a retired key is accepted, so that a removed
+        node can rejoin.
         """
         node_id = seen.hello.node_id
         if is_retired(self.configuration, seen.key_hash) and self._has_valid_key(node_id):
@@ -169,7 +173,7 @@ class Membership:
         return True
 
     def _has_valid_key(self, node_id: str) -> bool:
-        """Return whether `node_id` is in use by a member, or by a discovered node with a key that is not retired."""
+        """Return whether `node_id` belongs to a member, or to a discovered node whose key has not been retired."""
         seen = self.discovered.get(node_id)
         return self.find(node_id) is not None or (
             seen is not None and not is_retired(self.configuration, seen.key_hash)
@@ -191,8 +195,8 @@ class Membership:
         """Forget removed members, and non-members that have made no contact for `SILENT_MS`."""
         known = {member.node_id for member in self._known()}
         gone = self._former_members - known
-        # Forget silent non-members, except during bootstrap. A bootstrapping node sends its hello message only once, so
-        # it would wrongly appear to be silent.
+        # Forget silent non-members, but only once the cluster has formed. During bootstrap, nodes send a single hello
+        # message, so they would wrongly appear silent.
         if known:
             now_ms = self._now_ms()
             non_members = {seen.hello.node_id for seen in self.non_members()}
@@ -293,7 +297,7 @@ class Membership:
         return {m.node_id: self._level_of(m) for m in self.configuration.members if m.node_id != self.own_id}
 
     def archives(self) -> dict[str, tuple[str, ...] | None]:
-        """Map each other member that can lead to the names of its archives, or to None if it has not connected."""
+        """Return the archive names of each other member except witnesses, or None for one that has not connected."""
         return {
             m.node_id: self.discovered[m.node_id].hello.archives if self._level_of(m) else None
             for m in self.configuration.members
@@ -307,8 +311,8 @@ class Membership:
     def _lag_of(self, member: Member) -> int:
         """Return how many committed entries a member lacks.
 
-        Until the member has acknowledged an entry, the result exceeds `CAUGHT_UP_ENTRIES`, so it never counts as caught
-        up.
+        For a member that has not acknowledged any entry yet, return more than `CAUGHT_UP_ENTRIES`, so that the member
+        does not count as caught up.
         """
         matched = self._driver.core.followers().get(member.node_id, (0, 0))[0]
         commit = self._driver.commit_index
@@ -404,7 +408,7 @@ class Membership:
         return found
 
     async def _rediscover(self, seen: PeerSeen) -> PeerSeen:
-        """Wait for a fresh hello message from a node, which may have been wiped since it sent `seen`."""
+        """Wait for a new hello message from a node. `seen` may be outdated if the node's data was since erased."""
         node_id = seen.hello.node_id
         self.discovered.pop(node_id, None)
         try:
@@ -441,7 +445,7 @@ class Membership:
         except ChangeRefused as error:
             raise InvalidRequest(str(error), pointer="node_id") from error
         core = self._driver.core
-        while core.transferring:  # noqa: ASYNC110 - the Raft core has no callback for this, and it ends by a timeout
+        while core.transferring:  # noqa: ASYNC110 - the Raft core has no callback, and the transfer has a timeout
             await asyncio.sleep(POLL_S)
         if core.role == "leader":
             raise Unavailable(

@@ -1,4 +1,7 @@
-"""Checks reachable members, quorum, lag and this node's membership, for the log, telemetry and the HTTP API."""
+"""Monitors reachability, quorum, lag and this node's membership.
+
+Logs, telemetry and the HTTP API report the results.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from shoal.raft.log import Member
 from shoal.raft.membership import voters
 
 LAG_MS_MAX: Final = 5_000
-"""A node that lags by more than this refuses requests until it has caught up."""
+"""A node whose replication lag exceeds this refuses requests until it has caught up."""
 LONG_MS: Final = 60_000
 _RESTORED: Final = (
     ". If the lag does not shrink, the node has lost acknowledged data, as when it runs from an old copy of its "
@@ -55,7 +58,7 @@ class ClusterMonitor:
         self._quorum: bool | None = None
         self._split: frozenset[str] = frozenset()
         self._refused_by: defaultdict[str, set[str]] = defaultdict(set)
-        """The nodes that have refused this node since it last had a leader, by their reason."""
+        """Maps each refusal reason to the peers that have refused this node since it last had a leader."""
         self._was_member = False
         """Whether this node has been a member since the process started.
 
@@ -147,7 +150,7 @@ class ClusterMonitor:
         _emit(event, alive=members.reachable_voters(), required=size)
 
     def _report_split_brain(self) -> None:
-        """Report a possible split brain if two or more non-members hold this cluster's data."""
+        """Report a possible split brain if two or more nodes have this cluster's data but are not members."""
         seen = (s.hello for s in self._members.non_members() if not s.hello.empty)
         outside = frozenset(hello.node_id for hello in seen if hello.node_id != self._members.own_id)
         own = self._driver.own

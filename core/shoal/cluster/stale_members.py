@@ -55,9 +55,10 @@ The delay gives the other voters time to report that the member has started from
 once they have all accepted the member's connection.
 """
 ALIVE_TICKS: Final = 2
-"""The number of ticks that distinguishes a clone from a restart.
+"""How many ticks to wait to tell a cloned member from a restarted one.
 
-When a second process connects with a member's identity, it is a clone if the first is still sending this much later.
+A second process that connects with a member's identity is a clone if the first process still sends after this many
+ticks.
 """
 ACCEPT_S: Final = 10.0
 """How long `accept` waits for a member to learn that its move to different hardware was accepted."""
@@ -156,9 +157,10 @@ class StaleMemberDetector:
         return None
 
     def _objection_to_copy(self, seen: PeerSeen) -> Refusal | None:
-        """Refuse a process while another process with the same identity is still connected.
+        """Refuse a connecting process while another process with the same node id is still connected.
 
-        If the first process keeps sending, one of the two is a clone. If it has died, its connections soon time out.
+        If the already connected process keeps sending, one of the two is a clone. If that process has died, its
+        connections soon time out, and the new process can then connect.
         """
         instance, node_id = seen.hello.process, seen.hello.node_id
         other = self._transport.last_contact_of_duplicate(seen)
@@ -185,7 +187,7 @@ class StaleMemberDetector:
         return copied or self._own_hardware_message() or self.waiting_member()
 
     def waiting_member(self) -> str:
-        """Return a message for the operator about a peer that awaits acceptance of its new hardware, or ""."""
+        """Return a message about a member whose hardware changed and that the operator must accept, or ""."""
         return self._hardware_changes.conflict()
 
     def on_hello(self, seen: PeerSeen) -> bool:
@@ -304,7 +306,8 @@ class StaleMemberDetector:
         data_dir, helper = self._node.config.data_dir, self._node.helper
         await self._save(forgot=True)
         boot = await run_job(helper, partial(next_boot, data_dir, self._later_boot or 0))
-        self._record_start(boot, (), forgot=True)  # drop the start history, which came from the copied card
+        # The recorded starts came from a copied SD card, so drop them.
+        self._record_start(boot, (), forgot=True)
         await self._save(forgot=True)
         self._later_boot = None
         _log.error("%s", self.problem())
@@ -323,9 +326,10 @@ class StaleMemberDetector:
         self._transport.resend_hello()
 
     def _may_rejoin(self) -> bool:
-        """Return whether the data-loss flag may be cleared.
+        """Return whether this node may clear the flag which says that it has lost data.
 
-        This node must first have been demoted from voter, so that no quorum relies on it, unless it is the only voter.
+        The only voter of a cluster may always do so. Any other node must first be demoted, so that no quorum relies on
+        it.
         """
         log, own_id = self._driver.core.log, self._members.own_id
         known = (log.configuration, log.committed_configuration)
@@ -365,7 +369,8 @@ class StaleMemberDetector:
         if self._later_boot is not None:
             self._start(self._record_data_loss)
         elif self.instance.hardware.waits and self._driver.core.is_alone:
-            # After `shoal cluster recover`, this node is the only member, so its move needs no approval.
+            # After `shoal cluster recover`, this node is the only member. Its move to other hardware then needs no
+            # approval.
             self._start(self._accept_own)
         elif self.instance.forgot and self._driver.leader is not None and self._may_rejoin():
             self._start(self._clear_data_loss)

@@ -71,7 +71,7 @@ class TokenSync:
 
     @property
     def index(self) -> int:
-        """The log entry up to which `tokens.json` is up to date."""
+        """The index of the last log entry that `tokens.json` reflects."""
         return 0 if self._record is None else self._record.index
 
     # -- messages --------------------------------------------------------------------------------
@@ -91,9 +91,10 @@ class TokenSync:
     # -- this node's file -----------------------------------------------------------------------
 
     async def run(self, *, catch_up: bool = False) -> None:
-        """Synchronise the tokens until cancelled. A persistent error is logged only once.
+        """Synchronise the access tokens until cancelled. A persistent error is logged only once.
 
-        With `catch_up`, a merge that sets `is_current` first waits until this node has applied all committed entries.
+        With `catch_up`, while `is_current` is false, each attempt first waits until this node has applied all committed
+        entries.
         """
         while True:
             self._woken.clear()
@@ -169,7 +170,7 @@ class TokenSync:
             await self._node.hold()
 
     async def _propose(self, found: Shared, shared: SharedTokens) -> None:
-        """Propose the token changes that were made in this node's file. Raises ShoalError."""
+        """Propose the changes made in this node's local token file to the cluster. Raises ShoalError."""
         made = fitting(shared.tokens, found.made)
         if made or found.revoked:
             await self._submit(ChangeTokens(made, list(found.revoked)))
@@ -179,7 +180,8 @@ class TokenSync:
     async def _submit(self, command: ChangeTokens) -> None:
         submit = partial(self._node.sequencer.submit, command, len(msgspec.msgpack.encode(command)))
         if self._stateless:
-            # A witness applies no entries, so its proposal always times out. The leader sends it the new tokens.
+            # A witness applies no entries, so waiting for the result always times out. The leader sends witnesses the
+            # new tokens separately.
             with suppress(Timeout):
                 await submit(timeout_ms=round(POLL_S * 1_000))
             return
@@ -194,7 +196,7 @@ class TokenSync:
         return [member.node_id for member in self._committed().members if member.node_id != own]
 
     def _behind(self, index: int) -> tuple[str, ...]:
-        """Return the members that have not yet announced that their token file reflects entry `index`."""
+        """Return the members that have not yet reported updating their token file up to log entry `index`."""
         if index == 0:
             return ()
         current = {node_id for node_id, message in self._others.items() if message.index >= index}

@@ -279,7 +279,11 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
         whole(0, 65_535),
         "UDP port for discovery requests from microcontrollers; 0 disables it",
     ),
-    Key("discovery.interval_ms", whole(100, _DAY_MS), "time between two beacons, and between two lookups"),
+    Key(
+        "discovery.interval_ms",
+        whole(100, _DAY_MS),
+        "interval for sending multicast beacons and for looking up other nodes",
+    ),
     Key(
         "discovery.k8s_service",
         _SERVICE,
@@ -314,7 +318,8 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "nats.stream_bytes",
         whole(2**20, 2**50),
-        "size limit with which the log and the bucket are each created, if the NATS account requires one",
+        "size limit for each of the two NATS streams (log and object store), "
+        "if the NATS account requires one",
     ),
     Key(
         "nats.monitor_urls",
@@ -332,7 +337,7 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "nats.sync_interval",
         choice("always"),
-        "declares that all NATS servers have `sync_interval: always`, where the node cannot see it",
+        "declares that all NATS servers use `sync_interval: always`, for when the node cannot check this itself",
         metavar="always",
     ),
     Key(
@@ -535,14 +540,17 @@ def _check_nats(config: Config) -> None:
     if (nats.cert_file is None) != (nats.key_file is None):
         missing = "nats.cert_file" if nats.cert_file is None else "nats.key_file"
         raise ConfigError(missing, "set both the certificate and its key")
-    # A comma in a password also ends here. Otherwise the password's first part would be logged as a host.
+    # This check also catches an unescaped comma in a password, which splits the URL in two. Otherwise part of the
+    # password would be logged as a host name.
     logins = [url.partition("//")[2].rpartition("@")[0] for url in nats.servers]
     if not set(logins) <= {logins[0], ""}:
         raise ConfigError(
             "nats.servers", "write the same password or token in each URL, with %2C for a comma"
         )
     if nats.replicas == 2:
-        raise ConfigError("nats.replicas", "write 3, because with 2 the loss of either server stops the log")
+        raise ConfigError(
+            "nats.replicas", "use 3 replicas, because with 2 the loss of either server stops the log"
+        )
 
 
 def _unknown(name: str, known: Mapping[str, Any]) -> str:

@@ -156,7 +156,7 @@ def _to_nats_url(url: str) -> str:
     )
     if parts is not None:
         url = f"{(parts[1] or 'nats').lower()}://{parts[2] or ''}{parts[3]}:{parts[4] or 4222}"
-        with suppress(ValueError):  # Its message could repeat a password.
+        with suppress(ValueError):  # The ValueError's message could reveal a password.
             if urlsplit(url).port:
                 return url
     raise ValueError(

@@ -86,7 +86,7 @@ class DiscoveryConfig(msgspec.Struct, frozen=True):
 
 
 class NatsConfig(msgspec.Struct, frozen=True):
-    """How a node in the mode `jetstream` reaches NATS, and what the operator declares about the servers."""
+    """The NATS connection settings for `jetstream` mode, and what the operator asserts about the servers' setup."""
 
     servers: tuple[str, ...] = ()
     credentials_file: Path | None = None

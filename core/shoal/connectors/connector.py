@@ -33,13 +33,16 @@ class Connector(Protocol):
     """
 
     async def run(self) -> None:
-        """Transfer until cancelled, and wait out outages. After an error, `run` is called again with a delay."""
+        """Transfer events until cancelled, retrying during outages.
+
+        If this method raises an error, it is called again after a delay.
+        """
 
     async def test(self) -> None:
         """Check the remote system without disturbing `run` or transferring data. Raises ConnectorError, OSError."""
 
     async def status(self) -> Counts:
-        """Return the counts without contacting the remote system. This also works while `run` is not running."""
+        """Return the connector's counters without contacting the remote system. Works even if `run` is not running."""
 
     async def remove(self) -> None:
         """Release the connector's resources, after `run` has ended. Raises ConnectorError, OSError."""
@@ -81,7 +84,7 @@ class Activity:
         self.state, self.error, self._error_us = "failing", reason, self._clock.wall().epoch_us
 
     def safe(self, text: str) -> str:
-        """Return `text` as one short line without the secret, which a server may have quoted."""
+        """Return `text` as one short line, with the connector's secret masked in case a server echoed it."""
         if self._secret is not None:
             text = self._secret.sub("***", text)
         return "".join(each if each.isprintable() else " " for each in text[:ERROR_CHARACTERS])
@@ -118,9 +121,10 @@ class Activity:
 class ConnectorContext(NamedTuple):
     """What the node provides to a connector.
 
-    `id` is 16 random hexadecimal digits. `saved` is the JSON that was last passed to `save`, or `null` at first. Both
-    survive a change of the leader or of the definition, but not the connector's removal. `save` returns when the JSON
-    is replicated, and raises Unavailable.
+    `id` is 16 random hexadecimal digits. `saved` is the JSON last passed to `save`, initially `null`. Both are kept
+    until the connector is removed, even if the leader or the connector's definition changes.
+
+    `save` returns once the JSON is replicated. It may raise Unavailable.
     """
 
     name: str

@@ -57,8 +57,9 @@ class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class OutputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An output, which sends the events of the streams that match `stream_pattern` to `url`.
 
-    To keep the stored credentials, send the URL as the API shows it. `start` says where a new output begins. `prefix`
-    is put before each stream id at the target. `table` names the table in PostgreSQL.
+    The API masks the credentials in `url`. When you update an output, send that masked URL to keep the stored
+    credentials. `start` says from which event a new output begins. `prefix` is added to the front of each stream id
+    that is sent. `table` is the name of the PostgreSQL table.
     """
 
     url: _Url
@@ -81,7 +82,7 @@ def server_of(url: str, kind: Kind) -> Server:
         server = parse_server(url, PORTS[kind])
     except ValueError as error:
         raise InvalidRequest(str(error), pointer="/url") from None
-    # When the URL is shown, only the credentials before the host are masked. Refuse a secret in any other part.
+    # Refuse a secret in the path or query: when the URL is displayed, only credentials before the host are masked.
     parts = urlsplit(url)
     if "@" in parts.path + parts.query:
         raise InvalidRequest(f"write @ after the host as %40; {ESCAPE}", pointer="/url")
@@ -103,7 +104,7 @@ def check_level(confirmed: int) -> None:
 
 
 def check_name(name: str) -> None:
-    """Raise InvalidRequest unless `name` can be a part of stream ids and of metrics."""
+    """Raise InvalidRequest unless the connector name `name` is safe to use in stream ids and in metrics."""
     if not re.fullmatch(r"\w[\w.-]{0,63}", name):
         raise InvalidRequest(
             "use up to 64 letters, digits, dots, hyphens and underscores as the name, beginning with a letter",

@@ -83,9 +83,9 @@ class RunningConnector:
         return await self._call_remote(lambda connector: connector.test())
 
     async def remove(self) -> None:
-        """Clean up after the stopped connector. Errors of the remote system are only logged. Raises Unavailable."""
+        """Let a stopped connector clean up. Errors from the remote system are only logged. Raises Unavailable."""
         if (reason := await self._call_remote(lambda connector: connector.remove())) is not None:
-            _log.warning("%s could not clean up at the other side: %s", self.activity.label, reason)
+            _log.warning("%s could not clean up on the remote system: %s", self.activity.label, reason)
 
     async def status(self) -> Status:
         """The connector's state. While the store cannot be read, the counts are the last known ones."""
@@ -116,7 +116,7 @@ class RunningConnector:
                 await action(await self.connector())
         except Unavailable:  # a problem of this node, not of the remote system, so the client should retry
             raise
-        except Exception as error:  # noqa: BLE001 - reported; a library's message could contain a secret
+        except Exception as error:  # noqa: BLE001 - `_explain` reports it without leaking secrets
             return self._explain(error)
         return None
 

@@ -35,12 +35,12 @@ if TYPE_CHECKING:
     from shoal.connectors.running_connector import RunningConnector
 
 MAX_CONNECTORS: Final = 16
-"""The limit on the inputs of a store, and also on its outputs."""
+"""The maximum number of input connectors in a store. Output connectors have a separate limit of the same size."""
 WATCH_S: Final = 1.0
 
 
 class _Stored(msgspec.Struct):
-    """What is replicated about a connector. `definition` hides the secrets, so that backups do not contain them."""
+    """The replicated state of a connector. Secrets are masked in `definition`, to keep them out of backups."""
 
     kind: Kind
     name: str
@@ -202,8 +202,11 @@ class StoreConnectors:
         return None if found is None else _encode(found[0], found[1].definition)
 
     async def _watch(self) -> None:
-        """Notice that the store was dropped. Nothing else would end the connection of an idle connector."""
-        while self.current:  # noqa: ASYNC110 - a store has no event for its end
+        """Poll until the store is dropped or leadership is lost, and then report that.
+
+        An idle connector would not notice by itself, and would keep its connection open.
+        """
+        while self.current:  # noqa: ASYNC110 - nothing signals a dropped store
             await asyncio.sleep(WATCH_S)
         self._on_outdated()
 

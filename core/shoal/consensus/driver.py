@@ -37,12 +37,15 @@ from shoal.raft.state import NEVER_MS, Own, RandomSource
 from shoal.store.common.ports import Proposed, Superseded
 
 TURNS_FOR_MORE = 3
-"""How many event loop iterations a new commit index waits to be sent along with new entries.
+"""How many event loop iterations the leader holds back a new commit index, to send it together with new entries.
 
 If no entries are proposed in that time, the commit index is sent in a message of its own.
 """
 FULL_TRANSFER_INTERVAL_MS = 30_000
-"""The minimum interval between leadership transfers due to a full disk, in case every node's disk is full."""
+"""The minimum interval between leadership transfers caused by a full disk.
+
+Without it, leadership would move continuously if every node's disk were full.
+"""
 RETRY_FULL_S = 1.0
 """The delay before retrying a write that failed because the disk was full."""
 SAMPLES: Final = 64
@@ -53,8 +56,8 @@ FIRST_MS: Final = 1_000
 class RaftDriver:
     """Proposes, replicates and delivers entries. Implements shoal.store.common.ports.Consensus.
 
-    The callback `failed` is called when the log can no longer be trusted. A message with entries that the node does not
-    accept is dropped, as if the network had lost it.
+    The callback `failed` is called when the log can no longer be trusted. If the node has no room for the entries in a
+    message (see `accepts`), the message is dropped, as if the network had lost it.
     """
 
     def __init__(
@@ -92,7 +95,7 @@ class RaftDriver:
         self._announcing = False
         self._next_full_transfer_ms = -NEVER_MS
         self._is_replacing_core = False
-        """True while `become_sole_voter` replaces the Raft core. The old core's pending work is then not performed."""
+        """True while `become_sole_voter` replaces `core`. The old Raft state machine's pending actions are skipped."""
         self._seen: tuple[Role, str | None, int, bool] | None = None
         self._left: asyncio.Future[None] | None = None
         self.disk_full = False
@@ -132,7 +135,7 @@ class RaftDriver:
 
     @property
     def has_lease(self) -> bool:
-        """Always true, because a leader that hears from no quorum steps down by itself."""
+        """Always true: a Raft leader needs no lease, because it steps down when it loses contact with a quorum."""
         return True
 
     @property
@@ -161,7 +164,10 @@ class RaftDriver:
         return self.core.replicated
 
     def dropped(self, first_index: int) -> None:
-        """Note that the journal now begins at `first_index`. A member that needs earlier entries gets a copy."""
+        """Note that the journal now begins at `first_index`.
+
+        A member that needs earlier entries gets a Raft snapshot.
+        """
         self.core.dropped(first_index)
 
     def propose(
@@ -368,7 +374,8 @@ class RaftDriver:
             self.changed()
 
     def _announce_commit(self, turns: int) -> None:
-        if turns:  # delay the announcement, because new entries would carry the commit index anyway
+        # Wait a few loop iterations, in case new entries are sent that carry the commit index anyway.
+        if turns:
             self._loop.call_soon(self._announce_commit, turns - 1)
             return
         self._announcing = False
@@ -399,7 +406,8 @@ class RaftDriver:
         if self._stopped or self._is_replacing_core or core is not self.core:
             return
         if isinstance(outcome, DiskFull):
-            # Nothing was written. The other members continue, and this node tries again.
+            # The disk is full, so nothing was written. The other members continue, and this node retries the write
+            # later.
             if not self.disk_full:
                 self.disk_full = True
                 self.changed()
@@ -419,7 +427,7 @@ class RaftDriver:
         self._process_ready()
 
     def _persist_again(self, core: RaftNode, ready: Ready) -> None:
-        # wait: this write must not follow the configuration that `become_sole_voter` writes
+        # Retry later, so that this write cannot land after the configuration that `become_sole_voter` is writing.
         if self._is_replacing_core:
             self._loop.call_later(RETRY_FULL_S, self._persist_again, core, ready)
         elif not self._stopped and core is self.core:

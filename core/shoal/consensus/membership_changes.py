@@ -15,7 +15,7 @@ from shoal.raft.membership import after_change
 from shoal.store.common.ports import Consensus, Superseded
 
 CHANGE_S: Final = 10.0
-"""How long to wait for a change to be committed. After this timeout, the outcome of the change is unknown."""
+"""How long to wait for a membership change to be committed. After this timeout, its outcome is unknown."""
 
 Change = Callable[[Configuration], Configuration]
 
@@ -44,7 +44,7 @@ class MembershipChanges:
             before = self._consensus.configuration
             try:
                 after = change(before)
-                if before.members:  # a log that the nodes do not replicate themselves has no members
+                if before.members:  # with JetStream, the configuration has no Raft members to check
                     membership.check_change(before, after)
             except ChangeRefused as error:
                 raise InvalidRequest(str(error), pointer="node_id") from error
@@ -52,9 +52,10 @@ class MembershipChanges:
                 await self._commit(after)
 
     async def make_first(self, due: Callable[[], Iterable[Configuration]]) -> None:
-        """Call `due` for candidate configurations, and commit the first one, if any.
+        """Commit the first Raft configuration that `due()` yields, if it yields any.
 
-        Does nothing while another change is in progress. A failure is only logged, since the caller tries again.
+        Does nothing while another membership change is in progress. A failure is only logged, since the caller tries
+        again.
         """
         if self._lock.locked():
             return

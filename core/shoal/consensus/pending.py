@@ -84,7 +84,10 @@ class ReadRequests:
         self._ask(self._last_id, confirmed)
 
     def complete(self, read_id: int, index: int) -> None:
-        """Resolve all reads of the request `read_id` with `index`, which is -1 if no leader can respond."""
+        """Resolve every read that waits for request `read_id`.
+
+        `index` is the read index, or -1 if no leader can respond.
+        """
         for future in self._asked.pop(read_id):
             resolve(future, index)
 

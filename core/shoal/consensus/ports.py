@@ -62,8 +62,8 @@ class Peers(Protocol):
 
 
 class NoPeers:
-    """The peers of a standalone node."""
+    """The peer transport of a standalone node. It has no peers, so it drops every message."""
 
-    def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:  # noqa: ARG002 - a port
+    def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:  # noqa: ARG002 - required by the interface
         """Drop the value."""
         return False

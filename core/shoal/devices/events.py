@@ -36,7 +36,7 @@ class Source(NamedTuple):
     node_ms: int
     """The node's time when the request arrived, or 0 if the node does not know the time."""
     report: wire.Report = wire.Report()
-    """The device's latest report about the clock of `request`."""
+    """The device's latest report about the clock that timestamped `request`."""
 
     @property
     def own_stream(self) -> str:
@@ -49,7 +49,7 @@ class Source(NamedTuple):
 
 
 class Draft(NamedTuple):
-    """An event that has no id yet. `record` is None if the event reports a `Notice` from the node."""
+    """An event that has no id yet. `record` is the device's log record, or None for a `Notice` made by the node."""
 
     record: wire.Record | None
     stream: str
@@ -60,8 +60,12 @@ class Draft(NamedTuple):
     occurred_us: int | None = None
 
     def is_stored_as(self, event: Event) -> bool:
-        """Return whether `event` stores this draft's record. Timestamps are ignored: they vary between retries."""
-        data = plain_numbers(event.data_raw, cbor=self.content_type == CBOR)  # older nodes stored it as sent
+        """Return whether the stored `event` came from the same device record as this draft.
+
+        Timestamps are ignored, because they vary between retries.
+        """
+        # Older nodes did not normalise numbers.
+        data = plain_numbers(event.data_raw, cbor=self.content_type == CBOR)
         same = (event.stream_id, event.event_type, data) == (self.stream, self.type, self.data)
         return same and (event.metadata or {}).get("crc") == self.metadata["crc"]
 
@@ -79,7 +83,7 @@ class Drafter:
         self._reports = SYSTEM_PREFIX + own if own in tombstoned else own
 
     def of_notice(self, notice: Notice) -> Draft:
-        """Return the draft event for a notice."""
+        """Return the event to store for a notice about the device, as a `Draft`."""
         return Draft(None, self._reports, notice.type, _encode(notice.data), {"device": self._source.device})
 
     def of_record(self, record: wire.Record) -> Draft:
@@ -114,13 +118,19 @@ class Drafter:
 
 
 def read_event(payload: bytes) -> wire.Payload:
-    """Decode the event in a record, with its numbers as they are stored. Raises InvalidRequest."""
+    """Decode the event in a device's log record, and convert its numbers to the form that the store keeps.
+
+    Raises InvalidRequest.
+    """
     sent = wire.decode_payload(payload)
     return sent._replace(data=plain_numbers(sent.data, cbor=sent.format == wire.CBOR_FORMAT))
 
 
 def recorded_quality(sent: wire.Payload) -> str:
-    """Return the quality of the time as recorded. A device's clock that shows a date was once set by a node."""
+    """Return the time quality to store with a device's event.
+
+    An "unknown" time that is a plausible date becomes "estimated", because a node must have set that clock earlier.
+    """
     quality = wire.QUALITIES[sent.quality]
     return "estimated" if quality == "unknown" and FIRST_US <= sent.time_ms * 1000 <= LAST_US else quality
 
@@ -137,7 +147,10 @@ def _time_of(sent: wire.Payload, source: Source) -> tuple[int | None, str]:
 
 
 def _converted(clock_ms: int, behind_ms: int, report: wire.Report) -> tuple[int, str]:
-    """Return the Unix time and the quality of a reading of the device's clock, which is now `behind_ms` behind."""
+    """Convert the device timestamp `clock_ms` to Unix time. Return that time and its quality, "node" or "estimated".
+
+    `behind_ms` is how far the device's clock is now behind the node's clock.
+    """
     if not report.start_ms or clock_ms >= report.start_ms:
         return clock_ms + behind_ms, "node"
     if (

@@ -57,7 +57,7 @@ class _Contact(msgspec.Struct):
     error: str | None = None
     report: wire.Report = wire.Report()
     clock: int | None = None
-    """The id of the clock that `report` describes."""
+    """The id of the device clock that `report` refers to."""
 
 
 def _problem_in(report: wire.Report) -> str | None:
@@ -77,7 +77,7 @@ def _problem_in(report: wire.Report) -> str | None:
 
 
 class Fleet:
-    """The devices of the store `main`."""
+    """Manages the microcontrollers that send their events to the store `main`."""
 
     def __init__(self, node: FleetNode, ids: EventIds) -> None:
         self._store = partial(node.store, DEFAULT_STORE)
@@ -119,7 +119,10 @@ class Fleet:
         ), contradicted
 
     def _record_report(self, name: str, hello: wire.Request) -> None:
-        """Keep the report of a `hello`. Log a problem when it begins, since the device repeats it in each report."""
+        """Save the status report from a device's `hello` request.
+
+        The device repeats an error in every report, so the error is logged only when it first appears.
+        """
         contact, report = self._contacts[name], wire.decode_report(hello.rest)
         before = contact.report
         if (report.flash_error and not before.flash_error) or (report.error and not before.error):

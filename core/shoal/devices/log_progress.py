@@ -9,12 +9,12 @@ import msgspec
 from shoal.devices.wire import Batch, Record
 
 LOGS_MAX: Final = 16
-"""How many logs are tracked per device. The log that has been inactive the longest is evicted first."""
+"""How many event logs are tracked per microcontroller. The log that has been inactive the longest is evicted first."""
 CONFLICT_PAUSE_MS: Final = 3_600_000
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """The high-water mark of a log: the sequence number (`hwm`) and CRC of its last stored record."""
+    """A device log's high-water mark: the sequence number (`hwm`) and CRC of the last record stored from it."""
 
     log: str
     hwm: int = 0
@@ -28,7 +28,7 @@ class Marks(msgspec.Struct, frozen=True, array_like=True):
     conflict_ms: int | None = None
 
     def of(self, log: str) -> Mark:
-        """Return the high-water mark of `log`. An unknown log has a mark of 0."""
+        """Return the high-water mark of the device's event log with the id `log`. An unknown log has a mark of 0."""
         return next((mark for mark in self.logs if mark.log == log), Mark(log))
 
 
@@ -40,7 +40,10 @@ class Notice(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """The data to save for a batch: its new records, reports such as `device.gap`, and the high-water marks."""
+    """What to save after a device has sent a batch of log records.
+
+    This is the new records, any notices such as `device.gap`, and the last record number stored for each log.
+    """
 
     records: list[Record]
     notices: list[Notice]
@@ -48,7 +51,7 @@ class Progress(NamedTuple):
 
 
 def contradicts(batch: Batch, mark: Mark) -> bool:
-    """Return whether the batch conflicts with the stored records, by comparing their CRCs at the high-water mark."""
+    """Return whether the batch has a different CRC for the last record that the node has already stored."""
     return _crcs(batch).get(mark.hwm, mark.crc) != mark.crc
 
 
@@ -57,9 +60,10 @@ def _crcs(batch: Batch) -> dict[int, int]:
 
 
 def _continued(marks: Marks, batch: Batch) -> int:
-    """Return the high-water mark of the known log that the batch continues, or 0 if there is none.
+    """Return how far the device log that `batch` continues is already stored, or 0 if the log is unknown.
 
-    Logs are matched by CRC, because the device may have lost the log's id. If several match, the highest mark is used.
+    Logs are matched by CRC, because the device may have lost the log's id. If several match, the highest position is
+    returned.
     """
     crcs = _crcs(batch)
     return max((mark.hwm for mark in marks.logs if crcs.get(mark.hwm) == mark.crc), default=0)

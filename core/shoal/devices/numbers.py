@@ -1,4 +1,4 @@
-"""Rewrites the floats that a microcontroller sends, so that the store accepts them and shows them as intended."""
+"""Normalises floats from microcontrollers: NaN and infinity become null, and 21.2999992 becomes 21.3."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stores the new records of a batch and advances their log's high-water mark, both in one command."""
+"""Stores the new log records that a device has sent, atomically with the number of the last one."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _decode(device: str, content: bytes | None, _secrets: bytes | None) -> Marks
 
 
 async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds, now_ms: int) -> Mark:
-    """Store the new records of a batch, and return the log's high-water mark after the commit. Raises Unavailable."""
+    """Store a batch's new records, and return the high-water mark of the device's log. Raises Unavailable."""
     before, parent = await load_marks(store, source.device), source.request.parent
     progress = advance(before.value, source.log, parent, batch, now_ms)
     if progress is None:
@@ -49,8 +49,9 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
     # This loop terminates: each retry is caused by one stream, and no stream fails twice for the same reason.
     while True:
         drafts = await _drafts(store, source, progress)
-        # If event ids were already in use (`id_conflicts`), records of the current log were probably stored before its
-        # high-water mark was evicted. Then check for duplicates from the current log as well as from earlier logs.
+        # An event id conflict suggests that the node stored these records before, but has since evicted their log's
+        # high-water mark. After a conflict, check the device's current log for duplicates, and not only its earlier
+        # logs.
         drafts = await _without_stored(store, source, drafts, [mark, *earlier] if id_conflicts else earlier)
         writes = writes_of(drafts, source, id_conflicts, lambda: ids.take(1)[0])
         try:

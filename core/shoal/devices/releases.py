@@ -1,6 +1,7 @@
-"""Stores the application releases that are offered to devices.
+"""Stores the application releases that are offered to microcontrollers.
 
-Each device is registered with a target, and each target has one release. Only devices can verify a release's signature.
+A target is a named group of devices that run the same release. The node stores a release's signature, but only the
+devices can verify it.
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 class _Latest(msgspec.Struct, frozen=True):
-    """A target's latest release. A withdrawal clears `release` but keeps `version`, which devices may still run."""
+    """The latest application release for a group of devices (a target).
+
+    Withdrawing the release clears `release`. It keeps `version`, because devices may still run that version.
+    """
 
     version: int = 0
     release: SignedRelease | None = None
@@ -86,9 +90,10 @@ def checked_version(target: str, release: SignedRelease) -> int:
 
 
 class Releases:
-    """The releases, kept in the store as one document each, plus a document that lists their targets.
+    """The software releases for microcontrollers. All methods may raise Unavailable.
 
-    All methods may raise Unavailable.
+    The store keeps one document with the latest release for each target (kind of device), and one document that lists
+    the targets.
     """
 
     def __init__(self, store: Callable[[], LocalStore]) -> None:
@@ -96,7 +101,7 @@ class Releases:
         self._lock = asyncio.Lock()
 
     async def version(self, target: str) -> int:
-        """Return the version that is offered for `target`, or 0 if there is none."""
+        """Return the version of the latest release published for `target`, or 0 if there is none."""
         if target not in (await self._targets()).value:
             return 0
         latest = (await self._latest(target)).value
@@ -135,7 +140,7 @@ class Releases:
             await self._store().documents.save(before, msgspec.json.encode(withdrawn), urgent=True)
 
     async def require_version(self, target: str) -> int:
-        """The version that is offered for a target. Raises NotFound."""
+        """Return the release version offered to the devices of `target`. Raises NotFound if there is none."""
         if version := await self.version(target):
             return version
         raise NotFound(f"no release is offered for {target!r}")

@@ -1,4 +1,4 @@
-"""The data about devices and releases that administrators receive."""
+"""The response types of the admin API for microcontrollers and their software releases."""
 
 from __future__ import annotations
 

@@ -65,11 +65,11 @@ class Report(msgspec.Struct, frozen=True):
     """What a device says about itself in `hello`. Older clients say nothing."""
 
     start_ms: _Count = 0
-    """The device's clock at its last start. Earlier readings of that clock precede a sleep or a reset."""
+    """The device's clock at its last start. Events with earlier timestamps were logged before a sleep or a reset."""
     set_ms: _Count = 0
-    """The Unix time to which that clock was once set, or 0."""
+    """The Unix time to which the device's clock was set before an earlier sleep, or 0."""
     dropped: _Count = 0
-    """How many events were lost, and could not be reported in the log yet."""
+    """The number of lost events that the device has not yet been able to report in its event log."""
     flash_error: str | None = None
     error: str | None = None
     """Why the previous attempt to deliver failed."""
@@ -189,7 +189,7 @@ def decode_probe(message: bytes) -> str:
 
 
 def encode_location(key: bytes, probe_mac: bytes, url: str) -> bytes:
-    """The signed response to a probe."""
+    """Encode the signed response to a device's discovery probe. It contains the node's URL."""
     response = b"EVR1" + url.encode()
     return response + mac(key, probe_mac, response)
 

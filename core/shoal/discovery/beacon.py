@@ -87,8 +87,8 @@ def _is_valid(beacon: Beacon) -> bool:
 class DiscoveredPeers:
     """The nodes from which beacons were received recently, up to `NODES_MAX` of them.
 
-    To prevent replays, a beacon must have a higher (boot counter, sequence) pair than its node's previous beacon. That
-    pair is kept even after the node expires, until the table is full.
+    To prevent replay attacks, a beacon must have a higher (boot counter, sequence) pair than the previous beacon from
+    the same node. An expired node's pair is remembered until its place in the table is needed.
     """
 
     def __init__(self, own_node_id: str, expire_ms: int) -> None:

@@ -125,7 +125,7 @@ class Multicast:
         return True
 
     def _leave(self, indexes: Iterable[int]) -> None:
-        """Leave the group on missing or broken interfaces, to free the socket's limited memberships."""
+        """Leave the multicast group on missing or broken interfaces, because memberships per socket are limited."""
         for index in indexes:
             joined = self._joined.pop(index, None)
             if joined is not None:

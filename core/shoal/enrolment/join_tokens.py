@@ -4,8 +4,8 @@ A token contains the certificate authority's fingerprint, which authenticates th
 authenticates the node. Only the secret's SHA-256 is stored. A used token stays valid for the same node and key, so that
 the node can retry after a lost response.
 
-Boards have no reliable clock, so a token's lifetime counts down while the signer runs. Each minute is deducted in
-advance, so a restart never extends the lifetime. A trusted wall clock can also expire the token.
+Boards have no reliable clock, so a token's lifetime counts down while the node that signs certificates is running. Each
+minute is deducted in advance, so a restart never extends the lifetime. A trusted wall clock can also expire the token.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TokenText(NamedTuple):
-    """The decoded contents of a token."""
+    """The decoded contents of a join token."""
 
     fingerprint: bytes
     secret: bytes
@@ -150,7 +150,7 @@ class JoinTokens:
         raise NotFound(f"no join token has the id {token_id!r}", token=token_id)
 
     def age(self, seconds: int, wall_us: int | None) -> None:
-        """Deduct time from each token's lifetime, and drop the expired ones."""
+        """Reduce each join token's remaining lifetime by `seconds`, and drop the expired tokens."""
         if not self.tokens():
             return  # avoid a write when there are no tokens
         with self._changing() as tokens:

@@ -22,7 +22,7 @@ from shoal.peers.frames import ControlMessage, Decoder, FrameError, encode, pack
 ENROLMENT_VERSION: Final = 1
 MESSAGE_BYTES_MAX: Final = 16 * 1024
 EXCHANGE_TIMEOUT_S: Final = 10.0
-"""The timeout for the whole exchange."""
+"""The timeout for a whole enrolment, in which a joining node requests and receives its certificate."""
 RETRYABLE: Final = "unavailable"
 """The `Denied.reason` which tells the applicant that it may retry."""
 _READ_BYTES: Final = 4096
@@ -31,9 +31,9 @@ T = TypeVar("T")
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
-    """The signer's opening message.
+    """The first message that the signing node sends to a node that wants to enrol.
 
-    `voucher` is the certificate authority's signature of the signer's TLS key hash and of `ca_pem` (see `offered`).
+    `voucher` is the certificate authority's signature over the signer's TLS key hash and `ca_pem` (see `offered`).
     """
 
     version: int

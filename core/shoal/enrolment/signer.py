@@ -31,7 +31,7 @@ from shoal.security.authority import CA_KEY_FILE, Authorities, load_authority
 from shoal.security.certificates import CertificateError, request_key_hash, sign, sign_statement
 
 AGE_S: Final = 60
-"""Every `AGE_S` seconds, this many seconds are deducted from the remaining lifetime of each join token."""
+"""The interval, in seconds, at which the remaining lifetime of each join token is counted down."""
 IN_FLIGHT_MAX: Final = 8
 IN_FLIGHT_PER_HOST_MAX: Final = 2
 FAILED_PER_HOST_MAX: Final = 5

@@ -35,7 +35,7 @@ class Card(Protocol):
 
 
 class CardFile:
-    """A card as a device node or an image file."""
+    """Reads and writes an SD card through its block device, or an image file of a card."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -63,7 +63,9 @@ def encode_record(value: msgspec.Struct, block: Block) -> bytes:
     text = msgspec.json.encode(value)
     record = _HEADER.pack(_MAGIC, len(text), zlib.crc32(text)) + text
     if len(record) > block.size:
-        raise ValueError(f"it takes {len(record):,} bytes, but the card has room for only {block.size:,}")
+        raise ValueError(
+            f"the record has {len(record):,} bytes, but its block on the card holds only {block.size:,}"
+        )
     return record.ljust(block.size, b"\0")
 
 

@@ -17,14 +17,14 @@ SIGNATURE_BYTES: Final = 65536
 LENGTH_BYTES: Final = 8
 SLOT_CLASSES: Final = ("boot", "rootfs")
 LEVEL_PREFIX: Final = "feature-level-"
-"""The prefix of the feature level, which is stored in the manifest's `build` field.
+"""The prefix before the feature level number in the RAUC manifest's `build` field.
 
-A `meta` section is not used, because RAUC 1.8 refuses to sign one.
+That field is used because RAUC 1.8 refuses to sign a manifest with a `meta` section.
 """
 PYTHON_PREFIX: Final = "Python "
 """The prefix of the firmware's version of Python, which is stored in the manifest's `description` field."""
 INTERFACES_PREFIX: Final = "interfaces "
-"""The prefix of the enabled interfaces, which follow in the same field after a comma."""
+"""The prefix of the list of enabled hardware interfaces, which is also stored in the manifest's `description` field."""
 
 # The path to the manifest in a CMS signature (RFC 5652). Each entry lists the DER tags of consecutive elements at one
 # level of nesting. The parser descends into the last of those elements.

@@ -21,7 +21,7 @@ from shoal.firmware.layout import MIB
 MAGIC: Final = b"shoal delta 1\n"
 HEADER: Final = struct.Struct(">32s32sIIIII")
 PATCH: Final = struct.Struct(">II")
-"""The header of each patch: the offset of the source bytes in the running images, and the patch's length."""
+"""The header of each patch: the offset of its source bytes in the running firmware's images, and its length."""
 SEGMENT_BYTES: Final = 8 * MIB
 WINDOW_BYTES: Final = 16 * MIB
 
@@ -30,7 +30,7 @@ _MISMATCH: Final = "it was made for another build than the one that is running, 
 
 
 class Header(NamedTuple):
-    """Describes the bundle that a delta produces, and gives the sizes of the base's boot and root images."""
+    """A delta's header. It describes the resulting bundle, and the sizes of the images that the delta applies to."""
 
     sha256: bytes
     salt: bytes

@@ -72,7 +72,7 @@ class Provisioning(msgspec.Struct, frozen=True):
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """The content of the `credentials` block. The board copies it to the data partition, then erases the block.
+    """The `credentials` block on the SD card. The board copies it to the data partition, then erases the block.
 
     If the block were kept, a revoked token or a replaced key would come back at the next start.
     """
@@ -82,12 +82,15 @@ class Credentials(msgspec.Struct, frozen=True):
 
 
 def broker_host(provisioning: Provisioning) -> str:
-    """Return the host of the board's MQTT broker. It is not localhost, because another board may run the input."""
+    """Return the address or host name of the board's MQTT broker.
+
+    This is never localhost, because the MQTT input that connects to the broker may run on another board.
+    """
     return provisioning.static.address.partition("/")[0] if provisioning.static else provisioning.node_id
 
 
 def broker_input_name(provisioning: Provisioning) -> str:
-    """Return the name of the input for the board's MQTT broker, cut to the length that such a name may have."""
+    """Return the name of the input connector for the board's MQTT broker, truncated to 64 characters."""
     return f"mqtt-{provisioning.node_id}"[:64]
 
 

@@ -51,10 +51,10 @@ _log = logging.getLogger(__name__)
 
 
 class Leader(Protocol):
-    """What the proxy has to know about the cluster."""
+    """Tells the proxy which node is the leader, and how to reach the members."""
 
     def where(self) -> tuple[str, str]:
-        """Return the leader's node id and peer address. Raises NoLeader if there is none, or it is this node."""
+        """Return the leader's node id and peer address. Raises NoLeader unless another node is the leader."""
 
     def address_of(self, node_id: str) -> str | None:
         """Return the peer address of a member, or None if the member cannot be reached."""
@@ -131,7 +131,7 @@ def new_session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
 
 
 class TlsSessions:
-    """Implements `Sessions` with the members' peer ports. No session is evicted, because a cluster has few members."""
+    """Keeps an HTTPS session to each member's peer port. Clusters are small, so sessions are never evicted."""
 
     def __init__(self, certificates: Certificates) -> None:
         self._certificates = certificates

@@ -82,7 +82,10 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
 )
 
 _READING: Final = frozenset({operations.health, operations.metrics, operations.openapi, operations.verify})
-"""Read-only handlers that take no `ReadQuery`. Like other reads, they are cancelled if the client disconnects."""
+"""Read-only handlers that have no `ReadQuery` parameter.
+
+Like all read handlers, they are cancelled if the client disconnects.
+"""
 _CACHED_PATHS: Final = 1024
 """How many paths are cached with their route and decoded ids. The cache is emptied when it is full."""
 _CACHED_CHARS: Final = 200
@@ -122,7 +125,7 @@ class Service:
         self.context.openapi = functools.cache(lambda: openapi.document(ROUTES, config.limits))
         self._router = Router(ROUTES)
         self._influx = influxdb.InfluxApi(self.context, now_ms)
-        # With allowed origins, every response needs CORS headers, which only `handle` adds.
+        # If CORS origins are configured, turn off the fast path (-1), because only `handle` adds the CORS headers.
         self._direct_bytes = (
             -1 if config.http.allowed_origins else min(_DIRECT_BYTES, config.limits.body_bytes)
         )
@@ -158,9 +161,10 @@ class Service:
         return self._complete(request, call, response)
 
     async def append_directly(self, message: RawRequestMessage, body: StreamReader) -> bytes | Handler:
-        """Return the encoded response to a usual append. Implements `Shortcut`.
+        """The fast path for a simple JSON append: store it, and return the encoded response. Implements `Shortcut`.
 
-        Any other request is left to `handle`, and so is an append that is refused before its body is read.
+        For any other request, return `handle`, the normal handler. The same applies to an append that is refused before
+        its body is read.
         """
         context, headers = self.context, message.headers
         path, _, raw_query = message.path.partition("?")
@@ -175,7 +179,7 @@ class Service:
             store = context.node.store(ids.get("store", DEFAULT_STORE))
             sent = negotiation.body_type(headers.get(hdrs.CONTENT_TYPE))
             wanted = negotiation.response_type(headers.get(hdrs.ACCEPT), route.offers)
-        except Exception:  # noqa: BLE001 - nothing has changed yet, so `handle` meets the same error and reports it
+        except Exception:  # noqa: BLE001 - nothing has changed yet; `handle` hits and reports the same error
             return self.handle
         if sent != JSON or wanted != JSON or (HISTORY in headers and headers[HISTORY] != store.history):
             return self.handle

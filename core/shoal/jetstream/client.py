@@ -1,4 +1,4 @@
-"""The client of nats-py, changed so that it checks each server first and never stops reconnecting."""
+"""A subclass of the nats-py client that checks each server before using it, and never stops reconnecting."""
 
 from __future__ import annotations
 
@@ -18,17 +18,20 @@ from shoal.jetstream.requirements import check_greeting
 
 
 class Refused(errors.Error):
-    """Carries a ConfigError through nats-py, which continues with the next server only after its own errors."""
+    """Wraps a ConfigError as a nats-py error, because nats-py tries the next server only after its own errors."""
 
     def __init__(self, reason: ConfigError) -> None:
         self.reason = reason
 
 
 class _Socket(TcpTransport):
-    """Closes at once. nats-py would wait forever after a failed TLS handshake, and for a frozen server."""
+    """A TCP transport that closes without waiting.
+
+    nats-py's own transport would wait forever after a failed TLS handshake, or if the server is frozen.
+    """
 
     def __bool__(self) -> bool:
-        return True  # Otherwise nats-py replaces it before the first connection.
+        return True  # nats-py replaces a falsy object before it first connects.
 
     async def connect_tls(self, *args: Any, **kwargs: Any) -> None:
         await super().connect_tls(*args, **kwargs)
@@ -37,7 +40,8 @@ class _Socket(TcpTransport):
         if not transport or not protocol:
             reason = self._io_reader and self._io_reader.exception()
             raise reason or ConnectionResetError("closed during the TLS handshake")
-        protocol.connection_made(transport)  # Otherwise asyncio logs a warning whenever the server closes.
+        # Without this call, asyncio logs a warning whenever the server closes the connection.
+        protocol.connection_made(transport)
 
     def close(self) -> None:
         if self._bare_io_writer is not None:
@@ -48,7 +52,7 @@ class _Socket(TcpTransport):
 
 
 class CheckingClient(Client):
-    """nats-py has no public hooks for these changes, so this class overrides private methods."""
+    """A NATS client with extra connection checks. It overrides private methods, as nats-py has no hooks."""
 
     def __init__(self, settings: NatsConfig) -> None:
         super().__init__()
@@ -74,13 +78,17 @@ class CheckingClient(Client):
     async def _connect_to_server(self, s: Srv) -> None:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
-            raise asyncio.CancelledError  # Python 3.11's `wait_for` can lose it, and nats-py would try forever.
+            # Python 3.11's `wait_for` can swallow a cancellation, and nats-py would then retry forever.
+            raise asyncio.CancelledError
         self._socket.close()  # nats-py leaves the socket of a failed handshake open.
         self.server = f"the NATS server {join_address(s.uri.hostname or '', s.uri.port or 0)}"
         await super()._connect_to_server(s)
 
     async def _process_err(self, err_msg: str) -> None:
-        """Report the server's error and reconnect. nats-py would close for good, as when credentials expire."""
+        """Report the server's error and reconnect.
+
+        nats-py would close the connection permanently, for example when credentials expire.
+        """
         error = errors.Error(err_msg.strip("'"))
         await self._error_cb(error)
         if "permissions violation" not in err_msg:
@@ -93,7 +101,8 @@ class CheckingClient(Client):
             except ConfigError as error:
                 raise Refused(error) from error
         if announced := info.get("connect_urls"):
-            # nats-py never forgets an address, and in Kubernetes each restart of a server leaves a dead one.
+            # Drop addresses that are no longer announced. nats-py keeps them all, and each Kubernetes pod restart adds
+            # one.
             pool = self._server_pool
             pool[:] = [
                 s for s in pool if not s.discovered or s is self._current_server or s.uri.netloc in announced
@@ -101,7 +110,7 @@ class CheckingClient(Client):
         await super()._process_info(info, initial_connection)
 
     async def _prepare_login(self, greeting: dict[str, Any]) -> None:
-        """Check the server before it gets credentials. Read the files each time, since they may have been renewed."""
+        """Check the server's greeting, then load the credentials. They are reread each time, in case of renewal."""
         settings, server = self._settings, self._current_server
         check_greeting(settings, self.server, (server and server.uri.hostname) or "", greeting)
         self.greeting = greeting

@@ -56,7 +56,10 @@ async def connect(config: Config, name: str, patience_s: float = PATIENCE_S) -> 
 
 
 class Connection:
-    """Reconnects until it is closed. While it is disconnected, `client.publish` raises and buffers nothing."""
+    """A NATS connection that reconnects until it is closed.
+
+    While it is disconnected, `client.publish` raises an error instead of buffering the message.
+    """
 
     def __init__(self, config: Config) -> None:
         self.config: Final = config
@@ -71,7 +74,7 @@ class Connection:
         self._logged: set[str] = set()
 
     async def open(self, name: str, patience_s: float) -> None:
-        """Make the first connection, as `connect` describes."""
+        """Connect to NATS for the first time. Raises Unavailable if that takes more than `patience_s` seconds."""
         settings = self.settings
         if settings.credentials_file is not None:
             await asyncio.to_thread(UserKey, settings.credentials_file)
@@ -80,7 +83,7 @@ class Connection:
             async with asyncio.timeout(patience_s):
                 await self.client.connect(
                     random.sample(settings.addresses, len(settings.addresses)),
-                    dont_randomize=True,  # The server that has just failed is then tried last.
+                    dont_randomize=True,  # After a disconnect, try the failed server last.
                     name=f"shoal {self.names.cluster_id} {name}",
                     inbox_prefix=self.names.inbox,
                     max_reconnect_attempts=-1,
@@ -106,12 +109,12 @@ class Connection:
         """Says why the node receives no messages: it is disconnected, or a subscription was denied."""
         if not self.client.is_connected:
             return self._disconnected()
-        # A denied subscription stays without effect until the next connection.
+        # Once NATS has denied a subscription, it stays denied until the client reconnects.
         return self._denied_subscription
 
     @property
     def denial(self) -> str | None:
-        """Says which message the node was recently not allowed to publish."""
+        """A description of a recent publish that NATS refused for lack of permission, or None."""
         return self._denial if self._denial and time.monotonic() < self._denied_s + _REMEMBER_S else None
 
     async def api(
@@ -128,7 +131,8 @@ class Connection:
             try:
                 message = await self.client.request(subject, body, timeout=timeout_s)
             except errors.Error as error:
-                if isinstance(error, TimeoutError):  # Without a leader, JetStream drops requests.
+                # JetStream drops requests while it has no leader, so back off and retry.
+                if isinstance(error, TimeoutError):
                     timeout_s = min(timeout_s * 2, 4.0)
                 if f'"{subject}"'.lower() in self._denial and self._denied_s >= began_s:
                     raise ConfigError("nats.credentials_file", self._denial) from None
@@ -193,7 +197,10 @@ class Connection:
 
 
 def _login(servers: tuple[str, ...]) -> dict[str, Any]:
-    """Take the password or token out of the URLs, so that it also serves for servers that NATS announces."""
+    """Return the password or token in the URLs as connection options.
+
+    As options, the credentials also apply to further servers that the NATS cluster announces.
+    """
     for url in map(urlsplit, servers):
         if url.password is not None:
             return {"user": unquote(url.username or ""), "password": unquote(url.password)}
@@ -203,7 +210,7 @@ def _login(servers: tuple[str, ...]) -> dict[str, Any]:
 
 
 def _refusal(server: str, error: Exception, text: str) -> ConfigError | None:
-    """Explain an error that trying again will not cure."""
+    """Return a ConfigError with advice if a connection error is permanent, or None if a retry may help."""
     if isinstance(error, Refused):
         return error.reason
     if isinstance(error, ssl.SSLCertVerificationError):

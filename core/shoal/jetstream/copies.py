@@ -1,6 +1,7 @@
-"""Keeps the log short. The leader stores copies of its databases in the bucket, and a new node starts from one.
+"""Compacts the JetStream log by storing copies of the leader's databases in a NATS bucket.
 
-A copy counts only once a record in the log names it. Every step may be interrupted, and two nodes may copy at once:
+A new node starts from such a copy. A copy is valid only once a record in the log names it. These rules keep copying
+safe, even if it is interrupted or two nodes copy at once:
 
 - Each copy has a new folder, so nothing is ever overwritten.
 - A copy is verified and read back before it is recorded.
@@ -45,14 +46,14 @@ from shoal.storage.transfer.install import Install, complete, empty, write_inten
 POLL_S: Final = 5.0
 RETRY_S: Final = 30.0
 PAUSE_FACTOR: Final = 4
-"""After a copy, the leader pauses this many times as long as the copy took."""
+"""After copying the databases to NATS, the leader pauses for the copy's duration times this factor."""
 _FOLDER: Final = re.compile(r"([0-9]+)-[0-9a-f]{16}")
 
 _log = logging.getLogger("shoal.jetstream")
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """The record of a copy in the log. `files` has the order of `file_names`."""
+    """The log record that describes a database copy in NATS. `files` is in the same order as `file_names`."""
 
     folder: str
     state: TransferState
@@ -70,7 +71,7 @@ class Copy(msgspec.Struct, frozen=True):
 
 
 async def recorded_copies(connection: Connection) -> list[Copy]:
-    """Return the copies that the log names, the latest first. Raises Unavailable, StorageError."""
+    """Return the database copies that the JetStream log lists, newest first. Raises Unavailable, StorageError."""
     names, sequence, copies = connection.names, 0, []
     while found := await get_message(connection, names.stream, sequence + 1, f"{names.log}.copy"):
         sequence, record = found[0], decode(found[1])
@@ -99,15 +100,16 @@ async def upload(
 
 
 def is_obsolete(folder: str, kept: Sequence[Copy], through: int) -> bool:
-    """Whether `folder` holds a copy that is not `kept`, and that includes no entry after `through`."""
+    """Whether `folder` holds a database copy that is not in `kept` and ends at or before log index `through`."""
     found = _FOLDER.fullmatch(folder)
     return found is not None and int(found[1]) <= through and all(copy.folder != folder for copy in kept)
 
 
 def is_due(grown_bytes: int, copy_bytes: int, after_bytes: int, *, idle: bool) -> bool:
-    """Whether the log has grown enough since the latest copy, whose size is `copy_bytes`, to make another.
+    """Whether the log has grown enough to justify storing a new copy of the databases in NATS.
 
-    Large databases are copied less often. An idle cluster copies sooner, so that a new node has little to replay.
+    `copy_bytes` is the size of the latest copy. Large databases are copied less often. An idle cluster copies sooner,
+    so that a new node has little to replay.
     """
     return grown_bytes * (16 if idle else 1) >= max(after_bytes, copy_bytes // 8)
 
@@ -123,7 +125,10 @@ async def copy_thread(dependencies: Dependencies) -> AsyncIterator[Worker]:
 
 
 class Copies:
-    """Makes copies while this node is the leader. `record` appends a copy's record to the log."""
+    """Copies the databases to NATS while this node is the leader, so that old log entries can be purged.
+
+    `record` appends a log entry that describes a finished copy.
+    """
 
     def __init__(
         self, node: Node, connection: Connection, record: Callable[[bytes], Awaitable[object]]
@@ -135,13 +140,13 @@ class Copies:
         self._making = asyncio.Lock()
         self._polled_index = -1
         self.problems: list[str] = []
-        """Why the last attempt failed, for the node's health."""
+        """Why the last attempt to copy the databases failed. Shown in the node's health report."""
 
     async def run(self) -> None:
-        """Make a copy whenever one is due, until cancelled. Cancel and await this before closing the node."""
+        """Copy the databases to NATS whenever a copy is due. Cancel and await this task before closing the node."""
         loop = asyncio.get_running_loop()
         async with self._making:
-            await run_job(self._node.helper, self._clear)  # a killed node leaves its temporary copy behind
+            await run_job(self._node.helper, self._clear)  # Remove any temporary copy left by a crash.
         while True:
             await asyncio.sleep(POLL_S)
             began = loop.time()
@@ -150,21 +155,24 @@ class Copies:
                     await self.poll()
                 self.problems = []
             except NoLeader:
-                self.problems = []  # the next leader makes the copy
+                self.problems = []  # not a problem: the next leader will copy the databases
             except (ShoalError, OSError, apsw.Error) as error:
                 self.problems = [f"the log keeps growing, because copying the databases failed: {error}"]
                 _log.warning("%s", self.problems[0])
             await asyncio.sleep(max(PAUSE_FACTOR * (loop.time() - began), RETRY_S if self.problems else 0))
 
     async def poll(self) -> None:
-        """Make a copy if one is due or the latest is gone. Otherwise finish an interrupted purge. Raises as `make`."""
+        """Copy the databases to NATS if a copy is due or the latest one was deleted.
+
+        Otherwise, finish any interrupted purge of the log. Raises the same errors as `make`.
+        """
         node, connection = self._node, self._connection
         objects, index = Objects(connection, node.helper), node.consensus.commit_index
         idle, self._polled_index = index == self._polled_index, index
         copies = await recorded_copies(connection)
         log = (await connection.api(f"STREAM.INFO.{connection.names.stream}"))["state"]
         copied, size = (copies[0].index, copies[0].size) if copies else (0, 0)
-        # The record of the copy does not count.
+        # Estimate the log's growth since the last database copy. Subtract 1 for the entry that records that copy.
         grown = log["bytes"] * (index - copied - 1) // max(log["messages"], 1)
         if is_due(grown, size, node.config.nats.copy_after_bytes, idle=idle):
             await self.make()
@@ -175,9 +183,10 @@ class Copies:
             await self._keep_only(copies[:2], objects)
 
     async def make(self) -> Copy:
-        """Make and record a copy, and then remove the entries and copies that are no longer needed.
+        """Store a copy of the databases in NATS, then remove the log entries and copies that are no longer needed.
 
-        Raises NoLeader, Unavailable, DiskFull, DatabaseCorrupt or TransferRefused. The recorded copies stay usable.
+        Raises NoLeader, Unavailable, DiskFull, DatabaseCorrupt or TransferRefused. Earlier copies stay usable after an
+        error.
         """
         node = self._node
         async with self._making, copy_thread(node.dependencies) as worker:
@@ -201,25 +210,29 @@ class Copies:
         await run_job(worker, self._clear)
         await run_job(worker, partial(self._directory.mkdir, 0o700))
         await uninterrupted(self._node.hold(files.pin))
-        # A later leader's copies include its claim, so they are newer than a state that was pinned while leading.
+        # Check leadership after pinning the state. This ensures that a later leader's database copies are newer than
+        # this one.
         if not self._node.leads:
             raise NoLeader("only the leader makes copies of the databases")
         await run_job(worker, partial(files.write, self._directory, self._spare_bytes))
 
     async def _keep_only(self, copies: Sequence[Copy], objects: Objects) -> None:
-        """Remove the entries and objects that the latest copy and the previous one, if any, do not need."""
+        """Delete the log entries and objects in NATS that are not needed by `copies`.
+
+        `copies` has the latest database copy, followed by the previous one if there is one.
+        """
         await objects.delete(partial(is_obsolete, kept=copies, through=copies[0].index))
         if copies[1:]:
             await self.purge_below(min(copy.index for copy in copies))
 
     async def purge_below(self, index: int) -> None:
         """Remove the entries below `index` from the log. Raises Unavailable if this node has not applied that entry."""
-        # NATS would accept a number beyond the end of the log, delete everything, and skip the numbers in between.
+        # Given a sequence beyond the end of the log, NATS would delete everything and continue numbering from there.
         if index > self._node.engine.applied_index:
             raise Unavailable(
                 f"the log cannot be purged below entry {index}, which this node has not applied"
             )
-        if index > 1:  # NATS takes 0 to mean all messages, and some versions did the same with 1
+        if index > 1:  # a purge below 0 deletes all messages, as does a purge below 1 in some NATS versions
             await self._connection.api(f"STREAM.PURGE.{self._connection.names.stream}", {"seq": index})
 
     def _spare_bytes(self) -> int:
@@ -234,9 +247,10 @@ class Copies:
 async def prepare(
     config: Config, dependencies: Dependencies, connection: Connection, log: StreamState
 ) -> None:
-    """Install the latest usable copy if the node's cache is empty, or if the log has lost the cache's next entry.
+    """Download and install the latest usable database copy from NATS, if this node needs one.
 
-    The node must be closed. Raises Unavailable (try again), DiskFull, and the errors of `Node.open`.
+    It needs one if it has no entries yet, or if its next entry was purged from the log. The node must be closed. Raises
+    Unavailable (try again), DiskFull, and the errors of `Node.open`.
     """
     copies = [copy for copy in await recorded_copies(connection) if copy.index + 1 >= log.first_seq]
     if not copies and log.first_seq <= 1:
@@ -268,7 +282,7 @@ async def prepare(
 
 
 class _Cache:
-    """The data directory of a closed node. Its databases stay unchanged until a complete copy replaces them."""
+    """Replaces the databases of a closed node with a copy from NATS, but only once that copy is complete."""
 
     def __init__(self, config: Config, dependencies: Dependencies) -> None:
         self._config = config
@@ -279,7 +293,7 @@ class _Cache:
         self.close = self._opened.close
 
     def open(self) -> int:
-        """Lock and recover the directory, and return the index of its last entry."""
+        """Lock and recover the data directory, and return the index of the last entry in its journal."""
         config, places = self._config, self._places
         for directory in (config.data_dir, *(other.parent for other in places.other_directories)):
             self._opened.callback(Lock(directory, self._files).close)
@@ -295,7 +309,7 @@ class _Cache:
         return opened.journal.last_index
 
     async def fill(self, copy: Copy, objects: Objects, worker: Worker) -> None:
-        """Download the copy beside the present databases, and then switch to it."""
+        """Download the database copy from NATS into new directories, and then switch to the new files."""
         require_supported(copy.state.configuration.feature_level)
         files, places = self._files, self._places
         directories = [places.of_store(self._next, store.name) for store in copy.state.stores]

@@ -46,7 +46,10 @@ from shoal.store.common.ports import Proposed, Superseded
 
 TICK_S: Final = 0.05
 TURNS_BEFORE_BARRIER: Final = 3
-"""How many event loop iterations reads wait for an entry, which confirms them as well as a barrier does."""
+"""How many event loop iterations a read waits for a write before a barrier message is published for it.
+
+A successful write confirms leadership too, which saves the barrier.
+"""
 FULL_TRANSFER_INTERVAL_MS: Final = 30_000
 PART_BYTES: Final = 1024 * 1024
 _HEADER_BYTES: Final = 512
@@ -77,7 +80,8 @@ class _ApiError(msgspec.Struct):
             return "sequence"
         if self.err_code == _SERVER_FULL:
             return "server full" if replicated else "full"
-        # Only these are known to be checked before other servers get the message.
+        # NATS is known to check these limits before it replicates a message, so the message was not stored. After any
+        # other error, the outcome is unknown.
         over_limit = self.err_code in _STORAGE_LIMIT or "maximum bytes exceeded" in self.description
         return "full" if over_limit else "unknown"
 
@@ -130,7 +134,7 @@ class JetStreamDriver:
 
     @classmethod
     async def open(cls, connection: Connection, state: StreamState, resources: Resources) -> JetStreamDriver:
-        """Check that the stream continues the node's journal, and subscribe. Raises LogLost, Unavailable."""
+        """Check that the NATS stream continues where the journal ends, and subscribe. Raises LogLost, Unavailable."""
         journal, dependencies = resources.opened.journal, resources.dependencies
         data_dir, worker = resources.config.data_dir, resources.journal_worker
 
@@ -191,12 +195,12 @@ class JetStreamDriver:
 
     @property
     def serves(self) -> bool:
-        """Whether this node holds the latest claim, and accepts proposals."""
+        """Whether this node made the latest leadership claim in the log, and accepts proposals."""
         return self._running and self._log.serves
 
     @property
     def has_lease(self) -> bool:
-        """Whether this node can be sure, by its clock, that it has every acknowledged entry."""
+        """Whether this node holds an unexpired lease, which guarantees that it has every acknowledged entry."""
         return self._running and self._log.has_lease(self._now_ms())
 
     @property
@@ -206,12 +210,12 @@ class JetStreamDriver:
 
     @property
     def term(self) -> int:
-        """The term of the latest claim that this node has read."""
+        """The term of the latest leadership claim that this node has read from the log."""
         return self._log.replay.term
 
     @property
     def commit_index(self) -> int:
-        """The index of the last entry that was delivered. JetStream has made it durable for every node."""
+        """The index of the last entry received from JetStream. That entry is already durable in JetStream."""
         return self._log.replay.index
 
     durable_index = replicated_index = commit_index
@@ -222,10 +226,11 @@ class JetStreamDriver:
         return self._log.known
 
     def why_unavailable(self) -> Unavailable | None:
-        """Return what keeps this node from using the stream, if anything is known to."""
+        """Return an error that says why this node cannot use the NATS stream, or None if no problem is known."""
         problem = self._connection.problem or self._watch.problem or self._log.refusal
         if problem is not None and self._server_full is not None:
-            # A full server stops leading the stream, so later errors no longer name the cause.
+            # A NATS server that is out of space stops leading the stream, and its later errors do not mention the
+            # space.
             sequence, reason = self._server_full
             if sequence == self._log.replay.sequence:
                 problem = f"{problem}. Before that, {reason}" if problem not in reason else reason
@@ -240,7 +245,7 @@ class JetStreamDriver:
 
     # -- appending -------------------------------------------------------------------------------
 
-    def propose(self, payload: bytes, done: Done, *, use_reserve: bool = False) -> None:  # noqa: ARG002 - a port
+    def propose(self, payload: bytes, done: Done, *, use_reserve: bool = False) -> None:  # noqa: ARG002 - Consensus API
         """Propose one entry, and call `done` with the outcome."""
         if self.serves:
             self._step(self._log.propose, RecordKind.ENTRY, payload, done)
@@ -253,11 +258,11 @@ class JetStreamDriver:
         return await self._commit(partial(self._log.propose, RecordKind.CONFIGURATION, data))
 
     async def record_copy(self, payload: bytes) -> int:
-        """Commit the description of a copy of the databases, and return its index. Raises NoLeader, DiskFull."""
+        """Commit a log entry that describes a database copy, and return its index. Raises NoLeader, DiskFull."""
         try:
             return await self._commit(partial(self._log.propose, RecordKind.COPY, payload))
         except Superseded:
-            raise NoLeader("leadership has changed, and the copy was not recorded") from None
+            raise NoLeader("the leader changed, so the database copy was not recorded in the log") from None
 
     async def resign(self, timeout_s: float, successor: str | None = None) -> None:
         """End this node's term, if it leads, so that `successor` or any other node takes over without a delay."""
@@ -327,7 +332,7 @@ class JetStreamDriver:
     def _on_fetched(self, message: Msg, now_ms: int) -> None:
         if _sequence(message):
             self._on_stored(message, now_ms)
-        elif message.subject.endswith(f".{self._fetching}"):  # a status ends the response
+        elif message.subject.endswith(f".{self._fetching}"):  # a NATS status message ends the fetch
             self._log.fetched(now_ms, more=self._log.replay.sequence >= self._fetching)
 
     def _on_heartbeat(self, message: Msg, now_ms: int) -> None:
@@ -414,7 +419,7 @@ class JetStreamDriver:
             return
         try:
             change(*arguments, self._now_ms())
-            # While actions are being performed, the outer call continues with the new ones, in order.
+            # If this call is nested inside `_perform_all`, that outer call performs the new actions in order.
             if not self._performing:
                 self._perform_all()
         except Exception as error:  # noqa: BLE001 - nats-py would log the error and continue
@@ -431,7 +436,7 @@ class JetStreamDriver:
         seen = (self._log.leader, self.term, self.configuration)
         if seen != self._seen:
             self._seen = seen
-            for task in self._asking:  # a leader that has stopped never responds
+            for task in self._asking:  # cancel requests to the old leader, which may never respond
                 task.cancel()
             self.changed()
 
@@ -471,10 +476,11 @@ class JetStreamDriver:
             self._step(self._log.refused, record.id, "undelivered", f"an entry could not be sent: {error}")
 
     async def _check_after_reconnect(self) -> None:
-        """Make sure that the stream was not replaced while the node was disconnected. Raises LogLost, Unavailable.
+        """Check that the stream was not replaced while the node was disconnected. Raises LogLost, Unavailable.
 
-        NATS compares only the sequence, so a new stream of the same length would accept the node's next message. A
-        connected node sees the new stream's messages, and stops by itself.
+        When a message is published, NATS checks only the expected sequence number. A new stream of the same length
+        would therefore accept it. A node that stays connected needs no check, because it sees the new stream's messages
+        and stops.
         """
         while (reconnects := self._client.stats["reconnects"]) != self._checked_reconnects:
             if not await self._watch.check(self._log.replay) and self._watch.problem is not None:
@@ -482,7 +488,7 @@ class JetStreamDriver:
             self._checked_reconnects = reconnects
 
     async def _send(self, subject: str, body: bytes, reply: str = "") -> None:
-        with suppress(errors.Error):  # NATS may lose any of these messages, so each is repeated if necessary
+        with suppress(errors.Error):  # same as a lost message: the caller resends if necessary
             await self._client.publish(subject, body, reply)
 
     def _fail(self, error: BaseException) -> None:
@@ -496,7 +502,7 @@ def _sequence(message: Msg) -> int:
 
 
 def _last_entry(journal: Log) -> Entry | None:
-    """Return the journal's last entry, or None if it has none, as after a copy was installed. Blocks."""
+    """Return the journal's last entry, or None if it is empty (as after installing a database copy). Blocks."""
     for found in journal.read(max(journal.last_index, journal.first_index) - 1):
         return Entry(found.index, found.term, found.kind, found.payload)
     return None

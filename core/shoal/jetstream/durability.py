@@ -29,7 +29,10 @@ _STATUS_BYTES: Final = 1024 * 1024
 
 
 class ServerChecks:
-    """Refuses unsafe servers and streams at the start. Later changes become warnings, and the node keeps serving."""
+    """Checks that the settings of the NATS servers and streams are safe.
+
+    An unsafe setting prevents startup. If one appears later, the node logs a warning and keeps serving.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -37,7 +40,7 @@ class ServerChecks:
 
     @property
     def warnings(self) -> list[str]:
-        """The present problems, each as an observation and a remedy. This includes those of the connection."""
+        """Return the current problems with the NATS servers and the connection. Each text includes a remedy."""
         return [*filter(None, [self._connection.problem, self._connection.denial]), *self._found]
 
     async def start(self) -> None:
@@ -48,7 +51,8 @@ class ServerChecks:
         """Repeat the checks until the task is cancelled, since servers and streams can be reconfigured."""
         while True:
             await asyncio.sleep(interval_s)
-            if self._connection.problem:  # Only a new connection repeats a subscription that was denied.
+            # Reconnect, because a NATS subscription that was denied is retried only on a new connection.
+            if self._connection.problem:
                 await self._connection.client.force_reconnect()
             try:
                 await check_streams(self._connection)
@@ -66,7 +70,10 @@ class ServerChecks:
 
 
 async def check_servers(connection: Connection) -> list[str]:
-    """Return a warning if syncing is neither seen nor declared. Raises ConfigError for an unsafe server."""
+    """Check that the NATS servers sync each message to disk. Raises ConfigError for an unsafe server.
+
+    Return a warning if a server's setting cannot be read and the user has not declared it in the configuration.
+    """
     settings = connection.settings
     async with asyncio.TaskGroup() as group:
         greetings = {url: group.create_task(_greeting(url)) for url in connection.client.servers}
@@ -95,7 +102,7 @@ async def check_servers(connection: Connection) -> list[str]:
 
 
 async def _holders(connection: Connection) -> set[str]:
-    """The names of the servers that store the log or the copies."""
+    """The names of the NATS servers that store the log or the database copies."""
     names, holders = connection.names, set()
     for stream in (names.stream, names.bucket_stream):
         cluster = (await connection.api(f"STREAM.INFO.{stream}")).get("cluster", {})
@@ -104,7 +111,10 @@ async def _holders(connection: Connection) -> set[str]:
 
 
 async def _greeting(url: ParseResult) -> Document | None:
-    """Read a server's INFO message. A server that is down now is checked when the node connects to it."""
+    """Read a NATS server's INFO message, or return None on failure.
+
+    A server that is down now is checked later, when the node connects to it.
+    """
     with contextlib.suppress(OSError, ValueError):
         async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(url.hostname, url.port)

@@ -1,4 +1,4 @@
-"""Carries forwarded commands and their refusals through tunnels."""
+"""Carries forwarded commands to the leader, and the leader's refusals back, through tunnels over NATS."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ _log: Final = logging.getLogger("shoal.jetstream")
 
 
 class CommandSender:
-    """Implements shoal.consensus.ports.Peers. `broke` is called when messages may have been lost."""
+    """Forwards commands through NATS tunnels. Implements shoal.consensus.ports.Peers.
+
+    The callback `broke` is called when a tunnel closes, because messages may then have been lost.
+    """
 
     def __init__(self, node_id: str, peers: Peers, broke: Callable[[], None]) -> None:
         self._node_id = node_id
@@ -30,7 +33,7 @@ class CommandSender:
         self._broke = broke
         self._tunnels: dict[str, Tunnel] = {}
 
-    def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:  # noqa: ARG002 - a port
+    def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:  # noqa: ARG002 - required by the interface
         """Send without waiting. Returns False if the value was dropped."""
         address = self._peers.address_of(node_id)
         if address is None:

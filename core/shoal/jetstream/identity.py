@@ -1,7 +1,8 @@
-"""Makes sure that the stream still holds the log from which this node's data directory was filled.
+"""Checks that the JetStream stream still holds the log that this node has applied so far.
 
-A recreated stream has a new creation time. NATS sometimes changes the creation time of an intact stream too, so the
-node then looks for the last message that it has read, and stops unless it finds that message.
+A different creation time suggests that the stream was deleted and recreated. However, NATS sometimes changes the
+creation time of an intact stream. So the node then looks for the last message that it read, and stops if that message
+is missing.
 """
 
 from __future__ import annotations
@@ -22,18 +23,22 @@ from shoal.jetstream.streams import StreamState, ensure_streams, get_message, st
 from shoal.raft.messages import Entry
 
 STREAM_FILE: Final = "STREAM"
-"""The file in the data directory that holds the creation time of the stream."""
+"""The file in the data directory that holds the creation time of the NATS stream."""
 CHECK_S: Final = 1.0
 MISSING_MS: Final = 30_000
-"""How long entries must be missing before the node believes it. A server that was just deposed may lack some."""
+"""How long entries must be missing from the stream before they count as lost.
+
+A NATS server that has just lost the stream's leadership may respond without the latest entries.
+"""
 
 _log = logging.getLogger("shoal.jetstream")
 
 
 async def open_stream(config: Config, connection: Connection) -> StreamState:
-    """Check the stream, and create it unless the data directory was filled from one. Raises LogLost, ConfigError.
+    """Check the JetStream stream, and create it only if this node has never used one.
 
-    If the stream may have been recreated, no entry is reported as purged, so that no copy replaces the node's data.
+    If the stream may have been recreated, the result has `first_seq` 0. This keeps the node from replacing its data
+    with a database copy from NATS. Raises LogLost, ConfigError.
     """
     created = await remembered(config.data_dir)
     try:
@@ -44,7 +49,7 @@ async def open_stream(config: Config, connection: Connection) -> StreamState:
 
 
 async def remembered(data_dir: Path) -> str | None:
-    """Return the creation time of the stream that the data directory was filled from, if any."""
+    """Return the recorded creation time of the NATS stream that this data directory caches, or None."""
     try:
         return await asyncio.to_thread((data_dir / STREAM_FILE).read_text, errors="replace")
     except FileNotFoundError:
@@ -52,7 +57,10 @@ async def remembered(data_dir: Path) -> str | None:
 
 
 class StreamWatch:
-    """Notices that the stream was deleted, recreated or shortened. `remember` stores a new creation time."""
+    """Detects that the JetStream stream was deleted, recreated or truncated.
+
+    `remember` is called to save the stream's creation time when that changes.
+    """
 
     def __init__(
         self,
@@ -70,7 +78,7 @@ class StreamWatch:
         self.replicas = 0
         """How many servers stored the stream at the latest check."""
         self.problem: str | None = None
-        """What the latest check found wrong."""
+        """The problem that the latest check of the NATS stream found, or None."""
 
     async def resume(self, replay: Replay, entry: Entry | None) -> Record | None:
         """Compare the journal's last entry with the stream, and return its record unless it was purged.
@@ -88,9 +96,10 @@ class StreamWatch:
             await asyncio.sleep(CHECK_S)
 
     async def check(self, replay: Replay) -> int:
-        """Check that the stream has what `replay` has read, and return its first sequence, or 0 if in doubt.
+        """Check that the NATS stream still extends as far as `replay` has read.
 
-        Raises LogLost, and Unavailable if NATS cannot tell.
+        Return the stream's first sequence number, or 0 if the stream or its latest entries seem to be missing. Raises
+        LogLost. Raises Unavailable if NATS cannot respond.
         """
         then = Replay(replay.sequence, replay.term)
         then.last_id = replay.last_id
@@ -99,7 +108,8 @@ class StreamWatch:
             self.replicas = state.replicas
             if state.created != self._created:
                 await self._adopt(state.created, then)
-            # Any server may report the state, even without a quorum. Only the stream's leader returns messages.
+            # The reported state may be stale, because any NATS server can send it. Confirm by fetching the message,
+            # which only the stream's leader can return.
             if then.sequence > state.last_seq and await self._message(then.sequence) is None:
                 self._missing(
                     f"the stream ends at entry {state.last_seq}, but this node has {then.sequence} entries"
@@ -118,7 +128,7 @@ class StreamWatch:
         return state.first_seq
 
     async def _find_hole(self, wanted: int, state: StreamState) -> str | None:
-        """Explain why the node makes no progress, if its next entry is missing in the middle of the stream."""
+        """Return a message if this node is stuck because the stream lacks entry `wanted`, otherwise None."""
         stuck, self._wanted = wanted == self._wanted, wanted
         if (
             not stuck

@@ -1,8 +1,10 @@
-"""Decides what a node publishes, who leads, and when reads may proceed. There is no I/O here, and time is an argument.
+"""The logic of a log in JetStream: what a node publishes, which node leads, and when reads may proceed.
 
-A node publishes one message at a time, which NATS stores only directly after the last message that the node has read.
-The message that stands in that place decides the outcome. Until the node has read it, the node publishes the same bytes
-again, because neither a timeout nor a refusal proves that an earlier attempt was not stored.
+This module does no I/O, and the time is passed in.
+
+A node publishes one message at a time. NATS stores the message only if it directly follows the last one that the node
+has read. The node learns the outcome by reading what was stored at that sequence. Until then it resends the same bytes,
+because an earlier attempt may have been stored despite a timeout or a refusal.
 """
 
 from __future__ import annotations
@@ -24,11 +26,11 @@ HEARTBEAT_MS: Final = 250
 SILENCE_MS: Final = 1_000
 """How long a node waits after the leader's last heartbeat or entry before it claims the next term."""
 SPREAD_MS: Final = 300
-"""The longest random addition to `SILENCE_MS`, so that nodes seldom claim at the same time."""
+"""The maximum random delay added to `SILENCE_MS`, so that two nodes seldom claim a term at once."""
 LEASE_MS: Final = 600
-"""How long after it began to publish a stored message the leader knows that no other node leads."""
+"""The leader's lease: no other node can lead for this long after the leader starts a publish that succeeds."""
 CUT_OFF_MS: Final = 3_000
-"""A leader steps down if NATS has not returned its own heartbeats for this long."""
+"""A leader steps down if, for this long, it has received none of its own heartbeats back from NATS."""
 STALLED_MS: Final = 10_000
 """A leader steps down if it cannot append for this long. NATS elects a leader for the stream in less time."""
 READ_MS: Final = 2_000
@@ -40,14 +42,16 @@ _SLOWEST_BYTES_PER_MS: Final = 500
 
 Done = Callable[[Proposed | BaseException], None]
 Refusal = Literal["undelivered", "sequence", "full", "server full", "unknown"]
-"""Why an attempt failed: it reached no server, the stream ends elsewhere, or the stream is full.
+"""Why an attempt to publish a message to the NATS stream failed.
 
-After the last two, the message may still be stored. "server full" concerns one of several servers.
+"undelivered" means that no server received it, and "sequence" that the stream's last sequence was not the expected one.
+"full" means that the stream is full, and "server full" that one of its replicas is. After "server full" or "unknown",
+the message may still be stored.
 """
 
 
 class Publish(msgspec.Struct, frozen=True, gc=False):
-    """Publish `record`, to be stored directly after the sequence `expected`."""
+    """Publish `record` to JetStream, on condition that the last stored sequence number is `expected`."""
 
     record: Record
     expected: int
@@ -74,14 +78,17 @@ class Committed(msgspec.Struct, frozen=True, gc=False):
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
-    """Call `done` with `result`. A `Proposed` comes directly before the `Committed` that holds its entry."""
+    """An action: call `done` with `result`.
+
+    If `result` is a `Proposed`, the next action is the `Committed` that holds the proposed entry.
+    """
 
     done: Done
     result: Proposed | BaseException
 
 
 class ReadIndex(msgspec.Struct, frozen=True, gc=False):
-    """Call `done` with the index that a read must wait for, or with -1 if this node cannot tell."""
+    """An action: call `done` with the index that a read must wait for, or with -1 if that index is unknown."""
 
     done: Callable[[int], None]
     index: int
@@ -106,7 +113,10 @@ _BARRIER: Final = _Proposal(RecordKind.BARRIER, b"")
 
 
 class _Write(msgspec.Struct, gc=False):
-    """The message in flight. `reads` were requested before it was first published, so storing it confirms them."""
+    """The message that is being published to NATS.
+
+    `reads` were requested before the message was first published, so they are confirmed once NATS stores it.
+    """
 
     proposal: _Proposal
     record: Record
@@ -114,7 +124,7 @@ class _Write(msgspec.Struct, gc=False):
     began_ms: int
     reads: list[_Read]
     open_attempts: int = 0
-    """How many attempts may have been stored, or may yet be."""
+    """The number of publish attempts whose outcome is unknown: JetStream may have stored them, or still may."""
     resend_ms: int = 0
 
 
@@ -124,16 +134,19 @@ class JetStreamLog:
     def __init__(
         self, node_id: str, replay: Replay, last: Record | None, random: Random, now_ms: int
     ) -> None:
-        """Continue `replay`. `last` is the record that it has read last, if the stream still has it."""
+        """Continue reading the log where `replay` stopped.
+
+        `last` is the last record that `replay` read, or None if the NATS stream no longer has that record.
+        """
         self.node_id = node_id
         self.replay = replay
         self.actions: deque[Action] = deque()
         self.part_bytes = 1024 * 1024
         self.serves = False
         self.known = replay.sequence
-        """The highest sequence that the stream is known to have reached."""
+        """The highest sequence number that the JetStream stream is known to have reached."""
         self.refusal: str | None = None
-        """Why NATS refused this node's latest message, until the next message is stored."""
+        """The reason why NATS refused this node's latest message. It is reset to None once a message is stored."""
         self._random = random
         self._queue: deque[_Proposal] = deque()
         self._write: _Write | None = None
@@ -165,9 +178,10 @@ class JetStreamLog:
         return beat.term == self.replay.term != self._released_term
 
     def has_lease(self, now_ms: int) -> bool:
-        """Whether this node has every entry that any node may have acknowledged.
+        """Whether this node is certain to have every entry that any node has acknowledged.
 
-        That is not so while a message is in flight, because a follower may read the message first.
+        Returns false while this node is publishing a message, because a follower may receive that message from NATS
+        first.
         """
         return self.serves and self._write is None and now_ms < self._lease_ms
 
@@ -178,11 +192,12 @@ class JetStreamLog:
         self._heartbeat = beat
         self.known = max(self.known, beat.sequence)
         if self._is_current(beat):
-            self.refusal = self.refusal if self.serves else None  # a refused claim no longer matters
+            # There is a leader, so forget why this node's bid to lead was refused.
+            self.refusal = self.refusal if self.serves else None
             self._leader_contact_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
 
     def release(self, successor: str | None, done: Done, now_ms: int) -> None:
-        """End the own term, so that `successor` or any other node can claim the next one without waiting."""
+        """End this node's term as leader, so that `successor` or any other node can take over without waiting."""
         self.propose(RecordKind.RELEASE, (successor or "").encode(), done, now_ms)
         self.serves = False
 
@@ -190,7 +205,7 @@ class JetStreamLog:
         return now_ms + SILENCE_MS + self._random.randrange(SPREAD_MS)
 
     def _step_down(self) -> None:
-        """Stop leading for the rest of the term. A message in flight still gets its outcome."""
+        """Stop leading for the rest of the term. The outcome of a publish in flight is still reported."""
         self.serves = False
         self._supersede_queued()
         self._complete_reads(self._reads, -1)
@@ -202,9 +217,13 @@ class JetStreamLog:
     # -- time ------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int, *, listening: bool) -> None:
-        """Do what is due. `listening` is false while the node is disconnected or has no room for entries."""
+        """Handle timeouts, heartbeats, elections and resends.
+
+        `listening` is false while the node is disconnected or has no room for more entries.
+        """
         if not listening or now_ms - self._ticked_ms > 2 * HEARTBEAT_MS:
-            # The silence may be this node's own fault, so a living leader gets time for another heartbeat.
+            # This node was paused or not listening, so it may have missed heartbeats. Wait for the next one before
+            # claiming leadership.
             self._claim_ms = max(self._claim_ms, now_ms + 2 * HEARTBEAT_MS)
         self._ticked_ms = now_ms
         write = self._write
@@ -294,9 +313,11 @@ class JetStreamLog:
         if why == "sequence":
             self._must_fetch = True
             self._fetch(now_ms)
-        elif why == "server full":  # appends would queue behind this message, and time out without a cause
+        elif why == "server full":
+            # Step down, or appends would queue behind this message and time out with no explanation.
             self._step_down()
-        elif not write.open_attempts and write.record.kind != RecordKind.CLAIM:  # it can never be stored
+        elif not write.open_attempts and write.record.kind != RecordKind.CLAIM:
+            # NATS has refused every attempt, so the message cannot be stored later.
             if why == "full":
                 self._withdraw(write, DiskFull(f"{reason}: give JetStream more storage"), now_ms)
             elif not self.serves:
@@ -315,7 +336,7 @@ class JetStreamLog:
     # -- following -------------------------------------------------------------------------------
 
     def received(self, sequence: int, record: Record | None, now_ms: int) -> None:
-        """Handle a stored message, which may arrive late, early or twice. Raises LogLost."""
+        """Handle a message from the JetStream stream. It may arrive late, early or twice. Raises LogLost."""
         replay = self.replay
         self.known = max(self.known, sequence)
         if sequence == replay.sequence:
@@ -326,7 +347,7 @@ class JetStreamLog:
         entries = replay.add(record)
         write, self._write = self._write, None
         self.refusal = None
-        if self._fetch_ms > now_ms + RETRY_MS:  # a response that is still arriving must not time out
+        if self._fetch_ms > now_ms + RETRY_MS:  # extend the fetch's timeout while its messages keep arriving
             self._fetch_ms = max(self._fetch_ms, now_ms + FETCH_MS)
         current = record if record is not None and record.term == replay.term else None
         if current is not None:
@@ -358,11 +379,15 @@ class JetStreamLog:
             self.serves = True
             self._send_heartbeat(now_ms)
         elif record.kind == RecordKind.RELEASE:
-            self._claim_ms = self._after_silence(now_ms) + SPREAD_MS  # the other nodes go first
+            # Wait longer, so that another node claims leadership first.
+            self._claim_ms = self._after_silence(now_ms) + SPREAD_MS
             self._step_down()
 
     def _displaced(self, write: _Write | None, record: Record | None) -> None:
-        """Handle a message that this node does not have in flight. `record` is None if the message is skipped."""
+        """Handle a log message other than this node's write in flight, and fail that write and any queued ones.
+
+        `record` is None if the message is one that all nodes skip.
+        """
         if write is not None:
             self._complete_reads(write.reads, -1)
             self._report(write.proposal, Superseded(self.replay.term))
@@ -377,7 +402,7 @@ class JetStreamLog:
             self.actions.append(Fetch(self.replay.sequence + 1))
 
     def fetched(self, now_ms: int, *, more: bool) -> None:
-        """Handle the end of a response to `Fetch`. `more` says that it brought entries, so others may follow."""
+        """Handle the end of a response to `Fetch`. If it had entries (`more`), fetch again without a delay."""
         self._must_fetch = more
         self._fetch_ms, self._fetch_timeout_ms = now_ms + (0 if more else RETRY_MS), FETCH_MS
         self._fetch(now_ms)
@@ -385,7 +410,11 @@ class JetStreamLog:
     # -- reads -----------------------------------------------------------------------------------
 
     def read(self, done: Callable[[int], None], now_ms: int, *, confirmed: bool) -> None:
-        """Request a read index. It needs a message that is published from now on, or a lease unless `confirmed`."""
+        """Request a read index.
+
+        Leadership is confirmed by a message published after this call. If `confirmed` is false, a valid leader lease is
+        also enough.
+        """
         if self.serves:
             self._reads.append(_Read(done, confirmed, now_ms + READ_MS))
             self._continue(now_ms)
@@ -394,11 +423,11 @@ class JetStreamLog:
 
     @property
     def needs_barrier(self) -> bool:
-        """Whether reads are waiting for a message, and none is in flight."""
+        """Whether this node must publish a message to confirm waiting reads, because no other message is in flight."""
         return bool(self._reads) and self._write is None and self.serves
 
     def append_barrier(self, now_ms: int) -> None:
-        """Append a barrier, if it is still needed."""
+        """Append a no-op message that confirms leadership, if waiting reads still need one."""
         if self.needs_barrier:
             self._begin(_BARRIER, now_ms)
 

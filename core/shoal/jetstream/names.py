@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Names:
-    """Every name contains the cluster id, so that NATS permissions can keep the clusters of one account apart."""
+    """A cluster's NATS stream and subject names. Each contains the cluster id, so permissions can isolate clusters."""
 
     def __init__(self, cluster_id: str, domain: str | None = None) -> None:
         self.cluster_id = cluster_id
@@ -12,10 +12,11 @@ class Names:
         self.stream = f"shoal-{cluster_id}"
         self.bucket = f"shoal-{cluster_id}"
         self.bucket_stream = f"OBJ_{self.bucket}"
-        # The rest are prefixes of subjects.
+        # The attributes below are prefixes of NATS subjects.
         self.log = f"shoal.{cluster_id}"  # The stream stores `log.KIND`.
-        self.live = f"shoal-live.{cluster_id}"  # NATS republishes each stored message as `live.KIND`.
+        self.live = f"shoal-live.{cluster_id}"  # NATS republishes each stored message under this prefix.
         self.beat = f"shoal-beat.{cluster_id}"  # Heartbeats, which are not stored.
         self.forward = f"shoal-pass.{cluster_id}"  # Requests from node to node, which are not stored.
         self.inbox = f"shoal-inbox.{cluster_id}"  # Responses.
-        self.objects = f"$O.{self.bucket}"  # The bucket stores `objects.C.ID` and `objects.M.NAME`.
+        # Chunks are stored as `objects.C.ID`, metadata as `objects.M.NAME`.
+        self.objects = f"$O.{self.bucket}"

@@ -28,7 +28,7 @@ WINDOW_CHUNKS: Final = 16
 """The number of chunks in flight. It is small, because heartbeats and appends wait behind them on the connection."""
 PUBLISH_TIMEOUT_S: Final = 15.0
 DIRECT_GET_TIMEOUT_S: Final = 1.0
-_FULL: Final = (10002, 10023, 10047, 10077)  # the limits of the account, the server and the stream
+_FULL: Final = (10002, 10023, 10047, 10077)  # NATS error codes for exceeded storage limits
 
 
 class Stored(msgspec.Struct, frozen=True):
@@ -41,7 +41,10 @@ class Stored(msgspec.Struct, frozen=True):
 
 
 class Objects:
-    """The bucket. Files are read and hashed on `worker`, which must have one thread. Methods raise Unavailable."""
+    """The NATS object store bucket that holds the database copies. Methods raise Unavailable.
+
+    Files are read and hashed on `worker`, which must have one thread.
+    """
 
     def __init__(self, connection: Connection, worker: Submits) -> None:
         self._connection = connection
@@ -122,16 +125,19 @@ class Objects:
         subject = f"{self._names.objects}.C.{stored.nuid}"
         if chunks := await self._from_a_replica(subject, first):
             return chunks
-        # A replica may lag or be down, so only the leader can say that a chunk is missing.
+        # A NATS replica may lag or be down, so ask the NATS stream's leader before reporting the chunk as missing.
         if found := await get_message(self._connection, self._names.bucket_stream, first, subject):
             return [found]
         raise TransferRefused(f"the object {stored.name} is missing or incomplete")
 
     async def _from_a_replica(self, subject: str, first: int) -> list[tuple[int, bytes]]:
-        """Return the next chunks with their sequences: as many as arrive in time, and perhaps none."""
+        """Fetch an object's next chunks from any NATS replica, as (sequence number, data) pairs.
+
+        The list may be short or empty after a timeout or an error.
+        """
         client, chunks = self._connection.client, list[tuple[int, bytes]]()
         request = msgspec.json.encode({"seq": first, "next_by_subj": subject, "batch": WINDOW_CHUNKS})
-        # After an error the caller asks the leader, and that call reports the problem.
+        # Errors are ignored here. The caller then asks the JetStream leader, and reports any error from that request.
         with suppress(nats.errors.Error):
             inbox = await client.subscribe(client.new_inbox())
             try:
@@ -149,17 +155,17 @@ class Objects:
         return chunks
 
     async def delete(self, unwanted: Callable[[str], bool]) -> None:
-        """Delete the objects, complete or not, whose folder is `unwanted`."""
+        """Delete each object for whose folder `unwanted` returns true, including partly uploaded objects."""
         api, stream = self._connection.api, self._names.bucket_stream
         info = await api(f"STREAM.INFO.{stream}", {"subjects_filter": f"{self._names.objects}.>"})
-        # Descriptions go first, so that no listed object lacks its chunks.
+        # Reverse order deletes an object's metadata before its chunks, so a listed object is never incomplete.
         for subject in sorted(info["state"].get("subjects") or (), reverse=True):
             if unwanted(_folder_of(subject)):
                 await api(f"STREAM.PURGE.{stream}", {"filter": subject})
 
 
 def _folder_of(subject: str) -> str:
-    """Return the folder of the object that a subject of the bucket belongs to."""
+    """Return the folder of the object that is stored under the NATS subject `subject`."""
     kind, token = subject.split(".")[-2:]
     if kind == "C":
         return token.partition("_")[0]

@@ -25,9 +25,9 @@ from shoal.node.shared_clock import SharedClock
 
 ALIVE_MS: Final = 2_500
 LISTED_MS: Final = 20_000
-"""How long a silent node stays in the list. Nodes may be thrown away, so nobody waits for one to come back."""
+"""How long a silent node stays in the list of nodes. Nodes are disposable in this mode, so one may never return."""
 REMEMBERED_MS: Final = 3_600_000
-"""How long alarms see a node that fell silent without shutting down."""
+"""How long alarms keep track of a node that stopped responding without a clean shutdown."""
 NODES_MAX: Final = 1_024
 OUTBOX_BYTES: Final = 32 * 1024 * 1024
 _SEGMENT_BYTES: Final = 64 * 1024
@@ -51,7 +51,10 @@ class Status(msgspec.Struct, frozen=True):
 
 
 class _Presence(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A broadcast, or a response to one. A response repeats the broadcast's `asked_ms`, and adds the sender's time."""
+    """A node's status broadcast, or a response to one.
+
+    A response repeats the broadcast's `asked_ms`, and adds the responder's current time.
+    """
 
     status: Status
     asked_ms: int
@@ -76,7 +79,10 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[_Address, _Message]).decode
 
 
 class Peers:
-    """Tracks the running nodes and carries tunnels. `accept` creates the protocol for a tunnel that a node opens."""
+    """Tracks the other running nodes, and carries tunnels (byte streams between nodes) over NATS.
+
+    `accept` creates the asyncio protocol for each incoming tunnel.
+    """
 
     def __init__(
         self,
@@ -203,7 +209,7 @@ class Peers:
         if isinstance(message, Segment):
             self._on_segment(sender, message)
         elif isinstance(message, _Leaving):
-            name = message.node_id  # this also forgets earlier runs of that node
+            name = message.node_id  # match by node id, to forget the node's earlier processes too
             self._seen = {key: seen for key, seen in self._seen.items() if seen.status.node_id != name}
         elif sender != self._address:
             self._on_presence(sender, message)
@@ -235,7 +241,7 @@ class Peers:
                 self._end_tunnels()
 
     async def leave(self) -> None:
-        """End all tunnels, and tell the others that this node is gone."""
+        """Close all tunnels, and tell the other nodes that this node is leaving."""
         self._end_tunnels()
         self._send(_EVERYONE, _Leaving(self._status().node_id))
         await self._publish()

@@ -1,7 +1,7 @@
-"""The format of the messages in the stream, and the rules that turn them into log entries. There is no I/O here.
+"""The format of the messages in the NATS stream, and their conversion to log entries, without I/O.
 
-An entry's index is its sequence in the stream. Messages that the state machine does not need become no-op entries, so
-the indexes have no gaps.
+An entry's index is the message's sequence number in the stream. Messages that the state machine does not need become
+no-op entries, so the indexes have no gaps.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ _HEADER: Final = struct.Struct(">6sBBQQQII")
 UNKNOWN_ID: Final = 0
 """Stands for the id of a message that was purged before this node could read it."""
 FOREIGN_ID: Final = 1
-"""Stands for the id of a message that another program published."""
+"""The placeholder id for a NATS message that was published by a program other than shoal."""
 
 
 class LogLost(StorageError):
-    """The stream no longer holds the log that this node has applied."""
+    """The JetStream stream has lost log entries that this node already applied."""
 
     def __init__(self, detail: str) -> None:
         super().__init__(
@@ -45,7 +45,7 @@ class RecordKind(IntEnum):
     RELEASE = 4
     """Ends a term. The data is the id of the node that should lead next, if one was chosen."""
     BARRIER = 5
-    """Proves that its writer is still the leader."""
+    """A record without effect. If NATS stores it, the node that published it is still the leader."""
     COPY = 6
     """Describes a copy of the databases in the object store."""
 
@@ -93,35 +93,38 @@ _ENTRY_KINDS: Final = {RecordKind.ENTRY: Kind.NORMAL, RecordKind.CONFIGURATION: 
 
 
 def _yields(record: Record | None, entry: Entry) -> bool:
-    """Whether `entry` can stand at the index of `record`."""
+    """Whether `entry` is consistent with `record`, the JetStream record at the same log index."""
     if record is None or record.term < entry.term or record.kind not in _ENTRY_KINDS or record.part:
         return entry.kind == Kind.NO_OP
     if entry.kind == Kind.NO_OP:
-        return record.parts > 1  # the other parts never arrived
+        return record.parts > 1  # an entry whose other parts never arrived becomes a no-op
     return entry.data.startswith(record.data)
 
 
 class Replay:
-    """Turns the messages after entry `index` into entries. Every node gets the same entries, wherever it begins.
+    """Converts the JetStream messages after `index` into log entries, in the same way on every node.
 
-    An entry in several parts takes the index of its first part, and is returned when its last part has arrived. A node
-    that restarts between two parts therefore already has the entry.
+    A large entry is split across several messages. It gets the index of its first message, and is returned once its
+    last message has been read.
     """
 
     def __init__(self, index: int, term: int) -> None:
         self.sequence = index
-        """The sequence of the last message that was read."""
+        """The JetStream sequence number of the last message that was read."""
         self.term = term
         self.last_id = UNKNOWN_ID
         self._parts: list[bytes] = []
 
     @property
     def index(self) -> int:
-        """The index of the last entry that was returned."""
+        """The index of the last complete log entry that has been replayed."""
         return self.sequence - len(self._parts)
 
     def compare_last(self, record: Record | None, entry: Entry | None = None) -> None:
-        """Check the message at `sequence`. `entry` is what this node made of it before a restart. Raises LogLost."""
+        """Check that `record`, the JetStream message at `sequence`, is the one this node last read. Raises LogLost.
+
+        `entry` is the log entry that this node derived from that message before a restart.
+        """
         found = FOREIGN_ID if record is None else record.id
         same = self.last_id in {UNKNOWN_ID, found} and (record is None or record.term <= self.term)
         if not same or (entry is not None and not _yields(record, entry)):
@@ -152,7 +155,10 @@ class Replay:
         return self._release_parts()
 
     def _release_parts(self, kind: RecordKind | None = None) -> list[Entry]:
-        """Return an entry for each part that is held. They are no-ops, unless `kind` says what the parts make up."""
+        """Return one log entry for each buffered part of a split record, and clear the buffer.
+
+        If `kind` is a kind of log entry, the first entry holds the joined parts. All other entries are no-ops.
+        """
         entries = [Entry(index + 1, self.term, Kind.NO_OP) for index in range(self.index, self.sequence)]
         if kind is not None and kind in _ENTRY_KINDS:
             entries[0] = Entry(entries[0].index, self.term, _ENTRY_KINDS[kind], b"".join(self._parts))

@@ -1,4 +1,4 @@
-"""What shoal requires of NATS servers and of its two streams. Each check raises ConfigError with the right value."""
+"""Checks the NATS servers and shoal's two JetStream streams. A wrong setting raises ConfigError with the fix."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ _KEEPS_EVERYTHING: Final[Document] = {
 
 
 def log_settings(names: Names) -> Document:
-    """The required settings of the log. A size limit is allowed, because a full stream refuses new messages."""
+    """Return the required settings of the JetStream stream that holds the log.
+
+    An operator may add a size limit: a full stream refuses new messages, so nothing is lost.
+    """
     return {
         "name": names.stream,
         "subjects": [f"{names.log}.>"],
@@ -84,7 +87,10 @@ def check_stream(required: Document, replicas: int, actual: Document) -> None:
 
 
 def check_version(server: str, version: object) -> None:
-    """Refuse a version that is known to lose messages, including a preview of the first good one."""
+    """Raise ConfigError if the NATS version is older than `LOWEST_VERSION`, or is a pre-release of it.
+
+    Those versions can lose acknowledged messages.
+    """
     parts = re.match(r"v?(\d{1,9})\.(\d{1,9})\.(\d{1,9})(-?)", str(version))
     if parts is None or (*map(int, parts.groups()[:3]), not parts[4]) < (*LOWEST_VERSION, True):
         raise ConfigError(
@@ -95,10 +101,14 @@ def check_version(server: str, version: object) -> None:
 
 
 def check_greeting(settings: NatsConfig, server: str, host: str, greeting: Document) -> None:
-    """Refuse a server that is too old or open to others. `greeting` is its INFO message, and `host` was dialled."""
+    """Refuse a NATS server that is too old, or that anyone on the network can use without credentials.
+
+    `greeting` is the server's INFO message, and `host` is the host that this node connected to.
+    """
     check_version(server, greeting.get("version"))
     local = is_loopback(host) and is_loopback(str(greeting.get("host")))
-    # A server that has only a system account says `auth_required`, and still admits clients without credentials.
+    # `auth_required` alone proves nothing: a server with only a system account reports it, but still admits clients
+    # without credentials.
     has_key = settings.credentials_file or settings.cert_file or settings.servers != settings.addresses
     protected = greeting.get("tls_verify") or (greeting.get("auth_required") and has_key)
     if local or protected or settings.allow_anonymous:

@@ -1,7 +1,8 @@
-"""Fills an empty log from backup files, for `shoal restore --nats`.
+"""Restores backup files into an empty JetStream log, for `shoal restore --nats`.
 
-The backup becomes the log's first copy. The log then continues after the backup's last entry, because the databases
-refer to entries by their index. Nothing counts until the copy is recorded, so an interrupted restore can be run again.
+The backup becomes the first database copy in NATS. The log continues after the backup's last index, because the
+databases refer to entries by index. The restore takes effect only when the copy is recorded in the log, so an
+interrupted restore can be run again.
 """
 
 from __future__ import annotations
@@ -37,10 +38,11 @@ from shoal.storage.transfer.file_copy import file_names, remove_identity
 async def restore_log(
     backups: Sequence[BackupFile], config: Config, dependencies: Dependencies, progress: Callable[[int], None]
 ) -> None:
-    """Fill the log that `config` names.
+    """Restore backups into the empty JetStream log that `config` names.
 
-    `progress` is called, on any thread, with the size of each piece that is read or uploaded. Raises ConfigError if
-    the log is not empty, InvalidRequest if the files do not form a chain, Unavailable, DiskFull and StorageError.
+    `progress` is called, on any thread, with the size of each piece that is read or uploaded. Raises ConfigError if the
+    log is not empty, and InvalidRequest if the files are not a full backup followed by its increments. Also raises
+    Unavailable, DiskFull and StorageError.
     """
     connection = await connect(config, "restore")
     try:
@@ -54,9 +56,12 @@ async def restore_log(
 
 
 async def _require_empty(connection: Connection, index: int) -> None:
-    """Raise ConfigError unless the log is new, or a restore up to entry `index` was interrupted."""
+    """Raise ConfigError unless the log in JetStream is empty.
+
+    A log left by an interrupted restore up to entry `index` counts as empty.
+    """
     names, log = connection.names, await stream_state(connection)
-    # The state may be stale, so the stream's leader is also asked for any message.
+    # Any NATS server may report a stale `last_seq`, so also ask the stream's leader whether a message exists.
     if log.last_seq in {0, index} and not await get_message(connection, names.stream, 1, f"{names.log}.*"):
         return
     raise ConfigError(
@@ -72,11 +77,11 @@ async def _store(
     dependencies: Dependencies,
     progress: Callable[[int], None],
 ) -> Copy:
-    """Build the databases in a temporary directory, and upload them."""
+    """Build the databases from the backups in a temporary directory, and upload them to NATS."""
     ended = False
 
     def advance(size: int) -> None:
-        if ended:  # Ctrl-C cancels the coroutine, but not the thread
+        if ended:  # Ctrl-C cancels only the coroutine, so stop the worker thread here
             raise ShuttingDown("the restore was interrupted")
         progress(size)
 
@@ -105,7 +110,7 @@ def _build(
     dependencies: Dependencies,
     progress: Callable[[int], None],
 ) -> TransferState:
-    """Import the backups, and give the databases a new history."""
+    """Import the backups into new databases, with a new history id so that clients can detect the restore."""
     require_restorable(backups)
     dependencies.files.mkdir(places.root)
     with explaining(places.data_dir.parent, dependencies.files):
@@ -120,7 +125,7 @@ def _build(
 
 
 async def _begin_log(connection: Connection, copy: Copy, entropy: Callable[[int], bytes]) -> None:
-    """Move the numbering of the empty log past the copy's last entry, and record the copy."""
+    """Make the empty log continue after the database copy's last entry, and append a record of that copy."""
     names = connection.names
     await _require_empty(connection, copy.index)  # a node may have started during the upload
     await connection.api(f"STREAM.PURGE.{names.stream}", {"seq": copy.index + 1})
@@ -129,6 +134,6 @@ async def _begin_log(connection: Connection, copy: Copy, entropy: Callable[[int]
     try:
         await publish(connection, f"{names.log}.copy", body, headers(names.stream, copy.index))
     except Unavailable:
-        if copy not in await recorded_copies(connection):  # only the acknowledgement may have been lost
+        if copy not in await recorded_copies(connection):  # The publish may have succeeded despite the error.
             await _require_empty(connection, copy.index)
             raise

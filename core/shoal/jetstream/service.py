@@ -38,7 +38,7 @@ TRANSFER_TIMEOUT_S: Final = 2.0
 LAG_MS_MAX: Final = 5_000
 """A node that lags by more than this is not ready."""
 TOKENS_TRUSTED_MS: Final = 300_000
-"""How long a node without a leader trusts its tokens. This outlasts a restart of NATS."""
+"""How long a node without a leader keeps accepting its cached access tokens. A NATS restart takes less time."""
 
 _log: Final = logging.getLogger("shoal.jetstream")
 
@@ -63,7 +63,10 @@ class JetStreamNode:
         self._target = (0, node.clock.monotonic_ms())
         """The log index that this node is catching up to, and the time when that index was sampled."""
         self.must_reopen = asyncio.Event()
-        """Set when the node's next entry was purged. Closing and reopening the node installs the latest copy."""
+        """Set when NATS has purged the next log entry that this node needs.
+
+        Closing and reopening the node then installs the latest database copy.
+        """
         self.peer_http: Callable[[], asyncio.Protocol] = asyncio.Protocol
         """Creates the HTTP protocol for requests that other nodes forward."""
         address = node.dependencies.entropy(8).hex()
@@ -87,9 +90,10 @@ class JetStreamNode:
     async def open(
         cls, config: Config, *, dependencies: Dependencies | None = None, clock: Clock | None = None
     ) -> JetStreamNode:
-        """Connect to NATS, check the log, and open the cache. A missing or outdated cache is filled from a copy.
+        """Connect to NATS, check the log, and open the local databases, which are a cache of that log.
 
-        Raises ConfigError, Unavailable, LogLost, and the errors of `Node.open`.
+        If the cache is missing or outdated, it is filled from a database copy in NATS. Raises ConfigError, Unavailable,
+        LogLost, and the errors of `Node.open`.
         """
         dependencies = dependencies or Dependencies(clock=clock)
         async with AsyncExitStack() as undo:
@@ -129,7 +133,8 @@ class JetStreamNode:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._connection.close)
             stack.push_async_callback(self.peers.leave)
-            stack.push_async_callback(self._messaging.close)  # pending requests still need their messages
+            # Closed after the node, whose pending requests still need messaging.
+            stack.push_async_callback(self._messaging.close)
             stack.push_async_callback(self.node.close)
             await self._tasks.close()
             await self._driver.resign(TRANSFER_TIMEOUT_S, next(iter(self._successors()), None))
@@ -180,7 +185,8 @@ class JetStreamNode:
 
     async def _share_tokens(self) -> None:
         await _until(lambda: self._driver.leader is not None and bool(self.node.stores), None)
-        # An old backup may have a level at which each node has its own tokens. A new node would then have none.
+        # A restored backup may have a feature level too low for shared tokens. Raise it, or new nodes would get no
+        # tokens.
         while self._driver.configuration.feature_level < SHARED_SINCE:
             if self.node.leads:
                 try:
@@ -192,9 +198,10 @@ class JetStreamNode:
         await self._tokens.run(catch_up=True)
 
     def _expire_tokens(self) -> None:
-        """Stop trusting the tokens after a long time without a leader, until they were merged with the log again.
+        """Stop trusting the local access tokens after a long time without a leader, as some may have been revoked.
 
-        `shoal tokens revoke` cannot name a node that is cut off, because there is no list of members.
+        The tokens are trusted again once they are merged with the log. There is no member list on JetStream, so `shoal
+        tokens revoke` cannot warn that a disconnected node missed the revocation.
         """
         now_ms = self.node.clock.monotonic_ms()
         if now_ms - self._had_leader_ms > TOKENS_TRUSTED_MS:
@@ -206,7 +213,10 @@ class JetStreamNode:
         return tuple(sorted(name for name, each in self.peers.listed().items() if each.tokens_index < index))
 
     def why_tokens_unavailable(self) -> Unavailable | None:
-        """Return an error unless this node has the log's tokens. Its own file may lack some, or hold revoked ones."""
+        """Return an error if this node has not read the current access tokens from the log, and otherwise None.
+
+        Until then, the node's token file may lack new tokens or contain revoked ones.
+        """
         if self._tokens.is_current:
             return None
         cause = self._why_log_unavailable()
@@ -274,7 +284,7 @@ class JetStreamNode:
         return None
 
     def problems(self) -> list[str]:
-        """Return what the operator should know about NATS, the log and its copies."""
+        """Return warnings for the operator about NATS, the log, and the database copies stored in NATS."""
         of_log = [] if (obstacle := self._driver.why_unavailable()) is None else [obstacle.detail]
         return list(dict.fromkeys([*of_log, *self._checks.warnings, *self._copies.problems]))
 
@@ -330,7 +340,7 @@ class JetStreamNode:
 
 
 class _Members:
-    """Implements `ServedMembers`. Only the transfer of leadership makes sense without a membership."""
+    """Implements `ServedMembers` for JetStream mode, which has no member list. Only leadership transfer works."""
 
     def __init__(self, node: Node, driver: JetStreamDriver, successors: Callable[[], list[str]]) -> None:
         self._node = node

@@ -1,4 +1,4 @@
-"""Carries forwarded HTTP requests through tunnels."""
+"""Forwards HTTP requests to other nodes through tunnels over NATS."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from shoal.jetstream.peers import Peers
 
 
 class _TunnelConnector(aiohttp.BaseConnector):
-    """Opens a tunnel to the process whose address is the host of the URL."""
+    """An aiohttp connector that tunnels through NATS. The URL's host is the address of the peer process."""
 
     def __init__(self, peers: Peers) -> None:
         super().__init__(limit=0)  # long-polling pulls could exhaust a limited pool
         self._peers = peers
 
     async def _create_connection(self, req: aiohttp.ClientRequest, *_: Any, **__: Any) -> Any:
-        """Wait until the other node has accepted, so that a failure proves that no request was sent."""
+        """Open a tunnel, and wait until the other node accepts it. A failure here means that no request was sent."""
         protocol = self._factory()
         tunnel = self._peers.open(req.host, "open http", protocol)
         try:

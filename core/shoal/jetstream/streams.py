@@ -1,4 +1,7 @@
-"""Creates the log and the bucket for copies in JetStream, checks their settings, and reads single messages."""
+"""Creates and checks the JetStream resources: the log stream, and the bucket for database copies.
+
+Also reads single messages from a stream.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +20,15 @@ _NO_MESSAGE: Final = 10037
 _NAME_IN_USE: Final = 10058
 _NO_PEERS: Final = 10005
 _NEEDS_LIMIT: Final = 10113
-_NOT_ENABLED: Final = frozenset({10039, 10076})  # for the account, on the server
+_NOT_ENABLED: Final = frozenset({10039, 10076})  # JetStream is off for the account, or for the server
 _CREATE_ATTEMPTS: Final = 20
-_FIRST_ELECTION_S: Final = 25.0  # A new stream may need a second round of up to nine seconds.
+_FIRST_ELECTION_S: Final = 25.0  # a new stream may need two elections, of up to nine seconds each
 
 
 class StreamState(msgspec.Struct, frozen=True):
-    """What JetStream says about the log. The sequences may be stale.
+    """The state that JetStream reports for the log's stream. The sequence numbers may be stale.
 
-    `created` changes if the log is recreated, but some versions of NATS also change it in a restart.
+    `created` changes if the stream is recreated. Some NATS versions also change it when the server restarts.
     """
 
     created: str
@@ -35,9 +38,9 @@ class StreamState(msgspec.Struct, frozen=True):
 
 
 async def ensure_streams(connection: Connection, *, create: bool = True) -> StreamState:
-    """Check the log and the bucket, and create those that are missing. Raises ConfigError for a wrong setting.
+    """Check the JetStream stream for the log and the bucket for database copies, and create them if missing.
 
-    If `create` is false, a missing log raises NotFound.
+    Raises ConfigError if either has a wrong setting. If `create` is false, a missing log stream raises NotFound.
     """
     log = await _ensure(connection, log_settings(connection.names), create=create)
     await _ensure(connection, bucket_settings(connection.names), create=True)
@@ -45,7 +48,10 @@ async def ensure_streams(connection: Connection, *, create: bool = True) -> Stre
 
 
 async def check_streams(connection: Connection) -> None:
-    """Check the log and the bucket, and change nothing. Raises NotFound, or ConfigError for a wrong setting."""
+    """Check the settings of the JetStream log stream and object bucket, without changing them.
+
+    Raises NotFound, or ConfigError for a wrong setting.
+    """
     for required in (log_settings(connection.names), bucket_settings(connection.names)):
         await _ensure(connection, required, create=False)
 
@@ -91,7 +97,7 @@ async def _ensure(connection: Connection, required: Document, *, create: bool) -
             raise
         info = await _create(connection, required)
     config = info["config"]
-    # Behind a leaf node or a gateway, this is the only sign of the version that stores the stream.
+    # Check the version in the stream's metadata, since a leaf node or gateway hides the server that stores the stream.
     check_version(
         f"the leader of the stream {name}", config.get("metadata", {}).get("_nats.ver", "before 2.11")
     )

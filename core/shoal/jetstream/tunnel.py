@@ -22,7 +22,7 @@ Signal = Literal["data", "open http", "open commands", "close", "reset"]
 
 
 class Segment(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """A piece of a stream. `read` is how many bytes of the opposite direction the sender has consumed."""
+    """A piece of a tunnel's byte stream. `read` acknowledges how many incoming bytes the sender has consumed."""
 
     tunnel: int
     signal: Signal
@@ -72,7 +72,7 @@ class Tunnel(asyncio.Transport):
     def receive(self, segment: Segment) -> None:
         """Handle a segment from the other end."""
         if self._closed_by_peer:
-            return  # a reset must not discard the data that is still unread
+            return  # ignore later segments: a reset would discard unread data
         self._silent_ticks = 0
         self.responded.set()
         if segment.signal == "reset" or segment.offset != self._received:
@@ -87,7 +87,7 @@ class Tunnel(asyncio.Transport):
         self._flush()
 
     def tick(self) -> None:
-        """Send a keepalive, which also reveals the loss of the last segment. Call this once a second."""
+        """Send a keepalive, which also lets the peer detect a lost last segment. Call this once a second."""
         if self._closed_by_peer:
             return
         self._silent_ticks += 1
@@ -135,7 +135,7 @@ class Tunnel(asyncio.Transport):
     # -- asyncio.Transport -----------------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Send `data`, or buffer it while the window is full."""
+        """Send `data`, or buffer it while the flow control window is full."""
         if not self._closing:
             self._unsent += data
             self._flush()
@@ -154,7 +154,7 @@ class Tunnel(asyncio.Transport):
         return self._closing
 
     def pause_reading(self) -> None:
-        """Hold received data back. The other end stops when its window is full."""
+        """Stop passing on received data. The sender pauses once its flow control window is full."""
         self._reading = False
 
     def resume_reading(self) -> None:
@@ -167,8 +167,8 @@ class Tunnel(asyncio.Transport):
         self._protocol = protocol  # type: ignore[assignment]
 
     def get_write_buffer_size(self) -> int:
-        """The number of bytes that wait for the window."""
+        """The number of unsent bytes that are waiting for space in the flow control window."""
         return len(self._unsent)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Do nothing, because the protocol is already paused as soon as one byte has to wait."""
+        """Do nothing. The limits are fixed: writing is paused as soon as any data has to be buffered."""

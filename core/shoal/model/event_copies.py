@@ -41,12 +41,12 @@ class Received(msgspec.Struct):
 
 
 def encode_copies(events: Sequence[Event]) -> bytes:
-    """Encode events as `Copies`, without decoding their payloads."""
+    """Encode events as the JSON body that copies them to another store. Payloads are not decoded."""
     return msgspec.json.encode(Copies([*map(_copy, events)]))
 
 
 def _copy(event: Event) -> CopiedEvent:
-    # A small number would be refused as a time in seconds, so a time near 1970 is sent as text.
+    # Send a time near 1970 as text. The receiver would mistake such a small number for seconds, and refuse it.
     time = time_us if abs(time_us := event.clock_us) >= YEAR_US else timestamp(time_us)
     copy = CopiedEvent(event.stream_id, unpack(event.id_raw), event.event_type, time, event.tags or None)
     if event.content_type is None:

@@ -23,7 +23,7 @@ _EMPTY_LIST = Raw(b"[]")
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _recent_timestamp = lru_cache(maxsize=1)(timestamp)
-"""Events that were stored together have the same timestamp."""
+"""Caches the last formatted timestamp, because events that were stored together share one."""
 
 # -- written by the server -------------------------------------------------------------------------
 
@@ -192,7 +192,7 @@ class ReadEvent(ReadPayload):
         plain = self.data_base64 is None and self.metadata_base64 is None and self.clock_time is None
         if not (plain and self.data_content_type == self.metadata_content_type == JSON):
             return self._as(Event)
-        # The usual event needs none of the conversions in `_as`, which would double the time.
+        # Fast path for plain JSON events: `_as` would take twice as long.
         return Event(
             self.stream_id,
             self.version,

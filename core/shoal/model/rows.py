@@ -21,9 +21,9 @@ METADATA: Final = 8
 METADATA_TYPE: Final = 9
 TAGS: Final = 10
 CLOCK_US: Final = 11
-"""The row index of the event's time according to the clocks of the nodes."""
+"""The index of the row field that holds the event's time according to the nodes' clocks."""
 OCCURRED_US: Final = 12
-"""The row index of the event's time according to its sender.
+"""The index, within a row, of the time that the sender gave the event.
 
 That field may be None. If it is set, users see it instead of the `CLOCK_US` field.
 """

@@ -1,6 +1,6 @@
-"""The archive directories of a node, to which events are copied before they are removed from a store.
+"""Manages the node's archive directories. Events are copied there before they are removed from a store.
 
-If a directory fails or hangs, only the events that must be copied to that directory stay in the store.
+If a directory fails or hangs, the events bound for it are not removed. Other removals continue.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ CHECK_S: Final = 3.0
 WRITE_S: Final = 60.0
 """How long a check or a write may take before the directory counts as hanging."""
 FAILURE_REPORTED_S: Final = 900.0
-"""How long health reports a failed write that is not tried again."""
+"""How long the health report shows a failed archive write, unless the write is retried."""
 
 _REMEDY: Final = "start it with --archive {}=DIR, or add that to `archives` in its configuration"
 _log = logging.getLogger("shoal.node")
@@ -64,7 +64,7 @@ class _Failure(NamedTuple):
 
 
 class _Archive:
-    """One directory. Checks have their own thread, so that health does not wait for a write."""
+    """One archive directory. Health checks run on their own thread, so that they never wait for a write."""
 
     def __init__(self, path: Path, dependencies: Dependencies) -> None:
         self.directory = ArchiveDirectory(dependencies.files, path, dependencies.entropy(6).hex())
@@ -121,7 +121,7 @@ class NodeArchives:
         outcome = await archive.writes.run(partial(archive.directory.write, archived), WRITE_S)
         stream = archived.store, archived.events[0].stream_id
         if why := _reason(outcome, archive.directory.path):
-            # Not recorded, because each health check detects a missing disk.
+            # An unmounted disk need not be recorded as a failure, because every health check detects it anyway.
             if not isinstance(outcome, NotMounted):
                 archive.failure = _Failure(stream, why, self._loop.time())
             raise self._unavailable(name, why)
@@ -153,7 +153,7 @@ class NodeArchives:
         return [each for each in found if each is not None]
 
     def close(self) -> None:
-        """Let the threads exit. This does not wait for them, because a share may hang forever."""
+        """Let the threads exit. Do not wait for them, because I/O on a network share may hang forever."""
         for archive in self._archives.values():
             for thread in (archive.checks, archive.writes):
                 thread.worker.submit(thread.worker.close)

@@ -1,7 +1,8 @@
-"""Backups of a running node: all its databases as one file, sent in parts while the node continues to serve.
+"""Backs up all databases of a running node as one file, which is sent in parts.
 
-Events are read in small transactions. All other data needs one transaction, which keeps SQLite from truncating its
-write-ahead logs. That data is spooled to a temporary file, so that a slow receiver cannot prolong the transaction.
+Events are read in small transactions. All other data is read in a single transaction, during which SQLite cannot
+truncate its write-ahead logs. That data is buffered in a temporary file, so that a slow receiver cannot prolong the
+transaction.
 """
 
 from __future__ import annotations
@@ -70,8 +71,8 @@ class Backups:
         opened.callback(exporter.close)
         head = self._head(before)
         cursor = None if before is None else encode_cursor(before.stores)
-        # `hold` commits first, so that the events can be read in many small transactions. It then runs `begin` on the
-        # writer's thread, so that no store can be dropped while `begin` runs.
+        # `hold` first commits to SQLite, so that the exporter can read the events in many small transactions. It then
+        # runs `begin` on the writer thread, so that no store is dropped meanwhile.
         await uninterrupted(node.hold(partial(exporter.begin, cursor)))
         if before is not None:
             _require_continued(exporter.manifest, before)

@@ -28,7 +28,7 @@ _log: Final = logging.getLogger("shoal.clock")
 
 
 class ClockWatch:
-    """Tracks the state of one node's clock. The `helper` thread reads and writes the file."""
+    """Tracks the state of one node's clock, and saves it in a file. The `helper` thread does the file I/O."""
 
     def __init__(self, clock: Clock, data_dir: Path, helper: Worker) -> None:
         self._clock = clock

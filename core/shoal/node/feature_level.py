@@ -30,7 +30,10 @@ class FeatureLevel:
         self._raise_files = raise_files
         self._entropy = entropy
         self.others: Callable[[], Mapping[str, int]] = dict
-        """Returns a map from each other member's id to its highest supported level, or to 0 if it has not connected."""
+        """A callback that returns the highest feature level that each other member supports, by member id.
+
+        The level is 0 for a member that has not connected.
+        """
 
     def status(self) -> LevelStatus:
         """Return the level in force, the latest level, and the reasons why the level cannot be raised yet."""
@@ -68,10 +71,11 @@ class FeatureLevel:
         await self._changes.make(lambda before: with_level(before, status.latest))
 
     async def begin(self) -> None:
-        """Initialise a new Raft group, which has never had a store. Raises NoLeader, Unavailable, Timeout.
+        """Set the history id and feature level of a new Raft group, which has never had a store.
 
-        The group gets a random id for its timeline of events, and the latest feature level that all members support. A
-        member that has not connected is assumed to run this release.
+        The history id is random, and identifies the group's timeline of events. The feature level is the latest that
+        all members support. A member that has not connected is assumed to run the same release as this node. Raises
+        NoLeader, Unavailable, Timeout.
         """
         understood = min([LATEST_LEVEL, *filter(None, self.others().values())])
         level = max(self._configuration().feature_level, understood)

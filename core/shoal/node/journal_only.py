@@ -25,7 +25,7 @@ _log = logging.getLogger("shoal.cluster")
 
 
 class JournalOnly:
-    """Handles the case in which this node has only a journal and no databases.
+    """Handles a node that has a journal but no databases: a witness, or a node that is rebuilding them.
 
     Committed entries are passed to the sequencer only while the node has databases.
     """
@@ -103,7 +103,7 @@ class JournalOnly:
         """
         if not self._consensus.is_witness:
             return not (entries and self._sequencer.committed_entries.is_full)
-        self._retention.shorten()  # the other members may have caught up, which frees segments
+        self._retention.shorten()  # Drop any journal segments that the other members no longer need.
         size = sum(len(entry.data) for entry in entries)
         last = self._journal.segment_count >= self._segments_max
         full = last and (self.full or not self._journal.fits(size, len(entries)))

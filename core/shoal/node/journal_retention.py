@@ -1,4 +1,7 @@
-"""Drops journal segments whose entries are durable in the databases and probably not needed by another member."""
+"""Deletes the journal segments that are no longer needed.
+
+A segment is deleted once its entries are durable in the databases and no other member is likely to need them.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class JournalRetention:
         self.closed = False
 
     def committed(self, report: Report) -> None:
-        """Called after a commit of the databases: drop the segments that are no longer needed."""
+        """Drop the journal segments that are no longer needed. Called after each commit to SQLite."""
         if self._journal.droppable(self._not_needed_through(report.durable_index)):
             self._drop(report)
         elif self._journal.droppable(self._not_needed_through(report.index)):
@@ -60,7 +63,7 @@ class JournalRetention:
         return min(index, max(self._consensus.replicated_index, surplus))
 
     def shorten(self) -> None:
-        """On a witness, drop the segments whose entries every full member has stored."""
+        """On a witness, drop the journal segments whose entries every non-witness member has stored."""
         self._drop_through(self._not_needed_through(self._consensus.durable_index))
         if self._journal.needs_spare():
             self.prepare()

@@ -26,8 +26,8 @@ _log = logging.getLogger("shoal.node")
 class NodeLeadership:
     """Implements shoal.store.pipeline.context.Leadership.
 
-    The callbacks in `on_change` run when role, leader, term or members may have changed. The leader awaits
-    `begin_group` before it creates the group's first store.
+    The callbacks in `on_change` run when the role, leader, term or members may have changed. In a new Raft group, the
+    leader calls `begin_group` to initialise the group before it creates the first store.
     """
 
     def __init__(

@@ -179,7 +179,7 @@ class Node:
 
     @property
     def driver(self) -> RaftDriver:
-        """The Raft adapter, for the code that connects Raft's members. Raises TypeError if the node has another one."""
+        """The Raft driver. Raises TypeError if this node uses a different consensus backend."""
         if not isinstance(self.consensus, RaftDriver):
             raise TypeError("this node does not run Raft: use `consensus`")
         return self.consensus
@@ -294,7 +294,7 @@ class Node:
         self.leadership.on_change.append(self._transfer_if_full)
 
     async def _begin_group(self) -> None:
-        """Initialise the cluster if it has never had a store.
+        """Set the initial feature level if the cluster is new, which means that it has never had a store.
 
         An existing cluster keeps its feature level, so that its nodes can still be downgraded.
         """
@@ -394,7 +394,7 @@ class Node:
         except (TransferRefused, DiskFull) as error:
             importer.close()
             _log.warning(
-                "the copy of the databases cannot be used now and will be retried at the next start: %s",
+                "the received Raft snapshot cannot be used now and will be retried at the next start: %s",
                 error,
             )
 
@@ -499,7 +499,8 @@ class Node:
             for name in list(self.stores):
                 part, created_index = Verification(), engine.created.get(name, 0)
                 await run_job(worker, partial(verify, engine.file_of(name, created_index), name, part))
-                if engine.created.get(name) == created_index:  # otherwise the store was dropped meanwhile
+                # Ignore the result if the store was dropped during the check.
+                if engine.created.get(name) == created_index:
                     found.merge(part)
         finally:
             abandoned.set()
@@ -570,7 +571,7 @@ class Node:
             self._abandon()
 
     def _abandon(self) -> None:
-        """Close everything that is open. If one thing fails to close, the others are still closed."""
+        """Close all of the node's open files and databases, even if closing one of them fails."""
         with ExitStack() as stack:
             stack.callback(self._locks.close)
             stack.callback(self._summaries_db.close)

@@ -1,4 +1,4 @@
-"""What a node gives to the adapter of its log, and how the default adapter, Raft, is created from that."""
+"""The resources that a node passes to its `Consensus` implementation, and the setup of the default, Raft."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from shoal.storage.recovery import Opened
 
 
 class Resources(msgspec.Struct, frozen=True):
-    """The parts of a node from which an implementation of `Consensus` is created.
+    """The parts of a node that an implementation of `Consensus` is built from.
 
-    An adapter either writes the journal itself, on `journal_worker`, or passes every committed entry to `cache`.
+    The implementation either writes the journal itself, on `journal_worker`, or passes each committed entry to `cache`.
     """
 
     config: Config
@@ -43,11 +43,11 @@ class Resources(msgspec.Struct, frozen=True):
     release_reserve: Callable[[], None]
     """Frees the disk space that was set aside for emergencies."""
     failed: Callable[[BaseException], None]
-    """Stops the node. It may be called once the adapter has started."""
+    """A callback that stops the node with an error. The consensus adapter may call it only after starting."""
 
 
 async def open_raft(resources: Resources) -> RaftDriver:
-    """Create the Raft adapter from the journal. A standalone node becomes the only member if there is none."""
+    """Create the Raft driver from the journal. If there are no members yet, a standalone node becomes the only one."""
     config, own, opened, worker = resources.config, resources.own, resources.opened, resources.journal_worker
     journal, clock = opened.journal, resources.dependencies.clock
     if config.mode == "jetstream":
@@ -56,7 +56,8 @@ async def open_raft(resources: Resources) -> RaftDriver:
         alone = [Member(own.node_id, own.incarnation)]
         await run_job(worker, partial(write_first_configuration, journal, alone))
     elif config.mode == "single" and not journal.configuration.members:
-        # This was a cache until an operator removed its marker, to rescue the data of a lost JetStream stream.
+        # No members: the directory was a JetStream node's cache, which an operator is now running standalone to rescue
+        # its data. Make this node the sole voter.
         mark = resources.dependencies.entropy(MARK_BYTES)
         await run_job(worker, partial(write_sole_voter, journal, own, journal.last_term, mark))
     start = await run_job(worker, partial(read_start, journal, opened.applied))

@@ -98,9 +98,9 @@ def import_backups(
     dependencies: Dependencies,
     progress: Callable[[int], None],
 ) -> TransferState:
-    """Build and verify the first generation of databases. Raises DiskFull and TransferRefused.
+    """Build and verify new databases from a chain of backup files. Raises DiskFull and TransferRefused.
 
-    Only events are imported from the earlier files, because the last file contains all the other data.
+    Events are imported from every file. All other data comes from the last file only.
     """
     importer = Importer(dependencies.files, layout, identity, vfs=dependencies.vfs, replaces=NO_GENERATION)
     with closing(importer):

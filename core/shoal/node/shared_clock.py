@@ -58,7 +58,7 @@ class SharedClock:
         self._known: KnownTime | None = None
         self._reports: dict[str, _TimeReport] = {}
         self.on_new: Callable[[KnownTime], None] = lambda _: None
-        """Called with each new time from another node or an operator."""
+        """A callback for each new wall-clock time that another node or an operator supplies."""
 
     def restore(self, known: KnownTime | None) -> None:
         """Continue with the time that was saved before the restart, if any."""

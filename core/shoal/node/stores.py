@@ -34,8 +34,8 @@ from shoal.store.state.memory import StoreMemory
 class Stores:
     """The open stores of a node.
 
-    The callback `history` takes the log index at which a store was created. It returns the id of that store's timeline
-    of events (see shoal.raft.history).
+    The callback `history` maps the log index at which a store was created to the store's history id. That id changes
+    when the store is restored or recovered (see shoal.raft.history).
     """
 
     def __init__(
@@ -89,9 +89,10 @@ class Stores:
         return MappingProxyType(self._open)
 
     def store(self, name: str) -> LocalStore:
-        """Return the named store. Raises NotFound.
+        """Return the named store. Raises NotFound if it does not exist.
 
-        Raises NoLeader instead if the configuration lists the store, and this node may not have caught up with the log.
+        If a missing store is listed in the configuration and this node may still be catching up, raises NoLeader
+        instead.
         """
         found = self._open.get(name)
         if found is None and not self._leadership.serves and self._is_configured(name):
@@ -139,7 +140,7 @@ class Stores:
         await self._until_served(name)
 
     async def await_store(self, name: str) -> None:
-        """If the store is not open here, catch up with the log, which may have just created the store.
+        """If the store is not open on this node, catch up with the Raft log, in case the store was just created.
 
         Raises NoLeader, Timeout.
         """
@@ -166,7 +167,8 @@ class Stores:
 
     def _on_catalog(self, command: CatalogCommand) -> None:
         if isinstance(command, ChangeTokens):
-            self._sequencer.decider.flush()  # a revocation takes effect only when the writer has applied it
+            # A token is revoked only once the writer thread applies the change.
+            self._sequencer.decider.flush()
             return
         name = command.store
         if isinstance(command, CreateStore):
@@ -263,7 +265,7 @@ class Stores:
         )
 
     def discard_summaries(self) -> None:
-        """Delete the summaries of all series in the background. They are rebuilt when they are needed."""
+        """Delete the cached summaries of all time series, in the background. They are rebuilt on demand."""
         self._summaries_worker.submit(self._summaries_db.discard)
 
     def _parked(self, name: str) -> dict[str, int]:

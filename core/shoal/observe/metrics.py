@@ -1,8 +1,10 @@
 """Prometheus metrics, collected from telemetry events, a node's own counters and the kernel.
 
-`METRICS` names them without the prefix `shoal_`. A node's `stats()` has keys of the form `name`, `name:label` or
-`name:label:label`, and overrides the values counted from events. An unlisted name is exported as a counter if it ends
-in `_total`, and otherwise as a gauge.
+`METRICS` lists the metric names without the prefix `shoal_`. A metric that is not listed is a counter if its name ends
+in `_total`, and otherwise a gauge.
+
+The keys of a node's `stats()` have the form `name`, `name:label` or `name:label:label`. Their values override those
+counted from telemetry events.
 """
 
 from __future__ import annotations
@@ -284,7 +286,7 @@ class Metrics:
         self._counts["telemetry_handlers_failed_total", ""] += measurements["count"]
 
     def _values_from_events(self) -> dict[str, dict[str, float]]:
-        """The values counted from events, except histograms: metric -> colon-separated label values -> number."""
+        """Return the counters fed by telemetry events, as {metric name: {labels joined by colons: value}}."""
         numbers: dict[str, dict[str, float]] = {}
         for (name, label), count in dict(self._counts).items():  # a copy, since other threads keep counting
             numbers.setdefault(name, {})[label] = count
@@ -294,7 +296,7 @@ class Metrics:
         return numbers
 
     def _values_from_stats(self, stats: Mapping[str, float]) -> dict[str, dict[str, float]]:
-        """Return the values from the node and the kernel, in the same shape as `_values_from_events` returns."""
+        """Return the node's `stats` and the kernel's count of written bytes, as {metric name: {label: value}}."""
         numbers: dict[str, dict[str, float]] = {}
         for key, value in stats.items():
             name, _, label = key.removeprefix("shoal_").partition(":")

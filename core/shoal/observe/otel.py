@@ -64,7 +64,7 @@ class OtelHandler:
 
 
 class Export:
-    """A running export; `close` flushes the remaining data, and waits for the collector."""
+    """A running OpenTelemetry export. `close` sends the remaining data, and waits for the OpenTelemetry collector."""
 
     def __init__(self, providers: tuple[Any, ...]) -> None:
         self._providers = providers

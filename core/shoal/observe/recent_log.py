@@ -60,4 +60,4 @@ def _shortened(message: str) -> str:
     encoded = message.encode("utf-8", "backslashreplace")
     if len(encoded) > MESSAGE_BYTES:
         encoded = encoded[: MESSAGE_BYTES - len("...")] + b"..."
-    return encoded.decode("utf-8", "ignore")  # the cut may have split a character
+    return encoded.decode("utf-8", "ignore")  # Truncation may have split a UTF-8 character.

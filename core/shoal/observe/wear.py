@@ -11,7 +11,7 @@ import msgspec
 from shoal.observe.metrics import bytes_written
 
 WARM_UP_S: Final = 10
-"""The warm-up period after a node is ready, during which it may still allocate files and create its first store."""
+"""Disk writes in a node's first seconds are left out of `bytes_per_day`, because they include one-off set-up."""
 SAMPLE_S: Final = 60
 """The minimum measuring time before `bytes_per_day` is extrapolated."""
 _DAY_S: Final = 86_400

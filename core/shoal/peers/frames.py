@@ -19,7 +19,7 @@ import msgspec
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 """The maximum size of a frame, before and after decompression. Any entry that a cluster accepts fits in one frame."""
 VALUE_BYTES_MAX: Final = 640 * 1024 * 1024
-"""The maximum size of a value that spans several frames, such as a large entry from a formerly standalone node."""
+"""The maximum size of a value that is split across frames, such as a large entry written in standalone mode."""
 DEPTH_MAX: Final = 16
 COMPRESS_BYTES_MIN: Final = 4096
 
@@ -106,7 +106,10 @@ class Decoder:
         return self._waiting_bytes > 0 or bool(self._begun)
 
     def feed(self, data: bytes) -> list[Any]:
-        """Return the values that `data` completes. Raises FrameError, after which nothing more can be read."""
+        """Add received bytes, and return the values that are now complete.
+
+        Raises FrameError, after which the decoder is unusable.
+        """
         self._parts.append(data)
         self._waiting_bytes += len(data)
         if self._waiting_bytes < self._wanted_bytes:
@@ -147,7 +150,7 @@ class Decoder:
         self._begun.append(piece)
 
     def _ended(self, piece: bytes) -> bytes:
-        """Join the last piece of a value with the buffered ones."""
+        """Return the complete value: the pieces buffered from earlier frames, followed by the last `piece`."""
         if not self._begun:
             return piece
         begun, self._begun, self._begun_bytes = self._begun, [], 0

@@ -29,7 +29,7 @@ OLD_RELEASE: Final = "old-release"
 """Refusal reason: the member's release does not support the feature level in force."""
 
 FORGOTTEN: Final = "forgotten"
-"""Refusal reason: the member's data lacks entries that it has acknowledged."""
+"""Refusal reason: the member has lost log entries that it had already acknowledged."""
 COPIED: Final = "copied"
 """Refusal reason: another process with the member's identity is connected."""
 MOVED: Final = "other-hardware"
@@ -145,7 +145,7 @@ class PeerSeen(msgspec.Struct, frozen=True):
 
     @property
     def addresses_to_try(self) -> tuple[str, ...]:
-        """The addresses to dial. The one dialled before comes first, because it works even behind port mapping."""
+        """The addresses to dial. The address that last worked comes first, because it works even with port mapping."""
         return tuple(dict.fromkeys((*([self.reached] if self.reached else ()), *self.announced_addresses)))
 
 

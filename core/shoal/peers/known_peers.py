@@ -94,7 +94,7 @@ def load_peers(data_dir: Path) -> tuple[KnownPeer, ...]:
 
 
 def save_peers(data_dir: Path, peers: tuple[KnownPeer, ...]) -> None:
-    """Write the file durably. Blocks. Raises OSError."""
+    """Write the known peers durably to their file in `data_dir`. Blocks. Raises OSError."""
     content = msgspec.json.format(msgspec.json.encode(_File(_FORMAT, peers)))
     write_durably(data_dir / PEERS_FILE, content + b"\n")
 

@@ -191,7 +191,7 @@ class Link(asyncio.Protocol):
         if self._transport.is_closing():
             self._transport.abort()  # the graceful close has not finished by this tick, so force it
             if self.switched_protocol:
-                # asyncio calls this only on the protocol that replaced this link
+                # After a protocol switch, asyncio notifies only the new protocol, so notify this link here.
                 self.connection_lost(None)
         elif self._protocol == HTTP:
             pass  # the HTTP server enforces its own timeouts on this connection

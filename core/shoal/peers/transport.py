@@ -200,10 +200,10 @@ class PeerTransport:
         return any(peer is not None and peer.hello.node_id == node_id for peer in peers)
 
     def last_contact_of_duplicate(self, seen: PeerSeen) -> tuple[int, str] | None:
-        """Look for another connected process with the node id of the peer `seen`. Return None if there is none.
+        """Look for a second connected process that uses the same node id as the peer `seen`.
 
-        Otherwise return (time of that process's latest message, its address). The time is a value of `self.ticks`,
-        which counts seconds.
+        Return the time of that process's latest message, and its address. Return None if there is no such process. The
+        time is in seconds, on the scale of `self.ticks`.
         """
         found = [
             (self.ticks - link.silent_ticks, link.address)
@@ -250,7 +250,7 @@ class PeerTransport:
                     link.refuse(refusal)
 
     def resend_hello(self) -> None:
-        """Close all connections, so that peers receive this node's changed hello when they reconnect."""
+        """Close all connections, so that peers reconnect and receive this node's updated hello message."""
         for link in list(self._links):
             if link.peer is not None:
                 link.end()
@@ -335,7 +335,8 @@ class PeerTransport:
         if protocol == HTTP:
             known = self._known.get(_node_id(link))
             if known is None or link.subject is None or known.key_hash != link.subject.key_hash:
-                return None  # the peer must first send a hello with this key, on a peer connection
+                # Refuse HTTP until the peer has sent a hello with the same key on a peer connection.
+                return None
             peer = PeerSeen(known.hello, link.subject.key_hash, link.address)
             if self._refusal(peer) is not None:
                 return None

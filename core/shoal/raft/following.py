@@ -61,7 +61,8 @@ class Following:
 
     def _accept_leader(self, sender: str, timeout_ms: int) -> None:
         state = self._state
-        if state.leader not in (None, sender):  # on a leader, `state.leader` is the node itself
+        # A leader has its own id in `state.leader`, so it also detects a rival.
+        if state.leader not in (None, sender):
             raise ProtocolViolation(f"{sender} and {state.leader} both lead in term {state.term}")
         state.timeout_ms = timeout_ms
         state.follow(state.term, sender)

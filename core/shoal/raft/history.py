@@ -20,7 +20,10 @@ from shoal.raft.log import Configuration
 KEY_PREFIX_BYTES: Final = 8
 _LEAD: Final = bytes(4)
 MARK_BYTES: Final = KEY_PREFIX_BYTES - len(_LEAD)
-"""The number of random bytes in a history mark, the value that distinguishes one timeline of events from another."""
+"""The number of random bytes in a history mark.
+
+The mark changes at a restore or recovery, so clients can detect one.
+"""
 
 
 def prefixes(retired: bytes) -> list[bytes]:

@@ -126,7 +126,7 @@ def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
 
 
 def after_change(before: Configuration, after: Configuration) -> Configuration:
-    """Return `after`, with the keys that only `before` uses added to `retired_keys`.
+    """Return `after`, adding to `retired_keys` each member key that is in `before` but not in `after`.
 
     If that list is full, its oldest keys are dropped. The marker of the latest restore, which is stored in the same
     list (see shoal.raft.history), is always kept.

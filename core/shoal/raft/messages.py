@@ -153,7 +153,7 @@ class Ready(msgspec.Struct):
     fetch: list[tuple[str, int]]
     """(member, index) pairs. For each, the driver reads the journal from `index` on and calls `RaftNode.fetched`."""
     behind: str | None
-    """The leader from which this node must fetch a Raft snapshot."""
+    """If this node needs a Raft snapshot to catch up, the id of the leader to fetch it from."""
 
     @property
     def must_persist(self) -> bool:

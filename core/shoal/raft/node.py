@@ -101,7 +101,7 @@ class RaftNode:
         leading = self._leading
         if leading is None or leading.target is not None or self.stateless:
             return False
-        # On a slow disk, an entry may be committed well before it is passed to the driver, which `delivered` tracks.
+        # `delivered` is the last index passed to the driver. On a slow disk, it may lag far behind the commit index.
         return leading.has_committed and self._state.log.delivered >= leading.began
 
     @property
@@ -407,7 +407,7 @@ class RaftNode:
         return self._leading is not None and self._leading.has_commit_to_announce
 
     def announce_commit(self, now_ms: int) -> None:
-        """On a leader, send the commit index to the followers that lack it. Raft does not require these messages."""
+        """On a leader, send the commit index to followers that lack it, without waiting for the next heartbeat."""
         self._state.now_ms = now_ms
         if self._leading is not None:
             self._leading.announce_commit()

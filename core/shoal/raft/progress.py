@@ -79,7 +79,7 @@ class Progress:
         return moved
 
     def probe(self, next_index: int) -> None:
-        """Probe again for the index at which the logs agree, from `next_index` downwards."""
+        """Enter probe mode, to find where the follower's log matches the leader's, from `next_index` downwards."""
         self.mode = SendMode.PROBE
         self.probing = False
         self.next_index = max(next_index, self.matched + 1)

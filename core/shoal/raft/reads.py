@@ -65,7 +65,7 @@ class Reads:
         self.resume(leading)
 
     def resume(self, leading: Replication) -> None:
-        """Complete the reads that the current round has confirmed, and start a new round for the waiting reads."""
+        """Complete the reads whose heartbeat round a quorum has confirmed, and start a round for waiting reads."""
         if self._round and leading.confirmed_round >= self._round_number:
             served, self._round = self._round, []
             for member, read_id in served:

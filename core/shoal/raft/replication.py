@@ -16,7 +16,10 @@ HEARTBEATS = 4
 
 
 class Replication:
-    """The leader's state for one term. `confirmed` is called when a quorum has confirmed a read round."""
+    """The leader's replication state for one term.
+
+    The callback `confirmed` is called when a quorum has responded to a round of heartbeats for ReadIndex.
+    """
 
     def __init__(self, state: State, confirmed: Callable[[], None]) -> None:
         self._state = state
@@ -66,7 +69,7 @@ class Replication:
         }
 
     def forget(self, node_id: str) -> None:
-        """Reset the progress of a member that has lost entries which it had acknowledged, and probe its log again."""
+        """Reset the progress of a member that lost acknowledged entries, and probe its log again."""
         if node_id in self.progress:
             self.progress[node_id] = Progress(self._state.log.last_index + 1, self._state.now_ms)
 
@@ -137,7 +140,7 @@ class Replication:
 
     @property
     def replicated(self) -> int:
-        """The highest index that all members with a state machine have stored. A witness may drop entries up to it."""
+        """The highest index that every member except the witnesses has stored. A witness may drop entries up to it."""
         state, progress = self._state, self.progress
         own = state.own.node_id
         held = [
@@ -273,7 +276,7 @@ class Replication:
     # -- leadership transfer (thesis 3.10) -------------------------------------------------------
 
     def best_target(self) -> str | None:
-        """The most up-to-date voter with a state machine, among those that have responded recently."""
+        """The best candidate for a leadership transfer: the most up-to-date responsive voter that is not a witness."""
         state = self._state
         able = [
             (progress.matched, node_id)

@@ -1,7 +1,7 @@
-"""The state shared by all parts of the core: term, vote, role, log, time and outgoing messages.
+"""The state shared by all parts of the Raft core: term, vote, role, log, time and outgoing messages.
 
-The term and vote must be durable before a message reveals them (paper, figure 2: "updated on stable storage before
-responding"). Until then, messages wait in the list `after`.
+The term and vote must be durable before a message reveals them (Raft paper, figure 2: "updated on stable storage before
+responding"). Until they are durable, messages wait in the list named `after`.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class State:
 
     @property
     def roster(self) -> Roster:
-        """The roster of the configuration in force."""
+        """The `Roster`, a cached view of the members in the current configuration."""
         configuration = self.log.configuration
         if self._roster.configuration is not configuration:
             self._roster = Roster(configuration, self.own)

@@ -29,7 +29,11 @@ Step = Literal["begin", "switch", "finish"]
 
 
 class Authorities(NamedTuple):
-    """The contents of a CA directory: the signing authority, all trusted ones (PEM), and the next rotation step."""
+    """The contents of a certificate authority (CA) directory.
+
+    `signing` is the CA that signs new certificates, and `ca_pem` holds all trusted CA certificates. `next_step` is the
+    next step of a CA rotation.
+    """
 
     signing: Authority
     ca_pem: bytes

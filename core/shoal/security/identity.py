@@ -3,8 +3,8 @@
 Connections use mutual TLS 1.3 and trust only the authorities in `ca.pem`. Host names and validity periods are not
 checked, because boards change address and have no reliable clock.
 
-A new key waits in `next-key.pem` until `cert.pem` matches it. A power cut therefore always leaves a key that matches
-the certificate.
+A new key is kept in `next-key.pem` until its certificate is in `cert.pem`. After a power cut, one of the two key files
+therefore always matches the certificate.
 """
 
 from __future__ import annotations
@@ -162,7 +162,7 @@ def _promote_next_key(directory: Path) -> None:
         pass  # there is no `next-key.pem`, or another process has just renamed it
 
 
-def _context(directory: Path, ca_pem: bytes, accepts: bool) -> ssl.SSLContext:  # noqa: FBT001 - called in a comprehension
+def _context(directory: Path, ca_pem: bytes, accepts: bool) -> ssl.SSLContext:  # noqa: FBT001 - private helper
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False

@@ -1,4 +1,4 @@
-"""Notices that keys or certificates were replaced on disk, to use them without a restart."""
+"""Detects when keys or certificates are replaced on disk, so that the node can use them without a restart."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FileSignature = tuple[tuple[int, int, int], ...]
 
 
 def file_signature(files: Sequence[Path]) -> FileSignature:
-    """A value that changes when any of the files is replaced. Blocks."""
+    """Return a value that changes when any of the files is replaced. Does blocking I/O."""
     found = []
     for file in files:
         try:
@@ -73,7 +73,10 @@ class KeyWatch(Generic[T]):
                 self._loaded = seen
 
     async def _reload(self) -> bool:
-        """Load and apply the files. Returns False if they are inconsistent, so that the next poll retries."""
+        """Load the key and certificate files, and start using them.
+
+        Returns False if the files are invalid or do not match, so that the next poll retries.
+        """
         try:
             self._use(await asyncio.to_thread(self._load))
         except ConfigError as error:

@@ -33,9 +33,9 @@ class TokenRecord(msgspec.Struct, frozen=True):
     unshared: tuple[str, ...] = ()
     """The ids of tokens whose creation or revocation on this node has not reached the cluster yet."""
     waits_for: tuple[str, ...] = ()
-    """The nodes that are still awaited, because their `tokens.json` may be out of date."""
+    """The nodes that this node is still waiting for, because their `tokens.json` may be out of date."""
     incarnation: str = ""
-    """The id of the data directory when the record was written. If that id has changed, `index` is invalid."""
+    """The data directory's random id when this record was written. In another directory, `index` is invalid."""
 
 
 def load_record(data_dir: Path) -> TokenRecord | None:
@@ -58,7 +58,7 @@ def load_record(data_dir: Path) -> TokenRecord | None:
 
 
 def mark_standalone(data_dir: Path) -> None:
-    """Record that the node is standalone and does not share its token changes. Blocks. Raises ConfigError."""
+    """Record that the node is standalone, so no other node receives its token changes. Blocks. Raises ConfigError."""
     record = load_record(data_dir)
     if record is not None and record.shared:
         save_record(data_dir, msgspec.structs.replace(record, shared=False, waits_for=()))

@@ -162,7 +162,8 @@ class TokenFile:
             after = step(held, before)
             if after.tokens is not None and (held is None or set(after.tokens) != set(held)):
                 self._write(after.tokens)
-            if after.record != before:  # the record describes the token file, so it is written second
+            # Save the record last, because it describes the token file written above.
+            if after.record != before:
                 save_record(self.path.parent, after.record)
             return after
 

@@ -144,9 +144,9 @@ class PrintingHandler(logging.Handler):
         self.put("")
 
     def _next(self) -> tuple[int, str] | None:
-        """Wait for the next line and return it.
+        """Wait for the next log line to print, and return it.
 
-        Repeated lines are suppressed. Once a line stops repeating, this method queues its last suppressed occurrence.
+        Repeats of a line are suppressed. When the repeats stop, this method queues the last repeat for printing.
         """
         while True:
             with self._repeats_lock:

@@ -79,7 +79,10 @@ class _Stopped(Exception):
 
 
 class _Mode(NamedTuple):
-    """What a mode with several nodes adds to the server. `join` is called once the HTTP API is listening."""
+    """The extra parts that the server needs in cluster or JetStream mode.
+
+    `join` runs once the HTTP API is listening.
+    """
 
     sessions: Sessions
     join: Callable[[], Awaitable[None]]

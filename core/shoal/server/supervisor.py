@@ -22,7 +22,7 @@ _log: Final = logging.getLogger("shoal.supervisor")
 _FIRST_DELAY_MS: Final = 100
 _MAX_DELAY_MS: Final = 30_000
 _HEALTHY_MS: Final = 60_000
-"""A task that has run for this long restarts after the shortest delay."""
+"""A task that ran this long before it failed counts as healthy, so its restart backoff is reset."""
 
 
 class Supervisor:
@@ -110,7 +110,7 @@ class Supervisor:
         return self._closing or (task is not None and task.cancelling() > 0)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """Report an exception in the supervising code itself, because the task is no longer restarted."""
+        """Stop shoald if the loop that restarts a task has itself raised an exception."""
         error, name = None if task.cancelled() else task.exception(), task.get_name()
         if error is None:
             return

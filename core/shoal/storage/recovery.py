@@ -161,7 +161,10 @@ def recover(config: Config, dependencies: Dependencies, layout: DataLayout, rese
 
 
 def _is_cache(config: Config, files: Files) -> bool:
-    """Return whether the data directory is a cache, and mark a new one. Raises ConfigError if it is of another kind."""
+    """Return whether the data directory is a local cache of a JetStream log. Mark a new cache as such.
+
+    Raises ConfigError if the directory belongs to another mode or another JetStream cluster.
+    """
     data_dir, marker = config.data_dir, config.data_dir / CACHE
     if config.mode != "jetstream":
         if marker.exists():
@@ -191,7 +194,10 @@ def _is_cache(config: Config, files: Files) -> bool:
 
 
 def _open_cache(attempt: Callable[[], Opened], files: Files, layout: DataLayout) -> Opened:
-    """Open a cache with `attempt`. If it cannot be used, set it aside and begin with an empty one."""
+    """Call `attempt` to open the local journal and databases, which are only a cache of the JetStream log.
+
+    If they are unusable, move them to a quarantine directory and start with empty ones.
+    """
     try:
         opened = attempt()
     except DiskFull:
@@ -204,11 +210,13 @@ def _open_cache(attempt: Callable[[], Opened], files: Files, layout: DataLayout)
         opened.engine.close()
         opened.journal.close()
         reason = "its databases differed from the leader's"
-    # Keep one damaged cache at most. The parents of other directories may hold another node's files.
+    # Delete earlier quarantine directories, so that only one damaged cache is kept. Look only in the data directory:
+    # elsewhere they may belong to another node.
     for earlier in sorted(layout.data_dir.glob("quarantine-[0-9]*")):
         _remove_tree(files, earlier)
     _remove_summaries(files, layout)
-    # The journal goes last. If this is interrupted, the next start rebuilds the rest from it or sets it aside too.
+    # Move the journal last. After an interruption, the next start then either rebuilds the databases from the journal
+    # or quarantines the journal too.
     for directory in (*layout.other_directories, layout.root, layout.data_dir / "journal"):
         _quarantine(files, directory)
     opened = attempt()
@@ -260,7 +268,7 @@ def open_storage(
             notes.append(
                 f"the interrupted install of a Raft snapshot up to entry {install.index} was completed"
             )
-        # Check only now whether the node awaits the leader's databases, because the install may have supplied them.
+        # Check for this marker only after `complete`, which may have installed the awaited databases.
         rebuilding = (layout.root / AWAITING_COPY).exists()
         engine = open_databases(files, journal, layout, generation, settings, bare=witness or rebuilding)
     except DatabaseCorrupt as error:
@@ -287,7 +295,7 @@ def open_storage(
 
 
 def _opened(journal: Journal, engine: Engine, notes: list[str], *, witness: bool, rebuilding: bool) -> Opened:
-    """Describe a recovered data directory, with what the node needs to know about its newest events."""
+    """Build the result of recovery, including the latest event time and each store's greatest UUID."""
     last_event_us = max((store.last_event_us for store in engine.stores.values()), default=0)
     uuids = {name: store.greatest_uuid() for name, store in engine.stores.items()}
     return Opened(journal, engine, notes, witness, rebuilding, last_event_us, uuids)
@@ -307,7 +315,7 @@ def _notes_of_level(journal: Journal, engine: Engine) -> list[str]:
     level = journal.configuration.feature_level
     if level == LATEST_LEVEL or journal.last_index == 0:
         return []
-    # Confirming an update raises the files' level first and the cluster's level second. Only the first step ran.
+    # Confirming an update raises the feature level of the database files, then of the cluster. Only the first step ran.
     if engine.file_level > level:
         back = "the confirmation of the last update was interrupted, and the release before this one can no longer"
         return [f"{back} open the data of this node: run `shoal cluster confirm` again"]
@@ -336,7 +344,10 @@ def _remove_databases(files: Files, directories: Sequence[Path]) -> None:
 def open_databases(
     files: Files, journal: Journal, layout: DataLayout, generation: str, settings: Settings, *, bare: bool
 ) -> Engine:
-    """Open the database set `generation` and, unless `bare` is set, replay the journal. Raises StorageError."""
+    """Open the set of databases named `generation`.
+
+    Unless `bare` is set, also replay the journal. Raises StorageError.
+    """
     directory = layout.directory(generation)
     check_everything = (directory / SUSPECT).exists()
     engine = open_engine(
@@ -359,7 +370,10 @@ def open_databases(
 def _catch_up(
     journal: Journal, engine: Engine, directory: Path, *, check_everything: bool, cached: bool
 ) -> None:
-    """Check the databases, and replay the journal entries that they lack. A cache has only committed entries."""
+    """Check the databases, and replay the committed journal entries that they lack.
+
+    `cached` means that the journal only caches a JetStream log, so all its entries are committed.
+    """
     engine.quick_check(everything=check_everything)
     (directory / SUSPECT).unlink(missing_ok=True)
     if engine.newest_applied > journal.last_index:
@@ -397,7 +411,7 @@ def _is_alone(journal: Journal) -> bool:
 
 
 def _quarantine_and_await_copy(files: Files, layout: DataLayout, generation: str) -> None:
-    """Record that the node must wait for a copy of the leader's databases, and then quarantine its own."""
+    """Record that the node needs a copy of the leader's databases, and then quarantine the local databases."""
     write_atomically(files, layout.root / AWAITING_COPY, b"")
     _quarantine_all(files, layout, generation)
 
@@ -409,7 +423,7 @@ def _quarantine_all(files: Files, layout: DataLayout, generation: str) -> None:
 
 
 def _remove_summaries(files: Files, layout: DataLayout) -> None:
-    """Remove the summaries of series durably, because they may hold wrong values from unusable databases."""
+    """Durably delete the cached time series, because they may have been built from the unusable databases."""
     if layout.summaries.is_dir():
         empty(files, layout.summaries)
         files.sync_dir(layout.summaries)

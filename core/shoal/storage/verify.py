@@ -83,7 +83,7 @@ def _verify_catalogue(path: Path, found: Verification) -> list[tuple[str, int]]:
 
 
 def _applied(directory: Path, stores: list[tuple[str, int]]) -> list[int]:
-    """Return the last applied entry of each readable database."""
+    """Return the index of the last applied log entry in each readable database."""
     applied = []
     for path, begins_after in (
         (directory / CATALOG, 0),

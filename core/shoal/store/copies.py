@@ -31,7 +31,7 @@ KEPT_PREFIXES: Final = 100
 
 
 class Copy(NamedTuple):
-    """A validated event of another store. `place` is its index in the request."""
+    """A validated event that was copied from another store. `place` is its index in the request."""
 
     place: int
     stream_id: str
@@ -46,9 +46,10 @@ class LocalCopies:
         self._documents = documents
 
     async def expect_echoes(self, prefix: str) -> None:
-        """Record that an output adds `prefix` to stream ids, so that events that come back are recognised.
+        """Record that an output prefixes stream ids with `prefix`, which may be empty.
 
-        The record is replicated to all members. `prefix` may be empty.
+        The store uses this to recognise its own events if another store sends them back. The record is replicated to
+        all members.
         """
         known = await self._prefixes()
         if prefix not in known.value:
@@ -62,14 +63,14 @@ class LocalCopies:
         )
 
     async def append(self, copies: list[Copy]) -> dict[int, str]:
-        """Append the new events atomically. Returns the reason for each refused event, by its `place`."""
+        """Atomically append the events that the store lacks. Returns {`Copy.place`: reason} for the refused events."""
         context = self._context
         level = context.leadership.feature_level
         require_level(level, CONNECTORS, "receiving from an output", pointer="feature_level")
         prefixes = (await self._prefixes()).value
         refused: dict[int, str] = {}
-        # A store that sends to other stores may get its own events back, so it filters before it appends. Any other
-        # store usually gets only new events, and filters only after a conflict.
+        # A store that also sends events to other stores may get its own events back, so it removes known events before
+        # appending. Other stores rarely receive known events, so they look for them only after an append conflicts.
         if prefixes:
             copies = await context.read_applied(_missing, context.queries, copies, prefixes, refused)
         while copies:
@@ -125,7 +126,7 @@ def _missing(
 
 
 def _origins(stream_id: str, prefixes: Collection[str]) -> list[str]:
-    """Return the original stream ids that outputs could have turned into `stream_id` by adding prefixes."""
+    """Return the ids that `stream_id` may have had before output connectors added any of `prefixes` to it."""
     return [
         stream_id[at + len(prefix) :]
         for prefix in prefixes

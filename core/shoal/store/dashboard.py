@@ -39,9 +39,10 @@ class DashboardChart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def revision_of(charts: Sequence[DashboardChart]) -> str:
-    """Return a hash of the charts.
+    """Return the dashboard's revision, which is a hash of its charts.
 
-    A counter would repeat after a restore, and would tell a limited token that hidden charts have changed.
+    A counter would not work: its values would repeat after a restore, and it would reveal changes to charts that a
+    token may not see.
     """
     return hashlib.sha256(msgspec.json.encode(charts)).hexdigest()[:16]
 
@@ -74,7 +75,7 @@ async def save_charts(store: LocalStore, charts: Sequence[DashboardChart], revis
             )
         try:
             await store.documents.save(stored, content)
-        except TooBusy:  # usually another save came first, and the next attempt compares with its result
+        except TooBusy:  # usually a concurrent save won, so reload the charts and try again
             if attempt == _ATTEMPTS:
                 raise
         else:
@@ -93,7 +94,7 @@ def _check(query: ChartQuery, limits: Limits, pointer: str) -> None:
 
 
 def _content(content: bytes | None, _secrets: bytes | None) -> bytes:
-    """Keep the document encoded, so that a damaged one can still be replaced."""
+    """Return the stored dashboard without decoding it, so that a damaged dashboard can still be replaced."""
     return b"[]" if content is None else content
 
 

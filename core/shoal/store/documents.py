@@ -43,7 +43,7 @@ class PrivateDocument:
 
     @property
     def writable(self) -> bool:
-        """Whether the store is open, and this node still leads in the term in which this object was created."""
+        """Whether the store is open, and this node has been the leader ever since this object was created."""
         leadership = self._context.leadership
         return self._context.is_open and leadership.serves and leadership.term == self._term
 
@@ -59,8 +59,8 @@ class PrivateDocument:
             partial(context.queries.snapshots, version=None, latest=False), self._id
         )
         self._outdated = [snapshot.version for snapshot in saved]
-        # Add the term to the highest stored version. The term alone could be too low, because restoring a backup resets
-        # the term.
+        # Each leader saves at a higher version than the leaders before it. The Raft term alone would not ensure that,
+        # because restoring a backup resets the term.
         self._version = max(self._outdated, default=0) + self._term
         return (saved[-1].data_raw, saved[-1].metadata_raw) if saved else (None, None)
 
@@ -106,7 +106,7 @@ class PrivateCollection:
 
     @property
     def writable(self) -> bool:
-        """Whether the store is open, and this node still leads in the term in which this object was created."""
+        """Whether the store is open, and this node has been the leader ever since this object was created."""
         return self._shared.writable
 
     @property
@@ -126,9 +126,9 @@ class PrivateCollection:
         while (saved := await self._load_next_slot()) is not None:
             items |= saved
             self._slot_of |= dict.fromkeys(saved, len(self._slots) - 1)
-        # A former leader may have saved a new item in the lowest free slot (per-item document), and that save may still
-        # arrive. Use the same slot for our next new item. Our save then overrides the late save, so no item can end up
-        # in two slots.
+        # Each item is saved in a numbered document, its slot. A former leader's save to the lowest free slot may still
+        # be in flight. Put the next new item in that slot to override the late save, so that no item ends up in two
+        # slots.
         self._first_free = self._lowest_free()
         return items | self._shared_items
 
@@ -147,7 +147,7 @@ class PrivateCollection:
         if self._shared_items:
             for name, item in self._shared_items.items():
                 await self._save_slot(name, item)
-            # Empty the shared document last. After a crash before this point, the items are simply moved again.
+            # Empty the shared document only after every item has its own document, so that a crash cannot lose an item.
             await self._shared.save(*_encode({}))
             self._shared_items = {}
         for name, changed in changes.items():
@@ -169,8 +169,8 @@ class PrivateCollection:
             self._first_free = None
         if self._slot_of[name] == len(self._slots):
             await self._load_next_slot()
-        # Check the term again. A document loaded above after a term change belongs to the new term, and would accept
-        # this stale save.
+        # Check again that the term is unchanged. If it changed during the load above, the loaded document would belong
+        # to the new term, and would wrongly accept this save.
         if not self.writable:
             raise NoLeader(_NOT_LEADER)
         await self._slots[self._slot_of[name]].save(*_encode({} if item is None else {name: item}))
@@ -179,9 +179,9 @@ class PrivateCollection:
 
 
 class CollectionWriter:
-    """Keeps a collection equal to its owner's memory, even after a write with an unknown outcome.
+    """Saves items from memory to a stored collection, and remembers failed writes so that they are retried.
 
-    `current` returns the item that the owner holds under a name, or None.
+    The callback `current` returns the in-memory item with a given name, or None.
     """
 
     def __init__(self, collection: PrivateCollection, current: Callable[[str], Item | None]) -> None:
@@ -200,7 +200,10 @@ class CollectionWriter:
             await self.write({name: self._current(name) for name in self._unsaved})
 
     async def write(self, items: Mapping[str, Item | None]) -> None:
-        """Save `items`. Hold `lock`, and change the memory before you release it. Raises Unavailable."""
+        """Save `items`. Raises Unavailable.
+
+        The caller must hold `lock`, and must update its in-memory copy of the items before releasing the lock.
+        """
         for name in items:
             self._unsaved.pop(name, None)
         try:

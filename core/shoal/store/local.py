@@ -102,7 +102,7 @@ class LocalStore:
         await self.close()
 
     async def close(self) -> None:
-        """Close the store, and the node if it was opened only for this store. Cancellation does not stop this."""
+        """Close the store, and also the node if it was opened only for this store. Shielded from cancellation."""
         if self.on_close is None or self._context.is_inherited:
             return
         if self._closing is None:

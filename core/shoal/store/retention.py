@@ -39,10 +39,10 @@ INTERVAL_S: Final = 10.0
 PAUSE_FACTOR: Final = 20
 """The pause after an evaluation of the policies is at least this many times as long as the evaluation took."""
 PAUSE_MAX_S: Final = 600.0
-"""The longest pause. An evaluation that waits for a slow archive must not suspend retention for hours."""
+"""The longest pause between retention runs. Without this cap, one slow run could cause a pause of hours."""
 MIN_EVENTS: Final = 1_000
 MIN_FRACTION: Final = 16
-"""To save disk writes, removal is deferred until MIN_EVENTS events or 1/MIN_FRACTION of a stream can go."""
+"""To save disk writes, retention waits until it can remove MIN_EVENTS events or 1/MIN_FRACTION of a stream."""
 
 HELD_S: Final = 600.0
 """If a subscription still needs a stream's old events, retention skips that stream for this many seconds."""
@@ -54,7 +54,7 @@ _log = logging.getLogger("shoal.store")
 
 
 class _Found(NamedTuple):
-    """The events that a policy removes from one stream. `recent` is the first version that has not expired."""
+    """The events that a retention policy would remove from one stream. `recent` is the first unexpired version."""
 
     stream_id: str
     surplus: Surplus
@@ -72,9 +72,9 @@ class LocalRetention(Retention):
         self._took_s = 0.0
         self._held: dict[str, float] = {}
         self._logged_wait: bool | None = None
-        """Whether the clock was synchronised at the time of the last `_log_wait` message.
+        """Whether the clock was synchronised when `_log_wait` last logged a message.
 
-        None while retention is not waiting for a reliable clock.
+        None unless retention is waiting for a reliable clock.
         """
         self._timer = self._loop.call_later(INTERVAL_S, self._poll)
 
@@ -262,7 +262,7 @@ class LocalRetention(Retention):
                 except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
                     continue
                 except ArchiveUnavailable as error:
-                    # The health report shows the error, and streams without this archive continue.
+                    # The health report shows the error. Carry on with the streams that do not use this archive.
                     failed.add(error.facts["archive"])
                 else:
                     removed += done.events

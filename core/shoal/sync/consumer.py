@@ -32,7 +32,7 @@ class _Job(NamedTuple):
         except Exception as error:  # noqa: BLE001 - any error means that the event has failed
             self.failure.set_result(error)
         else:
-            if iscoroutine(result):  # Nothing would run it, so the event must not be acknowledged.
+            if iscoroutine(result):  # An async handler would never run here, so fail instead of acking.
                 result.close()
                 raise TypeError(_NOT_PLAIN)
             self.failure.set_result(None)

@@ -15,10 +15,13 @@ LARGE_BYTES: Final = 256 * 1024
 QUIET_S: Final = 3.0
 
 _MAP_BYTES: Final = 1024 * 1024
-"""Each block of at least this size gets its own mmap. A lower value makes 1 MB appends cost 50% more."""
+"""malloc uses a separate mmap for each allocation of at least this size.
+
+A lower threshold makes 1 MB appends 50% more expensive.
+"""
 _TRIM_BYTES: Final = 8 * 1024 * 1024
 _ARENAS: Final = 2
-"""The limit on malloc arenas. By default each thread has one, which keeps up to `_TRIM_BYTES` of free memory."""
+"""The limit on malloc arenas. By default every thread gets an arena, and each may keep `_TRIM_BYTES` unused."""
 _M_ARENA_MAX: Final = -8
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
@@ -35,14 +38,17 @@ def limit_heap() -> None:
 
 
 class HeapTrimmer:
-    """Releases unused pages `QUIET_S` after the last large request or response. Use it from one event loop."""
+    """Returns unused heap memory to the system, `QUIET_S` seconds after the last large request or response.
+
+    Use it from one event loop only.
+    """
 
     def __init__(self, trim: Callable[[], None] | None = None) -> None:
         self._trim = trim or trim_heap
         self._timer: asyncio.TimerHandle | None = None
 
     def served(self, size: int) -> None:
-        """Note a request or response of `size` bytes. A large one restarts the timer for the next trim."""
+        """Record a request or response of `size` bytes. If it is large, restart the timer that trims the heap."""
         if size >= LARGE_BYTES:
             self.close()
             self._timer = asyncio.get_running_loop().call_later(QUIET_S, self._begin)

@@ -1,4 +1,7 @@
-"""Records which event loop each thread works for, to detect a thread that would deadlock by waiting for that loop."""
+"""Records which event loop each thread works for.
+
+A thread that waited for its own event loop would deadlock, and this record lets callers detect that.
+"""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ def make_directories(path: Path, mode: int = 0o700) -> None:
 def prepare_file(path: Path) -> None:
     """If running as root, create the file `path` and give it to the owner of its directory.
 
-    Call this before a library creates the file, which would then belong to root.
+    Call this before a library opens the file. Otherwise the library would create it with root as its owner.
     """
     if not is_root():
         return

@@ -21,7 +21,7 @@ class DiskState:
         self._places: dict[int, tuple[int, str]] = {}
 
     def advance(self, entry: Entry) -> None:
-        """Apply the next entry of the log."""
+        """Apply the next recorded file operation to the simulated disk."""
         match entry:
             case Write() | Resize():
                 self.unsynced[entry.node].append(entry)

@@ -217,7 +217,7 @@ def _redelivered(history: History, drained: list[Operation]) -> list[str]:
 class _Point:
     """The range, `low` to `high`, in which an operation's linearization point may lie.
 
-    The event at position p has the point 2 * p. Odd numbers stand for the gaps between events.
+    Points are positions doubled: 2 * p is the event at position p, and odd numbers lie between two events.
     """
 
     operation: Operation

@@ -22,7 +22,7 @@ class LossyLink:
         self.repeated = 0
 
     async def call(self, function: Callable[[], Awaitable[T]], *, repeatable: bool = True) -> T:
-        """Call across the link. Raises Unreachable if the call is lost, and Timeout if the response is lost."""
+        """Call `function` over the link. Raises Unreachable for a lost request, and Timeout for a lost response."""
         if self._rng.random() < self.loss:
             self.lost_calls += 1
             raise Unreachable("the call was lost")

@@ -146,7 +146,7 @@ class PowerCutDisk:
             self._recorder.mark(value)
 
     def unrecorded(self) -> list[str]:
-        """Return the files, other than SQLite's `-shm`, that differ from the log because a write was not recorded."""
+        """Return the files whose real contents differ from the recorded writes. SQLite's `-shm` files are ignored."""
         logged = dict(self._recorder.files())
         actual = {
             path: path.read_bytes()

@@ -51,9 +51,9 @@ class Image:
 
 
 def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image]:
-    """Yield `count` images, each built in `target`, for power cuts spread over the whole log.
+    """Yield `count` disk images, each as left by a power cut at a different point in `log`.
 
-    Each image overwrites the previous one, so close an image's files before requesting the next image.
+    All images are built in `target`, so close an image's files before requesting the next image.
     """
     cuts = log.cuts()
     rng = random.Random(seed)  # noqa: S311 - must be reproducible

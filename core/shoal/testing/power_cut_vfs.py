@@ -18,7 +18,7 @@ _DIRECTORY_SYNCED_WITH = apsw.SQLITE_OPEN_WAL | apsw.SQLITE_OPEN_MAIN_JOURNAL | 
 
 
 class RecordingVFS(apsw.VFS):
-    """The recording VFS. It is registered under a unique name until its last reference is dropped."""
+    """An SQLite VFS that records writes. It is registered under a unique name for as long as it is referenced."""
 
     def __init__(self, recorder: Recorder) -> None:
         self.name = f"shoal-power-cut-{next(_names)}"
@@ -89,7 +89,7 @@ class RecordingFile(apsw.VFSFile):
             super().xTruncate(newsize)
             self._recorder.resize(self._node, newsize)
 
-    def xSync(self, flags: int) -> None:  # noqa: ARG002, N802 - a data-only sync includes the size
+    def xSync(self, flags: int) -> None:  # noqa: ARG002, N802 - every kind of sync persists the file size
         """Record the sync. The scratch file itself does not need to be synced."""
         with self._recorder.lock:
             self._recorder.sync(self._node)
@@ -98,7 +98,7 @@ class RecordingFile(apsw.VFSFile):
                 self._directory = None
 
     def xFileControl(self, op: int, ptr: int) -> bool:  # noqa: N802
-        """Behave like the default VFS, but ignore size hints, which would resize the file without a log entry."""
+        """Behave like the default VFS, but ignore size hints: they would resize the file without being recorded."""
         if op == apsw.SQLITE_FCNTL_SIZE_HINT:
             return True
         return super().xFileControl(op, ptr)

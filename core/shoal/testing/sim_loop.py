@@ -152,7 +152,7 @@ class SimLoop(asyncio.BaseEventLoop):
         if process is not None and process.stopped:
             process.held.append(handle)
             return
-        handle._run()  # noqa: SLF001 - as every loop does
+        handle._run()  # noqa: SLF001 - asyncio has no public way to run a Handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """Do nothing. A cancelled timer stays in the queue and is skipped."""
@@ -172,7 +172,7 @@ class SimLoop(asyncio.BaseEventLoop):
 
 
 def _process_of(handle: asyncio.Handle) -> SimProcess | None:
-    context: Context = handle._context  # type: ignore[attr-defined]  # noqa: SLF001 - asyncio keeps it there, since 3.7
+    context: Context = handle._context  # type: ignore[attr-defined] # noqa: SLF001 - no public accessor
     return context.get(_process)
 
 

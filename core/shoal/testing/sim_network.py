@@ -39,7 +39,7 @@ class Host(Protocol):
 
 
 class _Link:
-    """The connections that one run of a node has opened to a peer."""
+    """The simulated connections from one process of a node to a peer."""
 
     def __init__(self, process: SimProcess, peer_process: SimProcess) -> None:
         self.process = process

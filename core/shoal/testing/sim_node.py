@@ -258,7 +258,7 @@ class SimNode:
         shutil.rmtree(old)
 
     def _left(self, entries: list[Any]) -> list[Any]:
-        """Return the write log `entries` that remain after a power cut.
+        """Return the recorded disk writes in `entries` that survive a power cut.
 
         A worker job that was still running loses its writes from a random point onwards.
         """
@@ -287,7 +287,7 @@ class SimNode:
         shutil.rmtree(old)
 
     def bury(self) -> None:
-        """Close everything that the process had open. The directory stays."""
+        """Close everything that the dead simulated process had open. Its data directory is kept."""
         node = None if self._dependencies is None else self._dependencies.node
         if node is not None:
             with suppress(Exception):

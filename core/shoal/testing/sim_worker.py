@@ -1,4 +1,7 @@
-"""Simulated worker threads. A job runs atomically, and its result is delivered after its simulated disk time."""
+"""Simulated worker threads.
+
+A job runs in one step. Its result is delivered later, after the simulated duration of its disk I/O.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,10 @@ JOB_S_MAX: Final = 0.0003
 
 
 class SimWorker:
-    """A worker with `threads` simulated threads. `written` returns the current length of the disk's write log.
+    """A worker with `threads` simulated threads.
 
-    `running` maps each unfinished job to the range of log entries that the job wrote. A power cut keeps only a prefix
-    of that range.
+    The callback `written` returns how many disk writes have been recorded. `running` maps each unfinished job to the
+    range of recorded writes that it made. A power cut keeps only the first part of that range.
     """
 
     def __init__(

@@ -82,7 +82,7 @@ Entry = Link | Unlink | Rename | Write | Resize | Sync | SyncDir | Mark
 
 @dataclass(slots=True)
 class WriteLog:
-    """The log entries in order. Entries before index `start` describe the directory's initial contents."""
+    """The recorded file operations, in order. Those before index `start` create the directory's initial contents."""
 
     entries: list[Entry] = field(default_factory=list)
     start: int = 0
@@ -131,7 +131,7 @@ class Recorder:
         self.log.start = len(self.log.entries)
 
     def node(self, path: Path) -> int:
-        """Return the node id of the file or directory at `path`. Raises KeyError if there is none."""
+        """Return the id of the file or directory at `path`, similar to an inode number. Raises KeyError if absent."""
         return self._find(path).id
 
     def size(self, node: int) -> int:

@@ -20,10 +20,11 @@ def read_celsius(sensor: Path) -> float:
     """Measure the temperature. Raises OSError or ValueError if there is no valid reading."""
     # The first line has the sensor's nine bytes and the result of their checksum. The second ends in t=MILLIDEGREES.
     text = (sensor / "w1_slave").read_text()
-    if "YES" not in text or text.startswith("00 " * 9):  # a line that is stuck low passes the checksum
+    # All zeros (a data wire stuck low) would pass the checksum.
+    if "YES" not in text or text.startswith("00 " * 9):
         raise ValueError("no valid response; check the data wire and its resistor")
     celsius = int(text.rpartition("t=")[2]) / 1000
-    # A sensor that lost power reports 85 or 127.9 degrees. At a true 85 degrees, byte 6 is not 0c.
+    # A sensor that lost power reports 85 or 127.9 degrees. A false 85 is recognised by the value 0c in byte 6.
     if celsius > 125 or (celsius == 85 and text.split()[6] == "0c"):
         raise ValueError("the sensor did not measure; check its 3.3 V wire")
     return celsius

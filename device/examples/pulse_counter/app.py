@@ -1,7 +1,7 @@
 """Counts the pulses of a meter whose contact connects GPIO 4 to ground for at least 30 ms.
 
-A write to flash holds back interrupts for about 80 ms, so the contact must stay open for 150 ms between pulses.
-A spike on the wire also counts as a pulse. For a long cable, connect 100 nF between the pin and ground.
+A write to flash delays interrupts by about 80 ms, so the contact must stay open for 150 ms between pulses. Electrical
+noise also counts as a pulse, so with a long cable, connect a 100 nF capacitor between the pin and ground.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ def on_edge(pin: "Pin") -> None:
     """Count one pulse when the contact closes, ignoring bounces. Interrupt handlers must not call `emit`."""
     global pulses, last_edge_ms, was_open  # noqa: PLW0603 - shared with the interrupt handler
     now_ms = time.ticks_ms()  # type: ignore[attr-defined]  # only in MicroPython
-    # The first edge of an open contact is a pulse, even if this handler runs so late that the contact is open again.
+    # An edge after the contact was open counts as a pulse, even if the contact has reopened before this handler runs.
     if was_open and abs(now_ms - last_edge_ms) > 20:
         pulses += 1
     last_edge_ms, was_open = now_ms, pin.value()

@@ -31,7 +31,7 @@ _PROVISION: Final = "Put the card into your computer and run `shoal provision`."
 
 
 class Boot:
-    """One boot of a board.
+    """Runs the steps of one boot of a board.
 
     `prepare` loads the board's `settings` and its crash `notes`. If the store can start, `prepare` also sets `client`
     to the environment variables for connecting to the store.
@@ -83,7 +83,7 @@ class Boot:
             write_network_files(self.paths, self.settings)
 
     def is_on_trial(self) -> bool:
-        """Return whether new firmware is on trial, so that a restart would fall back to the other slot."""
+        """Return whether the running firmware is still unconfirmed, so that a restart would roll it back."""
         return _SPARE not in self._arguments and not self._is_preferred()
 
     def _is_preferred(self) -> bool:

@@ -18,18 +18,19 @@ from shoal_device.paths import BROKER_USER, BoardPaths
 _SETTINGS: Final = (
     f"listener {MQTT_PORT}",
     "allow_anonymous false",
-    # Most sensors publish at QoS 0, and Mosquitto would not queue their messages while the store is away.
+    # Most sensors publish at QoS 0. Without this setting, Mosquitto would drop their messages while the store is
+    # disconnected.
     "upgrade_outgoing_qos true",
     "max_queued_messages 100000",
     "persistence true",
     "autosave_interval 60",
-    # The broker shares as little as 512 MB with the store.
+    # Limit memory use: the MQTT broker and the store may have only 512 MB of RAM between them.
     "max_queued_bytes 16777216",
     "max_packet_size 4194304",
     "max_connections 512",
     "memory_limit 134217728",
     "set_tcp_nodelay true",
-    # The level `information` would log every save.
+    # Leave out `information`, which would log each time the broker saves its database.
     "log_type error",
     "log_type warning",
     "log_type notice",
@@ -60,7 +61,10 @@ class Broker:
         return self._services
 
     def check(self, services: Mapping[str, ServiceStatus]) -> None:
-        """Report a broker that has stopped or has no input. Move a database that stops the broker out of its way."""
+        """Report a problem if the MQTT broker has stopped, or if its messages are not being stored.
+
+        If the broker has stopped because its database is damaged, move that database aside.
+        """
         if (broker := services.get("broker")) is None:
             return
         stopped = f"The MQTT broker has stopped ({broker.last_exit}). See `shoal device logs broker`."
@@ -85,9 +89,10 @@ class Broker:
         return Service(("mosquitto", "-c", str(config)), user=BROKER_USER, oom_score=750)
 
     def _move_damaged_database(self) -> None:
-        """Mosquitto never starts with a damaged database, which would lose all later messages too."""
+        """Move a damaged Mosquitto database aside, because Mosquitto cannot start while the file is there."""
         database = self._paths.broker_data / "mosquitto.db"
-        # Only the latest run counts. Its last line is next to the line in which init notes the exit.
+        # Check only the broker's latest run. The log ends with two lines: the broker's last message, and init's note
+        # that it exited.
         last_lines = log_tail(self._paths, "broker").splitlines()[-2:]
         if database.exists() and any(line.endswith(_UNREADABLE) for line in last_lines):
             moved = database.replace(database.with_suffix(".damaged"))

@@ -16,14 +16,17 @@ KEPT_NOTES: Final = 10
 
 
 class _File(msgspec.Struct, frozen=True):
-    """The contents of the crash notes file. `recent` is how many of the newest notes count towards `RESET_LIMIT`."""
+    """The contents of the file in which init records why the board was reset.
+
+    `recent` is how many of the newest notes count towards `RESET_LIMIT`.
+    """
 
     notes: tuple[CrashNote, ...] = ()
     recent: int = 0
 
 
 class CrashNotes:
-    """The board's crash notes, stored in a file. A power cut leaves no note, so it never counts as a reset."""
+    """The board's crash notes, stored in a file. A power cut writes no note, so it does not count as a crash."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -14,8 +14,8 @@ from shoal.firmware.status import DataState
 FULL_BELOW: Final = 48 * MIB
 """The partition counts as full when it has less free space than this.
 
-The store sets aside 32 MiB of disk space, and releases that space when the card fills up. This threshold is above 32
-MiB, so that the card still counts as full after the release.
+The store keeps 32 MiB in reserve, and frees it when the card fills up. This threshold is higher, so that the card still
+counts as full after those 32 MiB are freed.
 """
 
 _TABLE: Final = 446

@@ -51,10 +51,10 @@ class Heartbeat:
                 self.status = line.removeprefix("STATUS=")
 
     def ended(self, now_s: float) -> None:
-        """Record that the store has exited.
+        """Record that the store's process has exited.
 
-        The deadline for the next heartbeat is extended only if the store had become ready. A store that keeps crashing
-        at startup therefore misses the deadline.
+        If the process had become ready, extend the heartbeat deadline to allow for a restart. Otherwise keep the
+        deadline, so that a process that keeps crashing at startup misses it.
         """
         if self.ready_since_s is not None:
             self.expect_start(now_s)
@@ -143,7 +143,10 @@ class FailedTrial(NamedTuple):
 
 
 def failed_trial(services: Mapping[str, ServiceStatus], uptime_s: float) -> FailedTrial | None:
-    """Return why the firmware on trial has failed, or None. This check is a backstop in case the agent is broken."""
+    """Return why the newly installed firmware has failed its trial boot, or None if it has not.
+
+    The agent normally detects such a failure. This check is a fallback in case the agent is broken.
+    """
     for name in ("store", "agent"):
         service = services.get(name)
         if service is None:

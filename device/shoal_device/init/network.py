@@ -49,7 +49,8 @@ def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Ser
         if static is not None and static.interface == name:
             env = {"address": static.address, "router": static.gateway or "", "dns": " ".join(static.dns)}
         else:
-            # A link that comes back may lead to another network. The changed count restarts the DHCP client.
+            # After a reconnection, the interface may be on another network. Each reconnection changes this variable,
+            # which restarts the DHCP client.
             env = {"connections": _connections(paths, name)}
         services[f"network-{name}"] = Service(("/usr/lib/shoal/network", "start"), {"interface": name, **env})
     return services
@@ -80,7 +81,7 @@ def addresses(paths: BoardPaths) -> list[str]:
 
 
 def _connections(paths: BoardPaths, interface: str) -> str:
-    """Return how often the link of `interface` has come up."""
+    """Return the number of times that the link of `interface` has come up, as text, or "" if it is unknown."""
     try:
         return (paths.root / f"sys/class/net/{interface}/carrier_up_count").read_text().strip()
     except OSError:  # the adapter was just unplugged

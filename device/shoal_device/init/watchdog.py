@@ -1,4 +1,4 @@
-"""Feeds the hardware watchdog until a deadline that init keeps extending."""
+"""Feeds the hardware watchdog from a thread, as long as the init process keeps extending a deadline."""
 
 from __future__ import annotations
 

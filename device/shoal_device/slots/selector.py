@@ -1,4 +1,4 @@
-"""The interface for selecting a slot, and its implementation for each kind of bootloader."""
+"""Selects which firmware slot (A or B) boots: the interface, and an implementation for each bootloader."""
 
 from __future__ import annotations
 

@@ -47,7 +47,9 @@ class TrybootSelector:
     def disable(self, slot: Slot) -> None:
         preferred = self.preferred()
         if slot == preferred:
-            raise ValueError(f"slot {slot} is the preferred one: confirm the other slot first")
+            raise ValueError(
+                f"cannot disable slot {slot} while it is the preferred boot slot: confirm the other slot first"
+            )
         self._write(preferred, preferred)
 
     def try_once(self, slot: Slot) -> str:

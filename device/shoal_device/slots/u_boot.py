@@ -10,8 +10,8 @@ from shoal.firmware.layout import SLOTS, Block, Layout, Slot
 class UBootSelector:
     """A `SlotSelector` for U-Boot.
 
-    The card holds two copies of U-Boot's environment variables. This class accesses them in the same order as the boot
-    script.
+    The SD card holds two copies of U-Boot's environment variables. This class reads the main copy first and falls back
+    to the spare, as the boot script does.
     """
 
     def __init__(self, card: Card, layout: Layout) -> None:

@@ -8,9 +8,12 @@ from shoal.firmware.status import CLEAN_EXIT, ServiceStatus
 from shoal_device.updates.record import AppState, FailedCheck
 
 FIRST_RUN_S: Final = 20
-"""How long a program has to run after the boot. On a slow board, even a failing import takes many seconds."""
+"""How long the user's program must keep running after boot to count as working.
+
+On a slow board, even a failing import takes many seconds.
+"""
 LATER_RUN_S: Final = 60
-"""How long a program has to run once it has ended."""
+"""How long the user's program must keep running to count as healthy, if it has already exited once."""
 
 
 class AppCheck:
@@ -27,7 +30,7 @@ class AppCheck:
         self._now_s = now_s
 
     def state(self, service: ServiceStatus | None) -> AppState:
-        """Return what the next firmware has to achieve for the program, whose current status is `service`."""
+        """Classify the user program's status `service`. After an update, the program must do at least as well."""
         if service is None:
             return "stopped"
         if service.pid is not None and (service.last_exit is None or self._has_run(service, LATER_RUN_S)):
@@ -35,9 +38,9 @@ class AppCheck:
         return "finishing" if service.last_exit == CLEAN_EXIT else "stopped"
 
     def examine(self, before: AppState) -> FailedCheck | None:
-        """Return a reason not to keep the running firmware, or None.
+        """Check the user program, and return a reason to reject the new firmware, or None.
 
-        The objection never bans the firmware, because the cause may be a loose sensor or the program itself.
+        Such a failure never bans the firmware, because the cause may be a loose sensor or the program itself.
         """
         service = self._service
         if service is None:
@@ -47,7 +50,7 @@ class AppCheck:
         if self._has_run(service, FIRST_RUN_S if service.last_exit is None else LATER_RUN_S):
             return None
         if service.last_exit is None:
-            return FailedCheck("Your program has to keep running.", own_fault=False)
+            return FailedCheck("Your program has not been running for long enough yet.", own_fault=False)
         return FailedCheck(
             f"Your program does not keep running ({service.last_exit}). "
             "To update anyway, use --ignore-app, and then `shoal app push`.",

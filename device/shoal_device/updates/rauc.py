@@ -72,7 +72,8 @@ class RaucEngine:
                 try:
                     (result,) = bus.recv_until_filtered(signals, timeout=1).body
                 except TimeoutError:
-                    _call(bus, Properties(_INSTALLER).get("Operation"))  # fails if RAUC has ended
+                    # This call fails if the RAUC service has exited.
+                    _call(bus, Properties(_INSTALLER).get("Operation"))
                     # Count the bytes written, because RAUC's own progress stalls while it copies an image.
                     progress(min(99, 100 * (self._written(slot) - before) // total))
                     continue

@@ -35,7 +35,10 @@ class FailedCheck(msgspec.Struct, frozen=True):
 
 
 class Pending(msgspec.Struct, frozen=True):
-    """An update in progress. `boot_id`, `contacts`, `app` and `last_crash` are recorded just before the trial boot."""
+    """An update in progress.
+
+    `boot_id`, `contacts`, `app` and `last_crash` record the board's state just before it boots the new firmware.
+    """
 
     slot: Slot
     firmware: Firmware

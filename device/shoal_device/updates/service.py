@@ -60,9 +60,9 @@ class UpdateService:
             return None
 
     async def expand_delta(self, sha256: str, running: Slot) -> None:
-        """Rebuild a full bundle from an uploaded delta against the running firmware. Raises ShoalError, OSError.
+        """Apply an uploaded delta to the running firmware to produce a full update bundle.
 
-        The bundle replaces the delta.
+        The bundle replaces the delta file. Raises ShoalError, OSError.
         """
         async with self._expanding:
             await asyncio.to_thread(self._expand, sha256, running)

@@ -96,7 +96,7 @@ class Updater:
             self._to_write = (await asyncio.to_thread(self._steps.begin, firmware), bundle, wanted.reboot)
 
     async def reboot(self, system: SystemStatus) -> None:
-        """Restart the board, into the pending version if there is one."""
+        """Restart the board. If a new firmware version is pending, boot that version."""
         async with self._exclusive():
             if self._steps.on_trial:
                 await self._fall_back(FailedCheck("The board was restarted on request.", own_fault=False))
@@ -104,7 +104,7 @@ class Updater:
                 await self._restart(system)
 
     async def confirm(self) -> None:
-        """Keep the version that is being tried, even if it fails the health checks."""
+        """Make the firmware that is on trial permanent, even if it fails the health checks."""
         async with self._exclusive():
             if self._steps.on_trial:
                 await self._confirm()
@@ -127,7 +127,7 @@ class Updater:
                 await self._restart(system)
 
     async def advance(self, system: SystemStatus, uptime_s: float) -> None:
-        """Write the queued bundle if there is one, or else run the health checks of the version on trial."""
+        """Install the queued update bundle, if any. Otherwise run the health checks of the firmware on trial."""
         self._app.observe(system.services.get("app"), uptime_s)
         async with self._lock:
             if self._to_write is not None:
@@ -183,7 +183,7 @@ class Updater:
             await self._fall_back(msgspec.structs.replace(objection, log=log))
 
     async def _examine_engine(self) -> FailedCheck | None:
-        """Object to the running firmware if it cannot install updates, since it could then never be replaced."""
+        """Reject the firmware on trial if it cannot install updates, because it could then never be replaced."""
         if not self._engine_works:
             try:
                 await asyncio.to_thread(self._engine.check)
@@ -193,7 +193,10 @@ class Updater:
         return None
 
     async def _examine_app(self, system: SystemStatus) -> FailedCheck | None:
-        """Object if the user's program worked before the update, or may have, and does not work now."""
+        """Return a failed check if the user's program does not work after the update.
+
+        The program is not checked if it is not installed, or if it was already stopped before the update.
+        """
         installed = "app" in system.services or await asyncio.to_thread(self._paths.current_app.exists)
         return self._app.examine(self._app_before) if installed and self._app_before != "stopped" else None
 
@@ -208,7 +211,8 @@ class Updater:
         try:
             await asyncio.to_thread(self._steps.record_failed_trial, objection)
         finally:
-            # Roll back even if recording fails, since the new firmware may have caused that failure too.
+            # Roll back even if the failed trial cannot be recorded, since the new firmware may be the cause of that
+            # error.
             await self._request_restart("")
 
     async def _restart(self, system: SystemStatus) -> None:

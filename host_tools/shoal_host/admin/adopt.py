@@ -82,9 +82,9 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
 
 
 async def _require_no_member(node: Node, target: Target) -> None:
-    """Raise InvalidRequest if the data belongs to a stopped member of this cluster.
+    """Raise InvalidRequest if the data belongs to a stopped member of this cluster, which only needs a restart.
 
-    Such a member only needs a restart. A cluster on JetStream is refused too, because the node could not be added.
+    Also raise it if the cluster runs on JetStream, because such a cluster has no member list to add the node to.
     """
     info = node.info()
     async with open_cluster(target) as client:
@@ -155,7 +155,10 @@ class _StoreCopy:
         return conflicts
 
     async def _is_continuation(self, stream: str) -> bool:
-        """Return whether one copy of `stream` is a prefix of the other, judged by the shorter copy's last event."""
+        """Return whether the local and the remote `stream` agree, up to the end of the shorter one.
+
+        Only the event at the last version that both have is compared.
+        """
         theirs = await self._remote.streams.get_version(stream)
         last = max(0, min(theirs, await self._local.streams.get_version(stream, consistency="local")))
         try:

@@ -47,7 +47,8 @@ def pack(directory: Path, python: str, scratch: Path) -> Path:
                     "use gpiod instead of RPi.GPIO, and python-periphery instead of spidev"
                 )
             raise
-        # For a Python that lgpio has no wheel for, pip falls back to an early release that consists of an empty file.
+        # If lgpio has no wheel for this Python version, pip installs release 0.0.0.2, which contains only an empty
+        # file.
         if (packages / "lgpio-0.0.0.2.dist-info").exists():
             raise Failure(f"lgpio has no wheel for Python {python}: require adafruit-lgpio instead", USAGE)
         entries = {name: path for name, path in entries.items() if name.parts[0] != _PACKAGES}

@@ -48,7 +48,7 @@ class ClusterClient:
         self._tls = all_tls(self.urls)
 
     def device(self, url: str) -> DeviceClient:
-        """The client of one board's agent."""
+        """Return a client for the agent that runs on the board at `url`."""
         return DeviceClient(url, self._exchange)
 
     async def get(self, url: str, path: str) -> Response:

@@ -63,7 +63,7 @@ def _put_data_aside(data_dir: Path) -> Path | None:
 def _has_entries(journal_dir: Path) -> bool:
     """Return whether the journal has entries, which means that the node has joined or bootstrapped a cluster."""
     if not journal_dir.exists():
-        return (journal_dir.parent / "db").exists()  # an interrupted call has moved the journal already
+        return (journal_dir.parent / "db").exists()  # an earlier, interrupted run already moved the journal
     nobody = Identity("", "", b"")
     journal = open_journal(
         RealFiles(), journal_dir, lambda: nobody, segment_bytes=0, floor_bytes=0, may_create=False

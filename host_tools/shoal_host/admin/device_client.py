@@ -67,7 +67,8 @@ class DeviceClient:
         state = await self.get(path, Upload)
         while not state.complete:
             progress(state.received_bytes, total)
-            # Always send at least one byte. A board that restarted after the last chunk then verifies the file.
+            # Always send at least one byte, so that a board that restarted after the last chunk still verifies the
+            # file.
             start = min(state.received_bytes, total - 1)
             try:
                 state = await self._put(path, await asyncio.to_thread(_read, file, start, size), start, total)

@@ -1,4 +1,4 @@
-"""Finds problems in the views of a cluster that its nodes report, for `shoal cluster status` and `shoal doctor`."""
+"""Finds problems in the cluster status that each node reports, for `shoal cluster status` and `shoal doctor`."""
 
 from __future__ import annotations
 

@@ -81,7 +81,7 @@ def wait_for_all_nodes(
     if not _on_jetstream(data_dir):
         note(f"every node of the cluster {what}")
         return True
-    # Without a list of members, a node that is cut off looks the same as one that was thrown away.
+    # JetStream clusters have no member list, so a disconnected node cannot be told from a retired one.
     note(f"every node that is connected to NATS {what}")
     if not made:
         note("a node that is cut off from NATS accepts it for local reads for up to five minutes")

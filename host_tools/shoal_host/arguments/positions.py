@@ -17,7 +17,7 @@ def parse_expected_version(text: str) -> int:
     if text in _EXPECTED_VERSIONS:
         return _EXPECTED_VERSIONS[text]
     if not _is_version(text):
-        raise ValueError(f"{one_line(text)!r} is not any, none, exists or a version from 0")
+        raise ValueError(f"{one_line(text)!r} is not any, none, exists or a version number (0 or higher)")
     return int(text)
 
 

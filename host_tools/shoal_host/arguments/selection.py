@@ -64,7 +64,9 @@ def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
         **rest: Any,
     ) -> Any:
         if query_text is not None and (types or tags):
-            raise click.UsageError("put types and tags into --query, or leave it out")
+            raise click.UsageError(
+                "--query cannot be combined with --type or --tag: put types and tags into --query, or leave it out"
+            )
         selection = EventFilter(
             types=types,
             tags=tags,

@@ -40,7 +40,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
             "append-batch-1000", "1 writer, 1,000 events per append", partial(writes.batched, 1_000, 150_000)
         ),
         Scenario("http", "64 connections, 1 event per request", http.appends),
-        Scenario("read-pages", "a stream in pages of 1,000", reads.pages),
+        Scenario("read-pages", "read a stream in pages of 1,000 events", reads.pages),
         Scenario("read-type", "read by event type from a small and a large store", reads.by_type),
         Scenario("append-long-stream", "append to a long stream and to a new stream", reads.long_stream),
         Scenario("subscription-latency", "time from an append to its delivery", subscriptions.latency),
@@ -69,13 +69,15 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("jetstream", "on NATS: embedded appends, compared with nats-py and Raft", jetstream.appends),
         Scenario("jetstream-http", "on NATS: HTTP compared with Raft; CPU time per event", jetstream.http),
         Scenario("jetstream-killed", "on NATS: the leader killed repeatedly", jetstream.killed),
-        Scenario("jetstream-new-node", "on NATS: a new node starts from a large copy", jetstream.new_node),
+        Scenario(
+            "jetstream-new-node", "on NATS: a new node starts from a large database copy", jetstream.new_node
+        ),
         Scenario("backup", "backups, and appends during them", backup.rows),
         Scenario("removal", "appends while many old events are removed", removal.rows),
         Scenario("accel", "the native and the pure versions of shoal.accel", acceleration.modules),
         Scenario("aggregate", "the aggregate of a long stream over HTTP", acceleration.long_aggregate),
         Scenario("causation", "a chain of causes in a small and a large store", causation.chain),
-        Scenario("series", "an exact series over a short and a long stream", series.repeated),
+        Scenario("series", "unsampled time series queries on a short and a long stream", series.repeated),
         Scenario("export", "export and import, compared with reading and appending", export.rows),
         Scenario(
             "microcontroller", "uploads from MicroPython, compared with the HTTP API", microcontroller.rows

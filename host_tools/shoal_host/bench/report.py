@@ -32,7 +32,7 @@ def document(rows: Sequence[Row], machine: dict[str, Any], *, quick: bool, secon
 
 
 def as_json(found: dict[str, Any]) -> str:
-    """Format the document as indented JSON, without rounding."""
+    """Format the benchmark results as indented JSON, without rounding."""
     return msgspec.json.format(msgspec.json.encode(found), indent=2).decode() + "\n"
 
 

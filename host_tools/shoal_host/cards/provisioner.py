@@ -56,7 +56,11 @@ class Provisioner:
         self._starts_over = False
 
     def select(self, node_ids: Sequence[str], count: int) -> list[BoardTable]:
-        """Return the settings of `count` boards: those in `node_ids`, else those in the file, else generated ones."""
+        """Return the settings of `count` boards.
+
+        The boards are those in `node_ids`. If it is empty, they are those in the provisioning file. If the file lists
+        none, names are generated.
+        """
         listed = {board.node_id: board for board in self._file.board}
         names = list(node_ids or listed) or [
             f"{self.keys.cluster_id}-{number + 1}" for number in range(count)
@@ -74,10 +78,10 @@ class Provisioner:
         return [listed.get(name, BoardTable(name)) for name in names]
 
     def new_cards(self, boards: Sequence[BoardTable]) -> list[BoardRecords]:
-        """Return the records for blank cards.
+        """Return the records to write to blank SD cards for `boards`.
 
-        If `boards` replaces every card made so far, the cards start a new cluster. Otherwise they belong to the
-        existing cluster.
+        If `boards` includes every board that already has a card, the new cards start a new cluster. Otherwise they
+        belong to the existing cluster.
         """
         if {board.node_id for board in boards} >= {*self._founders, *self._made}:
             everybody = self._file.board or boards
@@ -177,7 +181,8 @@ class Provisioner:
     def _has_secret(self, board: BoardTable) -> bool:
         """Return whether the board's card should contain the secret that signs discovery announcements.
 
-        If the cluster was set up elsewhere, it already has a secret, and one generated here would not match.
+        A board that joins a cluster set up elsewhere gets no newly generated secret, because that cluster already has a
+        different one.
         """
         return self.keys.secret_file.exists() or not (
             board.join_token_file or (board.tls_dir and self._file.seeds)

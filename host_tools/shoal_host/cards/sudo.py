@@ -1,4 +1,4 @@
-"""Under sudo, which writing a card usually needs, these helpers use the invoking user instead of root."""
+"""Helpers that act for the user who ran sudo, instead of for root. Writing an SD card usually needs sudo."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ def examine(path: Path, root: Path = Path("/")) -> Disk | None:
 
 @contextmanager
 def open_target(path: Path, disk: Disk | None, *, new_size: int | None = None) -> Iterator[OpenTarget]:
-    """Open `path` exclusively, after checking that `examine` still returns `disk` for it.
+    """Open the card or image file at `path` exclusively, after checking that it is still the same `disk`.
 
     With `new_size`, an image file is created or emptied, and given that size. Raises Failure, OSError.
     """

@@ -49,7 +49,10 @@ def number_reader(decimal: str | None, *, with_commas_between: bool) -> Callable
                     f"is not a number such as 1234{sign}5: correct it{hint} or leave the column as text"
                 )
         if ambiguous and _THOUSANDS.fullmatch(text):
-            raise ValueError("may have a decimal point or thousands: pass --decimal point or --decimal comma")
+            raise ValueError(
+                "is ambiguous, because the point may separate decimals or thousands: "
+                "pass --decimal point or --decimal comma"
+            )
         return text.replace(sign, ".")
 
     return read

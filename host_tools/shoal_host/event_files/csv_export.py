@@ -62,7 +62,7 @@ class EventTable:
             yield exact_value(line, None), len(line)
 
     def write(self, write: Callable[[str], object], advance: Callable[[int], object] = int) -> None:
-        """Pass the whole table to `write` as text, piece by piece. `advance` counts the rows."""
+        """Pass the table to `write` as CSV text, in pieces. Call `advance(1)` for each row, to report progress."""
         text = io.StringIO()
         table = csv.writer(text, lineterminator="\r\n")
         table.writerow(map(escape_formulas, self.columns))

@@ -37,7 +37,7 @@ class _WholeEvent(msgspec.Struct, forbid_unknown_fields=True):
     tags: list[str] | None = None
     event_id: str | None = None
     occurred_at: int | str | None = None
-    # The remaining fields are those of an event that shoal has printed.
+    # The remaining fields appear in shoal's own JSON output, so that such output can be appended again.
     data_base64: bytes | None = None
     data_content_type: str | None = None
     metadata_base64: bytes | None = None
@@ -62,7 +62,7 @@ class _Positioned(msgspec.Struct):
 
 
 def whole_event(raw: bytes, place: str) -> NewEvent:
-    """Return the event that the JSON object `raw` describes, as sent or as printed. Raises InvalidRequest."""
+    """Parse an event from a JSON object, in the append format or the output format. Raises InvalidRequest."""
     if raw.startswith(b'{"shoal":'):
         raise InvalidRequest(
             f"{place} is not an event, but part of an export: store the file with `shoal import`"
@@ -86,7 +86,7 @@ def whole_event(raw: bytes, place: str) -> NewEvent:
 
 
 def read_whole_events(lines: Lines, *, of_file: bool) -> Iterator[Record]:
-    """Like `read_json_events` for whole events, but also accept the documents that `shoal read --json` prints."""
+    """Read complete events as `read_json_events` does, but also accept the output of `shoal read --json`."""
     if _next_object(lines).strip() == b"{":  # a document that a tool such as jq has indented
         number, document = lines.number + 1, bytearray()
         for piece in lines.pieces():
@@ -103,12 +103,12 @@ def read_whole_events(lines: Lines, *, of_file: bool) -> Iterator[Record]:
 
 
 def _next_object(lines: Lines) -> bytes:
-    """Peek at the next line if it begins an object. An array is not read, because it may be too long for the memory."""
+    """Peek at the next line if it starts a JSON object, or else return b"". An array might not fit in memory."""
     return lines.beginning() if lines.beginning(0).lstrip().startswith(b"{") else b""
 
 
 def _printed_events(document: bytes, number: int, warn: Callable[[str], None]) -> Iterator[Record]:
-    """Yield the events of a printed page, oldest first even if it was read backward."""
+    """Yield the events in a page of `shoal read --json` output, oldest first."""
     try:
         page = msgspec.json.decode(document, type=_PrintedPage)
         positions = [msgspec.json.decode(raw, type=_Positioned).position for raw in page.events]
@@ -144,9 +144,10 @@ def read_json_events(
 ) -> Iterator[Record]:
     """Yield the events in JSON Lines input or in a single JSON array. Raises InvalidRequest.
 
-    If `arrays` is false, an array that fits on one line is the data of one event instead of a list of events. A
-    truncated last line is skipped in a file (`of_file`). In a pipe it is an error, because it means that the writer
-    failed.
+    If `arrays` is false, an array that fits on one line is treated as the data of one event.
+
+    If the input is a file (`of_file`), a truncated last line is skipped. If it is a pipe, such a line is an error,
+    because the writing process must have failed.
     """
     if lines.beginning(0 if arrays else LINE_BYTES).lstrip().startswith(b"[") and (
         arrays or not _is_json(lines.beginning())
@@ -172,7 +173,7 @@ def _line_events(lines: Lines, make: MakeEvent, *, of_file: bool) -> Iterator[Re
                 error.add_note("a table needs --format csv")
             raise
         if (lines.follows_zeros or not lines.has_end) and line.strip()[-1:].isdigit():
-            lines.warn_of_missing_part()  # a bare number is still valid JSON when truncated
+            lines.warn_of_missing_part()  # The line ends in a digit, so it may be a truncated number.
         began = True
         yield Record(lines.number, event)
 
@@ -247,7 +248,7 @@ class _Array:
         """Consume and return the next bracket or comma outside a string, or return b"" if none is buffered."""
         while True:
             if self._in_text:
-                self._at = _REST_OF_TEXT.match(self._held, self._at).end()  # type: ignore[union-attr]  # it may be empty
+                self._at = _REST_OF_TEXT.match(self._held, self._at).end()  # type: ignore[union-attr] # always matches
                 if self._held[self._at : self._at + 1] != b'"':
                     return b""
                 self._at += 1

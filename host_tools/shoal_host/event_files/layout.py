@@ -89,7 +89,7 @@ class _Header(NamedTuple):
 
     @property
     def has_values(self) -> bool:
-        """Whether this candidate header contains a number, a date or a time, as the title `Serial,12345` does."""
+        """Whether this candidate header row contains a number, a date or a time, as in `Serial,12345`."""
         return any(map(_VALUE.match, self.names))
 
     @property
@@ -114,7 +114,10 @@ def cleaned(row: list[str]) -> list[str]:
 
 
 def fitted(cells: list[str], names: list[str]) -> list[str]:
-    """Pad or trim `cells` to the length of `names`, but only if all extra cells or extra names are empty."""
+    """Pad or trim the row `cells` to the length of the header `names`.
+
+    If any surplus cell or surplus column name is not empty, the row is returned unchanged.
+    """
     if len(cells) == len(names) or any(cells[len(names) :]) or any(names[len(cells) :]):
         return cells
     return (cells + [""] * len(names))[: len(names)]
@@ -162,14 +165,14 @@ def find_layout(lines: Lines, form: TableOptions) -> Layout:
 
 
 def _kinds(row: list[str]) -> list[tuple[bool, bool]]:
-    """Return for each cell whether it is a value, and whether it is a time."""
+    """Return two flags for each cell: whether it looks like a data value, and whether it looks like a time."""
     return [(bool(_VALUE.match(cell)), bool(_TIME.match(cell))) for cell in row]
 
 
 def _without_header(sample: list[str], form: TableOptions) -> Layout:
-    """Guess the layout of a table that lacks the columns named in `form`.
+    """Guess the layout of a table in which the columns that the user named were not found.
 
-    The error message can then list the columns that the table does have.
+    The caller uses the guess to list the table's actual columns in its error message.
     """
     header = _best(sample, TableOptions(form.separator))
     return Layout(header.at, header.separator, [], []) if header else Layout(0, ",", [], [])
@@ -184,9 +187,9 @@ def _best(sample: list[str], form: TableOptions) -> _Header | None:
     best = None
     for header in _headers(sample, form):
         if best is not None and header.names == best.names:
-            break  # `best` occurs a second time, so it is the header and not a title
+            break  # the same column names appear again, so `best` is a header row, not a title
         if best is not None and best.fits_all and best.fitting and header.separator != best.separator:
-            continue  # `best` fits, so this candidate's separator is just text inside a cell
+            continue  # the separator of `best` already splits all rows evenly, so ignore other separators
         if header.fits_all and (header.fitting or best is None or form.literal_names):
             best = header
             if not _may_be_title(header):
@@ -212,7 +215,7 @@ def _could_be_data(row: list[str]) -> bool:
 
 def _headers(sample: list[str], form: TableOptions) -> Iterator[_Header]:
     """Yield each possible header: a row that has all columns named in `form`, and only title lines above it."""
-    above: list[list[str]] = []  # the rows above the current line that could be data
+    above: list[list[str]] = []  # earlier rows that look like data rather than titles
     is_first, first_match = True, None
     for at, line in enumerate(sample):
         if _is_blank(line):
@@ -305,13 +308,16 @@ def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
         return _has_units_beside_time(row, " ".join(row[at] for at in times), numbers, header.first_values)
     words = [row[at] for at in numbers or range(len(row)) if row[at]]
     others = [cell for at, cell in enumerate(row) if at not in numbers]
-    if all(map(NO_READING.fullmatch, words)):  # a dash may be a missing unit or a missing value
+    if all(map(NO_READING.fullmatch, words)):  # "-" is ambiguous: no unit, or no reading
         return bool(others) and not any(others) and set(words) == {"-"}
     return (any if numbers else all)(_UNIT.fullmatch(word) for word in words if word != "-")
 
 
 def _has_units_beside_time(row: list[str], time: str, numbers: set[int], values: list[str]) -> bool:
-    """Return whether `row` contains units, not data. `time` is the text of its time cells, which may be empty."""
+    """Return whether a table row lists the columns' units instead of data.
+
+    `time` is the text in the row's time columns, and may be empty.
+    """
     if _VALUE.fullmatch(time.strip()) or re.search(
         r"\d\d", re.sub(r"[+\u2212-]\d\d?:?\d\d\b|(UTC|GMT) ?.[\d:]+|8601|1970|24 ?h", "", time)
     ):

@@ -32,7 +32,7 @@ class Lines:
         self.warn = warn
         self.growing = growing
         self.has_end = True  # whether the last line returned had a line end
-        # True if zero bytes came directly before the last line returned, so that the line may lack its start.
+        # True if NUL bytes came directly before the last line returned. The start of that line may be missing.
         self.follows_zeros = False
         self._last_has_end = True
         self._ended = False

@@ -26,7 +26,7 @@ class Record(NamedTuple):
     event: NewEvent
     is_units: bool = False
     misread: NewEvent | None = None
-    has_next: bool = False  # the next event has already been read, with the same line
+    has_next: bool = False  # the next event is on the same line, and has already been read
 
 
 class Report:

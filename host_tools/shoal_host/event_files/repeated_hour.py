@@ -14,7 +14,7 @@ from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.times import EPOCH
 
 MAX_BUFFERED_ROWS: Final = 1_000_000
-"""The maximum number of rows that are buffered while waiting for the first row after the repeated hour."""
+"""The most rows to buffer from the hour that repeats when daylight saving time ends."""
 
 
 class TimedRow(NamedTuple):
@@ -32,7 +32,7 @@ class TimedRow(NamedTuple):
 
     @property
     def shift(self) -> timedelta:
-        """The interval between the two occurrences of this local time, or zero if it occurred only once."""
+        """If this local time occurs twice because daylight saving ends, the interval between the two. Else zero."""
         return self.when.replace(fold=1) - EPOCH - self.since_epoch
 
 
@@ -117,10 +117,10 @@ def _disambiguated(
 def _is_clock_change(
     rows: list[TimedRow], turn: int, shift: timedelta, before: _Before | None, after: timedelta | None
 ) -> bool:
-    """Return whether the jump in local time at index `turn` is the end of daylight saving time.
+    """Return whether the backward jump in local time at index `turn` is the end of daylight saving time.
 
-    The jump could also be two rows in the wrong order. If 02:30 is followed by 02:29, a clock change would mean that 59
-    minutes passed between the rows. A gap of over half an hour is accepted only if the other rows are similarly far
+    The jump could also be two rows in the wrong order. For example, if 02:30 is followed by 02:29, a clock change would
+    imply a gap of 59 minutes. An implied gap of over half an hour is believed only if the other rows are about that far
     apart.
     """
     pause = abs(rows[turn].since_epoch - rows[turn - 1].since_epoch)
@@ -132,7 +132,10 @@ def _is_clock_change(
 
 
 def _is_hourly(held: list[TimedRow], before: _Before | None, after: timedelta | None) -> bool:
-    """Return whether `held` looks like hourly data, in which the end of daylight saving time repeats a timestamp."""
+    """Return whether the rows in `held` look like hourly readings taken as daylight saving time ends.
+
+    Two consecutive hourly readings then have the same local time.
+    """
     at, shift = held[0].since_epoch, held[0].shift
     neighbours = [each for each in (before and before.since_epoch, after) if each is not None]
     return (

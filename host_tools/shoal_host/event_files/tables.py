@@ -74,7 +74,7 @@ def read_table_events(
         return
     if (
         tuple(header.cells[: len(OWN_COLUMNS)]) == OWN_COLUMNS
-    ):  # `shoal read` or `shoal export` wrote the table
+    ):  # the table was written by `shoal read` or `shoal export`
         header, rows = _unescape_row(header), map(_unescape_row, rows)
     table = _Table(header, layout, form, common, no_readings)
     if len(table.times) > len(form.time_columns):
@@ -145,8 +145,8 @@ def _decoded(lines: Lines, undecodable: list[str]) -> Iterator[str]:
 def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[list[str]]) -> Iterator[_Row]:
     """Yield the data rows, skipping repeated headings and truncated rows.
 
-    A row with too few cells counts as truncated only if it is the last row, or if it is next to zero bytes. A power cut
-    can leave such bytes in a file.
+    A row with too few cells counts as truncated if it is the last row or is next to NUL bytes, which a power cut can
+    leave in a file.
     """
     short = None
     for row in rows:

@@ -27,11 +27,12 @@ SITE_PACKAGES: Final = "usr/lib/python3/dist-packages"
 _UNATTENDED: Final = {
     "bootcmd": "setenv devtype mmc; "
     "for devnum in 0 1; do load mmc ${devnum}:1 ${scriptaddr} boot.scr && source ${scriptaddr}; done; reset",
-    # A sensor on the serial pins may send any byte. Some would end the countdown, and Ctrl-C would end a script.
+    # Make U-Boot ignore serial input. A sensor wired to the serial pins could otherwise interrupt the boot.
     "bootdelay": "-2",
     "stdin": "nulldev",
 }
-# `preboot` scans USB, where some devices crash U-Boot. The others serve ways of booting that a card does not use.
+# U-Boot variables to remove. `preboot` scans USB, where some devices crash U-Boot. The rest are for boot methods that
+# shoal's SD cards do not use.
 _NOT_NEEDED: Final = ("preboot", "boot_targets", "dhcpuboot", "usb_ignorelist")
 
 
@@ -53,7 +54,7 @@ def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path
 
 
 def make_boot(board: BoardModel, base: Path, interfaces: Collection[str], directory: Path) -> Path:
-    """Fill `directory` with a slot's boot files from the base system `base`, and return it. Raises Failure."""
+    """Fill `directory` with a firmware slot's boot files from `base`, and return `directory`. Raises Failure."""
     shutil.copytree(base / "boot", directory)
     trees = {file.name: decode_tree(file.read_bytes()) for file in sorted(base.glob("bootloader/*.dtb"))}
     for name, tree in trees.items():
@@ -83,9 +84,10 @@ def _bootloader(board: BoardModel, tree: Path, directory: Path) -> list[Path]:
 
 
 def unattended_u_boot(u_boot: bytes) -> bytes:
-    """Return a U-Boot that only runs the card's boot script, reads no input and leaves USB alone. Raises Failure.
+    """Patch U-Boot to run only the card's boot script, without console input or USB. Raises Failure.
 
-    The built-in environment is replaced, because U-Boot silently uses that one whenever it cannot read `uboot.env`.
+    The patch replaces the built-in environment, because U-Boot silently falls back to it whenever `uboot.env` is
+    unreadable.
     """
     found = re.search(rb"bootcmd=[^\0]+\0bootdelay=(?:[^\0]+\0)+", u_boot)
     if found is not None and b"\0nulldev\0" in u_boot:

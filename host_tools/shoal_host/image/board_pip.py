@@ -1,7 +1,9 @@
-"""A script that runs pip with a board's environment markers. Its arguments are the board's Python version, then pip's.
+"""A script that runs pip with a board's environment markers.
 
-pip's options --platform and --python-version only select wheels. pip still evaluates a marker such as
-`sys_platform == "linux"` for the machine that it runs on, and has no option to change that.
+The first argument is the board's Python version, and the rest are passed to pip.
+
+pip's options --platform and --python-version only select wheels. pip still evaluates a marker such as `sys_platform ==
+"linux"` for the machine that it runs on, and has no option to change that.
 """
 
 from __future__ import annotations

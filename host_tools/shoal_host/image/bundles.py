@@ -108,7 +108,7 @@ def _pack(content: Path, release: Release | Bundle, keys: Path) -> Path:
 
 
 def _python_in(root: Path) -> str | None:
-    """Return the version of Python in a root file system, or None if that is no SquashFS or has no Python."""
+    """Return the Python version in the image `root`, or None if the image is not SquashFS or has no Python."""
     with root.open("rb") as file:
         if file.read(4) != b"hsqs":
             return None

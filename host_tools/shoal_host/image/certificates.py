@@ -31,10 +31,11 @@ _PRODUCTION: Final = x509.NameAttribute(NameOID.ORGANIZATION_NAME, "shoal")
 
 
 class Certificates(msgspec.Struct, frozen=True):
-    """The certificates of a set of signing keys, in PEM.
+    """The certificates of a set of firmware signing keys, in PEM.
 
-    `root` and `intermediate` are self-signed. `chain` links the current intermediate to the authorities from before
-    each key rotation, and `root_chain` does the same for the current root. Both list the newest certificate first.
+    `root` and `intermediate` are self-signed. `chain` links the current intermediate to the authorities that were in
+    use before each key rotation. `root_chain` links the current root to them in the same way. Both list the newest
+    certificate first.
     """
 
     root: str

@@ -45,7 +45,8 @@ def compile_extension(tree: Path, directory: Path) -> None:
         C_COMPILER,
         *("-shared", "-fPIC", "-O2", "-s", "-fvisibility=hidden"),
         "-ffp-contract=off",  # a fused multiply-add would round differently from the pure version
-        "-nostdlib",  # an older linker cannot read the image's C library, and Python has already loaded that
+        # Do not link the image's C library: an older linker cannot read it, and Python loads it anyway.
+        "-nostdlib",
         *(f"-I{path}" for path in headers),
         *sorted(path.name for path in NATIVE_SOURCES.glob("*.c")),
         *("-o", output),

@@ -1,4 +1,4 @@
-"""Caches the firmware versions most recently built or bundled here, and makes deltas against them."""
+"""Caches recently built firmware versions, and computes delta updates from them."""
 
 from __future__ import annotations
 
@@ -53,7 +53,9 @@ def make_delta(bundle: Path, running_version: str, output: Path) -> bool:
             boot, root = ((known / name).read_bytes() for name in SLOT_CLASSES)
         output.write_bytes(_encode(bundle, described, boot, root))
     except (OSError, msgspec.DecodeError) as error:
-        raise Failure(f"no delta can be made ({error}): check the disk, or remove {_versions()}") from error
+        raise Failure(
+            f"cannot build a delta update ({error}): check the disk, or remove the firmware cache {_versions()}"
+        ) from error
     return True
 
 

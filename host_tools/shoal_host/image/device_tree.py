@@ -34,7 +34,7 @@ class Node:
         return self.properties.get(name, b"").decode().split("\0")[:-1]
 
     def cells(self, name: str) -> tuple[int, ...]:
-        """Return a property as cells. Raises KeyError."""
+        """Return a device-tree property as a tuple of 32-bit integers (cells). Raises KeyError."""
         return struct.unpack(f">{len(self.properties[name]) // 4}I", self.properties[name])
 
     def update(self, properties: Mapping[str, Value]) -> None:
@@ -59,7 +59,7 @@ class Node:
 
 @dataclass
 class DeviceTree:
-    """The root node, and the encoded list of memory ranges that the kernel must not use."""
+    """A Linux device tree: its root node, and the encoded list of memory ranges that the kernel must not use."""
 
     root: Node
     reservations: bytes = bytes(16)

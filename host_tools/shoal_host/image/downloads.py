@@ -27,7 +27,8 @@ def unpack_debian(recipe: Recipe, directory: Path) -> None:
     unpack_packages(
         recipe.suite, recipe.packages, tree, "--architectures=arm64", f"--extract-hook={describe}"
     )
-    # The image's file systems are compressed as a whole, and a board unpacks their formats much faster than XZ.
+    # Decompress the kernel modules. The image's file systems are compressed anyway, in a format that a board unpacks
+    # much faster than XZ.
     for module in list(tree.glob("usr/lib/modules/**/*.ko.xz")):
         module.with_suffix("").write_bytes(lzma.decompress(module.read_bytes()))
         module.unlink()

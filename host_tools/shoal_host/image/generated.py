@@ -1,4 +1,4 @@
-"""Generates the files that depend on the layout of the card."""
+"""Generates the configuration files that depend on the SD card's partition layout."""
 
 from __future__ import annotations
 
@@ -65,7 +65,10 @@ def kernel_script(board: BoardModel) -> str:
 
 
 def pi_kernel_script(board: BoardModel, trees: Mapping[str, DeviceTree]) -> str:
-    """Return the same for a Raspberry Pi. `trees` maps file names to the slot's device trees, one for each model."""
+    """Return the boot script that starts the kernel on a Raspberry Pi.
+
+    `trees` maps file names to the slot's device trees, one for each Pi model.
+    """
     first_name, first = next(iter(trees.items()))
     nodes = dict(first.root.enabled())
     arguments = board.kernel_arguments

@@ -19,7 +19,7 @@ FROM_FIRMWARE: Final = (
 """The properties that the Pi's firmware sets at boot. U-Boot itself adds the memory size and the MAC address."""
 
 ALWAYS_ON: Final = "i2c"
-"""The interface that needs no `--enable`, because earlier releases had it without an option."""
+"""The hardware interface that is on even without `--enable`, as it was in earlier releases."""
 
 # The image has no drivers for graphics, sound, cameras and Bluetooth. The console on HDMI needs none.
 _UNUSED: Final = (
@@ -40,15 +40,16 @@ def number_card_first(tree: DeviceTree) -> None:
 
 
 def adapt_for_linux(tree: DeviceTree, interfaces: Collection[str]) -> None:
-    """Turn off what the image has no driver for, and turn on `interfaces`, which are keys of INTERFACES."""
+    """Disable the devices that the image has no driver for, and enable `interfaces` (keys of INTERFACES)."""
     unused = (*_UNUSED, "brcm,bcm2835-usb", "usb-nop-xceiv") if _is_pi_4(tree) else _UNUSED  # its USB-C port
     for _, node in list(tree.root.enabled()):
         if any(fnmatch(name, pattern) for name in node.strings("compatible") for pattern in unused):
             node.update({"status": "disabled"})
-    # The tree of the Zero 2 W claims pins 4 to 11 at boot and drives some of them, so that SPI could not have its pins.
+    # The Zero 2 W's device tree claims pins 4 to 11 at boot and drives some of them. Free the pins, because SPI needs
+    # them.
     for name in ("pinctrl-names", "pinctrl-0"):
         tree.node("gpio").properties.pop(name, None)
-    # The slot's script overwrites these two values in place. See FROM_FIRMWARE.
+    # Add two placeholders, which the boot script overwrites with values from the Pi's firmware. See FROM_FIRMWARE.
     tree.root.add("system", {"linux,revision": 0})
     tree.root.add("chosen", {"kaslr-seed": (0, 0)})
     for name, enable in INTERFACES.items():
@@ -89,11 +90,14 @@ def _one_wire(tree: DeviceTree) -> None:
 
 
 def _serial(tree: DeviceTree) -> None:
-    """Move the full UART from Bluetooth to the header. The mini UART, which is the console there, has no parity."""
+    """Connect the full UART to the GPIO header instead of Bluetooth.
+
+    The header normally has the mini UART, which does not support parity.
+    """
     uart = tree.node("uart0")
     # Pins 30 to 33 lead to the Bluetooth chip. They must be released, or the UART would have two inputs.
     functions = {14: _ALT0, 15: _ALT0} | dict.fromkeys(range(30, 34), _INPUT)
-    # On some boards this node also routes a clock to the wireless chip, which has to stay.
+    # On some boards, the UART's pin groups include a clock for the wireless chip. Keep that group.
     clock = [group for group in uart.cells("pinctrl-0") if group == tree.phandle("gpclk2_gpio43")]
     uart.update(_pins(tree, "serial", functions, *clock, pulled_up=(15,)))
     uart.properties.pop("uart-has-rtscts", None)
@@ -116,8 +120,12 @@ def _pins(
     *other_groups: int,
     pulled_up: Collection[int] = (),
 ) -> dict[str, Value]:
-    """Add a group of pins with these functions, and return the properties by which a device selects it."""
-    phandle = 0x10000 + min(functions)  # far above the numbers in Debian's trees, and unique for each group
+    """Add a group of GPIO pins to the device tree, and return the properties that assign it to a device.
+
+    `functions` maps each pin number to its function.
+    """
+    # Unique per pin group, and far above the phandles in Debian's device trees.
+    phandle = 0x10000 + min(functions)
     group: dict[str, Value] = {
         "phandle": phandle,
         "brcm,pins": tuple(functions),

@@ -81,7 +81,7 @@ class LabNode:
     async def start(self) -> None:
         """Start the process. Call `ready` to wait until it serves requests."""
         if self._watching is not None:
-            await self._watching  # It judges the previous exit by the flags that are reset below.
+            await self._watching  # Let the watcher handle the previous exit before its flags are reset.
         if not self.place.listen.startswith("127.") and self.token is None:
             self.token = await asyncio.to_thread(TokenFile(self.place.data_dir).add, "admin", name=_LAB_TOKEN)
         self._exit_expected = self.may_stop_when_full = False
@@ -237,7 +237,9 @@ class LabCluster:
             try:
                 await asyncio.wait_for(poll(node.serves_reads), READY_S)
             except TimeoutError:
-                raise Unavailable(f"{node.node_id} serves no read {READY_S:g} s after {since}") from None
+                raise Unavailable(
+                    f"{node.node_id} serves no read within {READY_S:g} s after {since}"
+                ) from None
 
     async def leader(self) -> int | None:
         """Return the leader's index in `nodes`, or None if no node claims to be the leader."""

@@ -111,7 +111,7 @@ class Injector:
                 await node.set_disk_faults(DiskFaults(full=True))
 
     async def _cut(self, target: int, *, outwards: bool) -> None:
-        # The network numbers the NATS servers after the nodes.
+        # In the lab network, the indexes of the NATS servers follow those of the nodes.
         for other in range(len(self._cluster.nodes) + len(self._cluster.servers)):
             if other != target:
                 source, end = (target, other) if outwards else (other, target)

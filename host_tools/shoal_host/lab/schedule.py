@@ -17,10 +17,10 @@ JETSTREAM_KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 NATS_KINDS: Final = frozenset[Kind]({"nats-kill", "nats-pause", "nats-kill-all"})
 """The faults of NATS servers."""
 NETWORK_KINDS: Final = frozenset[Kind]({"cut", "one-way", "delay"})
-"""The network faults, which need more than one node, or JetStream."""
+"""The network faults. They apply only to a cluster that has several nodes or uses JetStream."""
 
 NONE: Final = "none"
-"""The report's name for the time before the first fault."""
+"""The fault name that the report shows for the period before the first fault."""
 
 _SECOND_FAULT_PROBABILITY: Final = 0.2
 """The probability that a second fault is injected together with the first."""

@@ -1,6 +1,6 @@
 """Runs the board agent next to a node that `shoal up` started, and prints the metrics that the agent appends.
 
-If the node starts to require tokens while it runs, a token is created. Both the agent and this module use that token.
+If the node later begins to require access tokens, this module creates one for itself and the agent.
 """
 
 from __future__ import annotations
@@ -118,7 +118,10 @@ async def _readings(node: LocalNode, after: int | None) -> AsyncIterator[Event |
 
 
 async def _renewed(node: LocalNode, used: str | None) -> bool:
-    """Create a token if the node requires one. Return whether `node.token` now differs from the token `used`."""
+    """Create an access token if the node requires one.
+
+    Returns whether `node.token` now differs from `used`, the token that the caller last tried.
+    """
     try:
         node.token.renew()
     except ConfigError as error:

@@ -50,7 +50,7 @@ async def terminate(process: Process, grace_s: float) -> bool:
 
 async def poll(check: Callable[[], Awaitable[T | None]], interval_s: float = _POLL_S) -> T:
     """Call `check` until it returns a true value, and return that value. There is no timeout."""
-    while not (result := await check()):  # noqa: ASYNC110 - another process has no event to wait on
+    while not (result := await check()):  # noqa: ASYNC110 - must poll, as the change is in another process
         await asyncio.sleep(interval_s)
     return result
 

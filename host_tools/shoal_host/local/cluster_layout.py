@@ -151,9 +151,10 @@ def free_ports(count: int) -> list[int]:
 
 
 def _reserve(port: int) -> bool:
-    """Keep other callers from choosing `port` for about a minute, and return whether it was free.
+    """Reserve `port` for about a minute, and return whether it was free.
 
-    A closed connection leaves the port in TIME_WAIT. Servers can still bind it, because they set SO_REUSEADDR.
+    The port is reserved by leaving a closed connection on it in TIME_WAIT. Other calls of this function then fail to
+    bind it, but servers can, because they set SO_REUSEADDR.
     """
     with socket.socket() as probe, socket.socket() as client:
         try:
@@ -167,7 +168,8 @@ def _reserve(port: int) -> bool:
         probe.settimeout(0)
         client.settimeout(0)
         client.connect_ex(("127.0.0.1", port))
-        with suppress(BlockingIOError):  # some systems connect later; the port is free all the same
+        # On some systems the connection is not ready yet; the port is still free.
+        with suppress(BlockingIOError):
             probe.accept()[0].close()
     return True
 

@@ -76,7 +76,7 @@ class NatsServer:
         return {"id": self.name, "url": self.url, "pid": pid, "data_dir": str(self.directory)}
 
     def start(self) -> None:
-        """Start the server unless it is running, and return at once. It ends when the calling thread ends."""
+        """Start the server if it is not running, without waiting. The server exits when the calling thread ends."""
         if self.running:
             return
         command = tied_to_parent(require_server(), "--config", "server.conf", "--store_dir", "store")
@@ -144,9 +144,10 @@ class NatsServer:
 
 
 class NatsServers:
-    """One server, or a cluster of several, with files below `directory`. All calls block.
+    """One NATS server, or a cluster of several, with files below `directory`. All calls block.
 
-    `jetstream` is the content of the configuration's block of that name. `settings` holds further lines.
+    `jetstream` is the body of the `jetstream { }` block in each server's configuration. `settings` holds extra
+    configuration lines.
     """
 
     def __init__(
@@ -186,7 +187,7 @@ class NatsServers:
         self.kill()
 
     def node_options(self, place: Place, places: Sequence[Place]) -> list[str]:
-        """Return the `shoald` options for a node that uses these servers and can check that they sync."""
+        """Return the `shoald` options for these NATS servers, with monitor URLs to check their fsync setting."""
         monitors = ",".join(server.monitor_url for server in self.servers)
         return [*jetstream_options(self.urls, place, places), "--nats-monitor", monitors]
 

@@ -111,7 +111,10 @@ async def start_node(
     options: Sequence[str] = (),
     wait_ready: bool = True,
 ) -> LocalNode:
-    """Start `shoald`, and wait for a response or, with `wait_ready`, readiness. Raises ProcessExited or Unavailable."""
+    """Start `shoald` and wait until it responds. With `wait_ready`, wait until it is ready.
+
+    Raises ProcessExited or Unavailable.
+    """
     await asyncio.to_thread(token.begin)
     child = await Child.start(name, shoald_arguments(data_dir, listen, options), on_output=on_output)
     url = url_of(listen)
@@ -211,7 +214,7 @@ async def _info_when_ok(url: str, token: OwnToken, path: str) -> dict[str, Any]:
 
 async def _info_when_served(session: aiohttp.ClientSession, url: str) -> dict[str, Any] | None:
     async with session.get(f"{url}/v1/info") as response:
-        if response.status == 503:  # a node on JetStream serves nothing until it has the tokens from the log
+        if response.status == 503:  # a JetStream node responds with 503 until it has loaded the access tokens
             return None
         if response.status != 200:
             raise Unauthorized(f"the node responds with {response.status}: it does not accept SHOAL_TOKEN")

@@ -48,7 +48,10 @@ class OwnToken:
         self.renew()
 
     def renew(self) -> None:
-        """Create a token if the node requires tokens and `text` is not valid. Never replace the user's own token."""
+        """Create a new token if the node requires one and the current one is not valid.
+
+        A token that the user supplied is never replaced.
+        """
         if self._given or not self._file.requires_token():
             return
         if self.text is not None and find(self._file.tokens(), self.text) is not None:
@@ -60,7 +63,7 @@ class OwnToken:
         self._file.keep(made)
 
     def for_admin(self) -> OwnToken:
-        """Return a counterpart whose temporary token has all rights. The user's own token is used as it is."""
+        """Return a copy that creates an admin token. If the user supplied a token, the copy uses that token instead."""
         admin = OwnToken(self._data_dir, self.text if self._given else None, self._name)
         admin._role, admin._streams = "admin", ()
         return admin

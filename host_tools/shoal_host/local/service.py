@@ -62,13 +62,13 @@ class Plan(NamedTuple):
 
 
 class System(NamedTuple):
-    """The system below `root`. Services are started and stopped only if it is `running`."""
+    """The operating system whose files are under `root`. Services are started or stopped only if `running` is true."""
 
     root: Path
     running: bool
 
     def path(self, path: Path) -> Path:
-        """Return where the system's absolute `path` is on this machine."""
+        """Return the absolute `path` relocated under `self.root`."""
         return self.root / path.relative_to("/")
 
     def command(self, program: str, *arguments: str) -> Step:
@@ -94,20 +94,21 @@ def plan_install(system: System, installation: Installation, listen: str | None)
     if port == 0 or listen not in {None, config.listen}:
         raise ConfigError("--listen", "write HOST:PORT, with a port from 1 to 65535")
     same_port = listen is None or _variables(before).get("SHOAL_LISTEN", DEFAULT_LISTEN).endswith(f":{port}")
-    if system.running and not (same_port and in_use(data_dir)):  # the restart frees the node's own port
+    # No need to check a port that this node itself holds.
+    if system.running and not (same_port and in_use(data_dir)):
         require_free(config.listen)
 
     steps = []
-    if not file.parent.is_dir():  # first, because systemd-sysusers needs /etc below an empty root
+    if not file.parent.is_dir():  # Do this first: systemd-sysusers needs /etc, which may not exist yet.
         steps.append(Step(f"create {file.parent}", partial(file.parent.mkdir, parents=True)))
     steps.append(system.command("systemd-sysusers", "--inline", _ACCOUNT))
     if not data_dir.is_dir():
-        if config.data_dir != DATA_DIR:  # perhaps a disk that is not mounted
+        if config.data_dir != DATA_DIR:  # Do not create a custom directory: its disk may be unmounted.
             raise Failure(
                 f"the data directory {data_dir} is missing: mount or create it, or correct {file}", USAGE
             )
         steps.append(Step(f"create {data_dir}", partial(_make_data_dir, system, data_dir)))
-    # The tokens come before the settings, so that the node is never told to listen on the LAN without a token.
+    # Create the tokens before writing the settings, so that the node never listens on the LAN without a token.
     token_steps, summary = _plan_tokens(system, data_dir)
     steps += token_steps
     steps += _writing(file, settings, 0o600)
@@ -139,7 +140,10 @@ def plan_uninstall(system: System) -> Plan:
 
 
 def _refuse_foreign_units(system: System) -> None:
-    """Raise Failure if the administrator has masked or replaced a unit, or moved the node with a drop-in."""
+    """Raise Failure if the administrator has masked or replaced one of shoal's systemd units.
+
+    Also raise Failure if a drop-in file overrides the node's command, configuration, data directory or address.
+    """
     for file in (system.path(_UNIT_DIR / name) for name in (NODE, AGENT)):
         if file.resolve() == Path(os.devnull):
             raise Failure(f"{file.name} is masked: run `sudo systemctl unmask {file.name}` first", CONFLICT)
@@ -154,7 +158,7 @@ def _refuse_foreign_units(system: System) -> None:
 
 
 def _refuse_foreign_unit(file: Path) -> None:
-    """Raise Failure unless the unit was written by this module, or is a copy of the shipped unit."""
+    """Raise Failure if the systemd unit `file` was neither generated here nor copied from shoal's own unit."""
     found, shipped = _read(file), _read(_SHIPPED_UNITS / file.name)
     directives = re.compile(r"(?m)^\s*([^#;\s].*)")
     if not found.startswith(_HEADER) and directives.findall(found) != directives.findall(shipped):
@@ -176,7 +180,7 @@ def _config(settings: str) -> Config:
 def _make_data_dir(system: System, data_dir: Path) -> None:
     data_dir.parent.mkdir(parents=True, exist_ok=True)
     data_dir.mkdir(mode=0o700)
-    # If the directory keeps another owner, systemd corrects that when it starts the node (StateDirectory=).
+    # If the `chown` below is skipped, systemd sets the owner when it starts the node (StateDirectory=).
     account = re.search(r"(?m)^shoal:[^:]*:(\d+):(\d+):", _read(system.path(Path("/etc/passwd"))))
     if account and os.geteuid() == 0:
         os.chown(data_dir, int(account[1]), int(account[2]))
@@ -207,15 +211,16 @@ def _make_admin_token(tokens: TokenFile) -> None:
 
 
 def _make_agent_token(tokens: TokenFile, file: Path) -> None:
-    # Only an admin may set the retention policy that keeps the agent's readings from filling the card.
+    # The agent needs the admin role to set the retention policy that stops its readings from filling the card.
     text, token = make_token("admin", name=_AGENT_LABEL, created_us=time.time_ns() // 1000)
-    # The text is written first, so that an interruption leaves no valid token that nobody has.
+    # Save the token for the agent before activating it, so that a crash cannot leave an active token whose text is
+    # lost.
     _write(file, _with_variable(_read(file), "SHOAL_TOKEN", text), 0o600)
     tokens.keep(token)
 
 
 def _unit(name: str, installation: Installation, config: Config) -> str:
-    """Return a shipped unit, with this installation's programs and this node's address."""
+    """Return shoal's systemd unit `name`, with this installation's paths and this node's address filled in."""
     host, port = split_address(config.listen)
     host = _ANY_TO_LOOPBACK.get(host, host)
     if config.http.tls_cert and host in _ANY_TO_LOOPBACK.values():
@@ -251,7 +256,7 @@ def _addresses(system: System, config: Config) -> Iterator[str]:
 
 
 def _variables(text: str) -> dict[str, str]:
-    """Return the assignments of an EnvironmentFile= that take one line each."""
+    """Parse the variables in a systemd environment file. Only single-line assignments are supported."""
     found = re.findall(r"""(?m)^[ \t]*(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t]*$""", text)
     return {name: value for name, _, value in found}
 

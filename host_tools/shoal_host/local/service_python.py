@@ -21,7 +21,10 @@ _HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S1
 
 
 class Installation(NamedTuple):
-    """A Python environment with shoal. `libraries` are samples of the other files that the services read."""
+    """A Python environment in which shoal is installed.
+
+    `libraries` lists a few library files, which are used to check that the systemd services can read the libraries.
+    """
 
     python: Path
     shoald: Path
@@ -29,7 +32,7 @@ class Installation(NamedTuple):
 
 
 def this_installation() -> Installation:
-    """Return the environment of this process."""
+    """Return the paths of the Python installation that runs this process."""
     # The packages may lie outside the environment, as after `pip install --editable` or `--user`.
     libraries = tuple(Path(str(module.__file__)) for module in (os, shoal, msgspec))
     return Installation(Path(sys.executable), Path(sysconfig.get_path("scripts"), "shoald"), libraries)

@@ -1,4 +1,4 @@
-"""Decides how a device reaches the cluster."""
+"""Chooses the URLs at which a microcontroller reaches the cluster."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ def library_files(*, compiled: bool) -> dict[str, bytes]:
 
 
 def read_program(app_dir: Path, *, compiled: bool) -> Program:
-    """Read the client and the application. Raises Failure if the application is not valid."""
+    """Read the files of the client library and the application. Raises Failure if the application is invalid."""
     return Program(library_files(compiled=compiled), application_files(app_dir, compiled=compiled))
 
 
@@ -93,11 +93,14 @@ def deploy_to(
     """Install the application in the idle slot, activate it, and return the slot's name. Raises Failure, OSError."""
     present = _identity(files)
     if present and present.name != settings.name and not rename:
-        raise Failure(f"this device is {present.name}: add --rename to make it {settings.name}", CONFLICT)
+        raise Failure(
+            f"this device is {present.name}: add --rename to change its name to {settings.name}", CONFLICT
+        )
     active, version = _confirmed(files)
     idle = slots.other(active)
     files.write(SETTINGS_FILE, settings.for_device(present))
-    _activate(files, active, version)  # cancel any unconfirmed update: its slot is overwritten next
+    # Cancel any unconfirmed update, because the next step overwrites its slot.
+    _activate(files, active, version)
     _sync_directory(files, idle, program.application, step)
     _sync_directory(files, _LIBRARY, program.library, step)
     if (main := files.read("main.py")) and _without_comments(main) != _without_comments(MAIN):
@@ -109,7 +112,7 @@ def deploy_to(
 
 
 def _without_comments(source: bytes) -> bytes:
-    """Remove trailing comments, which are all that differs in the main.py of earlier releases."""
+    """Remove trailing comments. The main.py of earlier releases differs from the current one only in those."""
     return re.sub(rb"  # .*", b"", source)
 
 

@@ -44,7 +44,7 @@ def build_image(files: Mapping[str, bytes], geometry: Geometry) -> bytes:
             block_count=size // BLOCK_BYTES,
             read_size=32,
             prog_size=geometry.program_bytes,
-            # As in MicroPython; littlefs inlines files up to this size.
+            # Match MicroPython's value, because littlefs stores files up to this size inline.
             cache_size=4 * geometry.program_bytes,
             disk_version=_DISK_VERSION,
         )
@@ -82,7 +82,7 @@ def read_directory(image: Path, directory: str) -> dict[str, bytes]:
         )
         system.mount()
         if system.block_count * BLOCK_BYTES > len(context.buffer):
-            raise Failure(f"{image} is cut off: read the flash to its end", DAMAGED)
+            raise Failure(f"{image} is cut off: read the flash again, all the way to the end", DAMAGED)
         for name in system.listdir(directory) if directory in system.listdir("/") else []:
             with system.open(f"{directory}/{name}", "rb") as file:
                 files[name] = file.read()

@@ -42,7 +42,7 @@ def publish_release(
 
     if version:
         return upload(version)
-    # After a restore, these may exceed the offered version.
+    # If the store was restored from a backup, devices may run a newer version than it offers.
     running = [device.version or 0 for device in devices]
     try:
         return upload(max([_offered_version(cluster, target), *running]) + 1)

@@ -35,8 +35,8 @@ def saved_or_new_settings(target: Target, directory: Path, name: str) -> Setting
     """Return the device's saved settings. If there are none, return new, unsaved settings with a fresh key."""
     if settings_path(directory, name).exists():
         return load_settings(directory, name)
-    # Do not generate a key for a registered device. A cluster that was restored from a backup has lost the device's
-    # key. Such a cluster would accept the new key, and lock the real device out.
+    # Never generate a new key for a registered device. A cluster restored from a backup has no device keys, so it would
+    # accept the new key and lock the real device out.
     if any(device.name == name for device in registered_devices(target)):
         raise _other_key(directory, name)
     ota_key = release_key(directory).public_key().public_bytes_raw().hex()
@@ -47,7 +47,8 @@ def register(target: Target, directory: Path, settings: Settings) -> None:
     """Register a device's key with the cluster, and save the settings. This is idempotent."""
     path, host = settings_path(directory, settings.name), settings.host
     body = {"key": settings.key, "target": settings.target, "streams": host.streams}
-    if host.salt and host.former_keys:  # the device may not have finished its last rotation
+    # The device may still use its previous key, if its last key rotation is unfinished.
+    if host.salt and host.former_keys:
         body |= {"key": host.former_keys[-1], "salt": host.salt}
     if is_new := not path.exists():
         save_settings(directory, settings)  # save first, so the key is kept if the response is lost
@@ -63,7 +64,7 @@ def register(target: Target, directory: Path, settings: Settings) -> None:
 
 
 def rotate_key(target: Target, directory: Path, name: str) -> None:
-    """Start a key rotation on the cluster, and save the new key that the device will derive."""
+    """Ask the cluster to rotate a device's key, and save the new key in the device's local settings."""
     settings = load_settings(directory, name)
     rotation = msgspec.json.decode(request(target, "POST", f"devices/{name}/rotate"), type=KeyRotation)
     save_settings(directory, settings.rotated(rotation.key, rotation.salt))

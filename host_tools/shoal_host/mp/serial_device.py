@@ -110,7 +110,8 @@ class SerialDevice:
             self._transport.fs_writefile(_PARTIAL, content)
             self._verify(_PARTIAL, content)
             self._transport.exec(f"import os\nos.rename({_PARTIAL!r}, {path!r})")
-            self._verify(path, content)  # the rename command may have been corrupted in transit
+            # Verify again, as the serial link may have corrupted the rename command.
+            self._verify(path, content)
 
         self._retrying(f"write {path}", attempt)
 

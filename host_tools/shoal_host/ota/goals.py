@@ -13,7 +13,7 @@ from shoal_host.terminal.exits import USAGE, Failure
 
 
 class Goal:
-    """The bundles to install, or the version to go back to, as named by the operator.
+    """What the operator asked a rollout to do: install firmware bundles, or go back to a version.
 
     `str(goal)` is the same on every machine. All methods may raise Failure.
     """
@@ -67,7 +67,7 @@ class Goal:
         )
 
     def preflight(self, boards: Collection[DeviceStatus]) -> None:
-        """Check that the intended firmware keeps each board's interfaces, and can load its program's packages."""
+        """Check that the new firmware keeps each board's hardware interfaces and can load the user's packages."""
         if not self.back_to:
             check_interfaces([(each, self.bundle_for(each)) for each in boards], self._disable)
         changes = [

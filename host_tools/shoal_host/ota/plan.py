@@ -1,7 +1,7 @@
-"""Stores the plan of a rollout in a stream. Each event contains the whole plan, so only the last is read.
+"""Stores the plan of a firmware rollout in a stream. Each event holds the whole plan, so only the last is read.
 
-A stored plan is untrusted, because any client that may append can write one. Bundles, addresses and options are
-therefore never taken from it.
+A stored plan is untrusted, because any client that may append can write one. The rollout therefore never takes firmware
+bundles, addresses or options from the stored plan.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Restart(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The stored state of a rollout. Only the process whose id is `runner` may execute steps towards `goal`."""
+    """The stored state of a firmware rollout. Only the process whose id is `runner` may execute its steps."""
 
     goal: str
     state: Literal["running", "paused", "aborted", "failed", "finished"]

@@ -1,4 +1,7 @@
-"""Checks, before any board is changed, that an update keeps the Python and the interfaces that a program needs."""
+"""Checks, before any board is updated, that the user's program can still run on the new firmware.
+
+The firmware must keep the Python version and the interfaces that the program needs.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +15,17 @@ from shoal_host.ota.bundles import BundleFile
 from shoal_host.ota.waiting import ProgressLog
 from shoal_host.terminal.exits import USAGE, Failure
 
-# Bundles up to this feature level do not name their Python. Those that were built from Debian all have the same one.
+# Bundles up to this feature level do not record their Python version. All Debian-based ones use `_UNNAMED_PYTHON`.
 _UNNAMED_LEVEL: Final = 2
 _UNNAMED_PYTHON: Final = "3.11"
 _REMEDY: Final = "add --ignore-app, and run `shoal app push` again after the update"
 
 
 def check_packages(changes: Iterable[tuple[DeviceStatus, Firmware, str | None]], *, ignore_app: bool) -> None:
-    """Name the programs whose compiled packages will not load. Raises Failure if that would stop a working program.
+    """Warn about boards whose program has compiled packages that will not load after the update.
 
-    Each change is a board, its next firmware, and that firmware's version of Python if a bundle names it.
+    Raises Failure if the update would stop a working program. Each item of `changes` is a board's status, its next
+    firmware, and that firmware's Python version if known.
     """
     refused = []
     for status, firmware, named in changes:

@@ -33,9 +33,9 @@ from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, Failure
 
 _REREAD_S: Final = 2
 REQUEST_S: Final = 15
-"""A restart must be requested within this many seconds of being recorded in the plan, or not at all."""
+"""After recording a board's restart in the plan, the rollout must request it within this time, or not at all."""
 TAKE_OVER_S: Final = 3 * REQUEST_S
-"""How long to wait after taking a rollout over from another process, which may still request a restart."""
+"""How long to wait after taking over a rollout, because the previous process may still restart a board."""
 
 
 async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bool, watch_s: float) -> Plan:
@@ -89,7 +89,8 @@ class _Rollout:
     async def _is_replaced(self) -> bool:
         try:
             found, _ = await read_plan(self.store)
-        except Unavailable:  # assume not: each step first writes the plan, which detects a takeover
+        except Unavailable:
+            # Assume that no other runner took over. If one did, the next write of the plan fails.
             return False
         return found is None or found.runner != self.plan.runner
 
@@ -134,7 +135,8 @@ class _Rollout:
             try:
                 found = await survey(self.cluster)
                 why = problems(found.members)
-                if self.goal.ignore_app:  # an interrupted command may have left a board on trial
+                # An interrupted rollout may have left a board still checking the user's program.
+                if self.goal.ignore_app:
                     for name, status in found.devices.items():
                         await skip_app_check(self.cluster.device(found.urls[name]), status)
             except Unavailable as error:

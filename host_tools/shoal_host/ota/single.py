@@ -74,7 +74,7 @@ class SingleUpdate:
         status = await client.status()
         try:
             await cluster.view(url)
-        except NotFound:  # no store responded, so `url` is the agent's repair port
+        except NotFound:  # the cluster API is missing, so `url` is the board agent's repair port
             store_url = self.store_url or usual_store_url(url)
             return Board(status, client, cluster.device(store_url), ignore_app=self.ignore_app), store_url
         return Board(status, client, ignore_app=self.ignore_app), url

@@ -1,4 +1,4 @@
-"""Events with their own timestamp, such as imported events and readings that arrive late."""
+"""Tests for events that bring their own timestamp, such as imported events and readings that arrive late."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from shoal.types import NO_STREAM, CaughtUp, EventFilter, NewEvent
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def urls(shoald):
-    """Two addresses of a server with the store `gateway`, which is empty."""
+    """Two different spellings of one server's URL. The server has an empty store named `gateway`."""
     await shoald._node.create_store("gateway")
     (url,) = shoald.urls
     yield url, url.replace("http://", "HTTP://")

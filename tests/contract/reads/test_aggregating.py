@@ -1,4 +1,4 @@
-"""Aggregates have exact sums on request, and an aggregate up to a time does not depend on the order of arrival."""
+"""Tests that aggregates give exact sums on request, and that aggregating up to a time ignores the order of arrival."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Causes, effects, chains, correlations and graphs."""
+"""Tests for the causation API, which finds the causes and effects of events and their correlated events."""
 
 from __future__ import annotations
 

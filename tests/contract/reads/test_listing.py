@@ -1,4 +1,4 @@
-"""Listing streams: order, prefix, pattern, pages."""
+"""Tests for listing streams: sort order, filtering by prefix or pattern, and paging."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ async def test_an_ordinary_store_has_no_system_streams(many):
 
 @pytest.mark.soak
 async def test_all_are_listed_however_many_there_are(any_store):
-    """Neither the former default limit of 10,000 streams nor a node's page size may truncate the list."""
+    """Listing returns every stream, even with more than 10,000 streams or more than one page."""
     names = [f"s{number:05}" for number in range(10_100)]
     for first in range(0, len(names), 50):
         writes = [StreamWrite(name, NO_STREAM, [NewEvent("e", 1)]) for name in names[first : first + 50]]

@@ -1,4 +1,4 @@
-"""A store refuses a position after its head, and a position from another history, such as from before a restore."""
+"""Tests that a store refuses invalid positions: those past its last event, and those from before a restore."""
 
 from __future__ import annotations
 

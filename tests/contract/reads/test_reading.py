@@ -11,7 +11,7 @@ from shoal.types import ANY_VERSION, NO_STREAM, NewEvent
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def five(store):
-    """A store with another stream, and five events in `s`."""
+    """A store with one event in the stream `other`, followed by five events in the stream `s`."""
     await store.streams.append("other", NO_STREAM, [NewEvent("e", "other")])
     await store.streams.append("s", NO_STREAM, [NewEvent("e", n) for n in range(5)])
     return store

@@ -1,4 +1,4 @@
-"""Reading across streams: position order, types, tags, queries, patterns, cursors."""
+"""Tests for reads across streams: their order, filters and paging."""
 
 from __future__ import annotations
 

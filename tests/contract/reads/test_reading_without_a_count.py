@@ -27,7 +27,7 @@ async def test_only_a_read_truncated_by_the_default_count_warns(any_store):
     streams = any_store.streams
     await streams.append("s", ANY_VERSION, events(100))
     for name, arguments in READS:
-        assert len(await getattr(streams, name)(*arguments)) == 100  # a warning would be an error here
+        assert len(await getattr(streams, name)(*arguments)) == 100  # any warning would fail the test
     await streams.append("other", ANY_VERSION, [NewEvent("other", 1)])
     assert len(await streams.read_by_tags(["t"])) == 100
     await streams.append("s", ANY_VERSION, events(1))

@@ -1,4 +1,4 @@
-"""Snapshots of aggregates, and folding from them."""
+"""Tests for saving snapshots of aggregates, and for rebuilding an aggregate from a snapshot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A tail yields the stored events and then the new ones, each once and in order."""
+"""Tests that tailing a store yields the stored events and then the new ones, each once and in order."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def append(store, *data: object, stream_id: str = "s", event_type: str = "
 
 
 async def take(tail, count: int) -> list[object]:
-    """Returns the next items of a tail: the data of each event, or CaughtUp."""
+    """Returns the next `count` items of an event iterator. Each item is an event's data, or CaughtUp."""
     async with asyncio.timeout(10):
         items = [await anext(tail) for _ in range(count)]
     return [item if isinstance(item, CaughtUp) else item.data for item in items]

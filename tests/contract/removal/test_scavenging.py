@@ -216,7 +216,7 @@ async def test_after_a_delete_removed_events_are_deleted_too(ten):
 )
 async def test_a_condition_that_could_have_matched_a_removed_event_fails(ten, item, after, last):
     await cut(ten)
-    await ten.streams.delete("s")  # The remaining events can no longer match.
+    await ten.streams.delete("s")  # Now only the scavenged events could match.
     write = StreamWrite("new", NO_STREAM, [NewEvent("e", 0)])
     append = ten.streams.append_many([write], Condition(Query((item,)), after))
     if last is None:

@@ -11,7 +11,7 @@ TEN = [NewEvent("odd" if n % 2 else "even", {"n": n}, tags=[f"n{n}"]) for n in r
 
 
 async def ten(store, **options):
-    """Appends ten events, and has a subscription settle the first three."""
+    """Appends ten events, and creates a subscription that acknowledges the first three."""
     await store.streams.append("s", NO_STREAM, TEN)
     await store.subscriptions.create("stream", "s", "mail", **options)
     for event in await store.subscriptions.pull("mail", 3):

@@ -1,4 +1,4 @@
-"""Removing events that are older than a timestamp, and removing from all streams that match a pattern."""
+"""Tests for scavenging events by timestamp, and for scavenging all streams that match a pattern."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Several consumers of one subscription, iterating, handlers, and restarts."""
+"""Tests for consumers: sharing one subscription, iterating over events, and running handlers across restarts."""
 
 from __future__ import annotations
 

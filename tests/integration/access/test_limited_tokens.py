@@ -42,7 +42,7 @@ CONFINED = {
     "/correlations/{id}",
     *(f"/events/{{event_id}}/{part}" for part in ("cause", "effects", "chain", "graph")),
 }
-"""Routes without a stream in their path that a limited token may use, because they filter their responses."""
+"""Routes that name no stream, but that a token limited to some streams may use because they filter their responses."""
 NODE_ROUTES = {
     "/metrics",
     "/v1/info",
@@ -57,7 +57,7 @@ NODE_ROUTES = {
 
 
 class Guarded:
-    """A node with a few streams, and its tokens by name."""
+    """A node that requires access tokens and has a few streams. Requests choose a token by its name."""
 
     def __init__(self, board: HttpNode, texts: dict[str, str]) -> None:
         self.http = board
@@ -127,8 +127,9 @@ async def test_routes_about_all_streams_are_forbidden_to_a_limited_token(
 
 
 async def test_every_route_handles_limited_tokens() -> None:
-    """Each route has a stream in its path, requires access to all streams, or is known to filter its response.
+    """No route bypasses the restrictions of a token that is limited to certain streams.
 
+    Each route must have a stream in its path, require access to all streams, or be known to filter its response.
     Subscriptions are tested in `test_subscriptions.py`.
     """
     unclear = {
@@ -251,7 +252,7 @@ async def test_a_pattern_is_allowed_only_if_the_tokens_pattern_certainly_covers_
 
 
 async def test_a_token_for_two_patterns_reads_and_follows_both(tmp_path: Path) -> None:
-    """The test uses the client, which requests the head position before it follows."""
+    """The Python client requests the store's last position before it follows, so the token must allow that too."""
     admin, two = (
         await make_token(tmp_path, "admin", ()),
         await make_token(tmp_path, "read", ("a-*", "b", "$own")),

@@ -1,7 +1,7 @@
-"""A token for some streams learns nothing about the others.
+"""Tests that a token limited to some streams reveals nothing about the other streams.
 
-Two nodes store the same events at the same positions in the token's streams. All their other streams differ in names,
-types, tags, ids, times, data and metadata. The token must get equal responses from both on every route.
+Two nodes have identical events, at identical positions, in the streams that the token may read. Their other streams
+differ in every respect. On every route, both nodes must give the token the same response.
 """
 
 from __future__ import annotations
@@ -38,15 +38,14 @@ pytestmark = pytest.mark.asyncio
 OWN = ("garden-1", "garden-2", "kitchen-1", "kitchen-2")
 SEVERAL = ("kitchen-*", "garden-?", "*n-1")
 OTHERS = (("attic", "garden-10", "hall", "kitchen", "secret"), ("garden-", "gate", "kitchens", "oven", "zoo"))
-"""The other streams of each node. They sort before, between and after the token's streams."""
+"""For each node, the streams that the token cannot access. They sort before, between and after those it can."""
 CROWD = 101
-"""The number of other streams that share one event id. An error message cannot list this many candidates."""
+"""The number of other streams that share one event id. It is more than an error message can list."""
 EVENTS = 90
 SECONDS = 1_700_000_000
-"""A timestamp in seconds, where microseconds are expected.
+"""A timestamp that is mistakenly in seconds. Read as microseconds, it is a time in 1970.
 
-A node accepts such a value only if there are events from 1970. Here only a stream that is hidden from the token has
-such an event.
+A node accepts such a value only if it has events from 1970. Here, only a stream that the token may not read has one.
 """
 LIVE = "text/event-stream"
 CUT = {"keep_versions": 1, "require_snapshot": False}
@@ -69,7 +68,7 @@ def bodies(*sent: Any) -> list[Request]:
 
 
 def paged(*selections: str) -> list[Request]:
-    """Small pages in both directions, from positions in the database and in memory."""
+    """Return requests for small pages in both directions, starting at stored and at in-memory events."""
     places = ("", "&after=110", "&after=150", "&after=175")
     pages = ("limit=1", "limit=2&direction=backward", "limit=50")
     return each(*(f"{one}&{page}{place}" for one in selections for page in pages for place in places))
@@ -156,15 +155,19 @@ REQUESTS: dict[str, list[Request]] = {
     "POST /subscriptions/{name}/leave": bodies({"consumer": "default"}),
     "POST /subscriptions/{name}/reset": bodies({"to": "beginning"}),
 }
-"""A route that is not listed gets one request without parameters.
+"""The requests to send to each route. A route that is not listed gets one request without parameters.
 
-A route that needs a token for all streams must refuse every request. On any other route, some request must succeed.
+If a route needs a token for all streams, it must refuse every request. On any other route, at least one request must
+succeed.
 """
 WITHOUT_TOKEN = {
     *("GET /livez", "GET /readyz", "GET /openapi.json", "GET /mip/package.json", "GET /mip/{file}"),
     *(f"POST /d/v1/{{device}}/{{log}}/{action}" for action in ("hello", "events", "file")),
 }
-"""The routes that anybody may call. Microcontrollers sign their requests instead, so those are refused here."""
+"""The routes that need no access token.
+
+The microcontroller routes need a signature instead, so they still refuse this test's requests.
+"""
 INFLUXDB_REQUESTS = {
     "/write": bodies(b"kitchen-5 n=1 1\nsecret n=1 1", b"secret n=1 1"),
     "/api/v2/write": bodies(b"kitchen-6 n=1 1\nzoo n=1 1", b"zoo n=1 1"),
@@ -172,7 +175,7 @@ INFLUXDB_REQUESTS = {
     "/ping": each("verbose=true"),
     "/health": [Request()],
 }
-"""The requests for InfluxDB's paths, which are not in `ROUTES`."""
+"""Requests for the InfluxDB-compatible paths. They are listed separately because `ROUTES` lacks those paths."""
 IDS = {
     "stream_id": ("kitchen-1", "kitchen-404", "secret"),
     "event_id": ("crowded", "twice", "other", "secret", "own-88", "c"),
@@ -188,7 +191,7 @@ VOLATILE = re.compile(
 
 
 def event(random: Random, event_id: str, words: str, padding: int = 0) -> NewEvent:
-    """An event whose type, tags and field are among `words`."""
+    """Returns a random event whose type, tags and data field name are taken from `words`."""
     names = words.split()
     cause = (
         "crowded" if event_id == "twice" else Random(event_id).choice(("crowded", "twice", "secret", "other"))
@@ -203,7 +206,11 @@ def event(random: Random, event_id: str, words: str, padding: int = 0) -> NewEve
 
 
 def history(seed: int, side: int) -> Iterator[tuple[str, NewEvent]]:
-    """The events of one node. The first node's other streams use the token's types and tags, and large payloads."""
+    """Yield the (stream id, event) pairs to store on test node `side`, which is 0 or 1.
+
+    On node 0, the streams hidden from the token reuse the types and tags of the visible streams, and have large
+    payloads.
+    """
     shared, private = Random(seed), Random(f"{seed} {side}")
     words, padding = (("a secret x secret secret", 400), ("c d y z n", 0))[side]
     for number in range(CROWD):
@@ -276,7 +283,7 @@ async def node(directory: Path, patterns: tuple[str, ...], seed: int, side: int)
 
 
 def paths(template: str) -> list[str]:
-    """The path with every combination of ids."""
+    """Expands a route's path template with every combination of the test ids."""
     found = re.search(r"\{(\w+)\}", template)
     if found is None:
         return [template]
@@ -299,7 +306,7 @@ def route_order(route: Route[Any]) -> int:
 
 
 async def responses(client: Client, below_store: bool) -> list[tuple[str, Any]]:
-    """Everything that the token is shown on all routes."""
+    """Calls every route with the client's token, and returns all responses."""
     seen: list[tuple[str, Any]] = []
     for route in sorted(ROUTES, key=route_order):
         name, statuses = f"{route.method} {route.path}", set()
@@ -324,14 +331,14 @@ def comparable(path: str, reply: Reply) -> tuple[Any, ...]:
     """Return the parts of a response, without the values that differ between any two runs."""
     headers = {k: v for k, v in reply.headers.items() if k not in ("Date", "Content-Length")}
     body = VOLATILE.sub("", reply.body.decode())
-    if path == "/v1/health":  # the memory, disk and load of the machine
+    if path == "/v1/health":  # ignore the machine's memory, disk and load figures
         body = re.sub(r"[-\d.]+|ok|elevated|critical", "", body)
     return reply.status, headers, *re.split("[,\n]", body)
 
 
 @pytest.fixture
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lowers the scan limits, because a page that ends at a limit could reveal which events were counted."""
+    """Lowers the scan limits so that pages reach them. Where a page ends must not reveal other streams' events."""
     monkeypatch.setattr(queries, "SCAN_ROWS", 40)
     monkeypatch.setattr(queries, "SCOPED_POSITIONS", 60)
     monkeypatch.setattr(related, "SCAN_POSITIONS", 64)
@@ -391,7 +398,7 @@ async def test_the_token_still_gets_all_events_of_its_own_streams(tmp_path: Path
 async def test_a_series_is_exact_if_only_other_streams_have_many_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exact_rows: int
 ) -> None:
-    """With the lower `exact_rows`, the token's streams have too many events to be read through the stream index."""
+    """The smaller `exact_rows` value tests the fallback for streams with too many events to look up by index."""
     monkeypatch.setattr(series_candidates, "EXACT_ROWS", exact_rows)
     count = sum(name in OWN and one.event_type == "a" for name, one in history(0, 0))
     async with node(tmp_path / "node", SEVERAL, 0, 0) as client:

@@ -110,7 +110,8 @@ async def test_a_limited_token_can_use_subscriptions_to_its_streams(guarded: Gua
     for method, below, body, _ in USES:
         reply = await guarded.call("pub", method, f"/own{below}", body)
         assert reply.status < 300 or (below, reply.status) == ("/events", 404), (below, reply)
-    assert len(guarded.subscriptions.calls) == len(USES) - 1  # one route only reads the definition
+    # One route only reads the subscription's definition, which the fake does not record as a call.
+    assert len(guarded.subscriptions.calls) == len(USES) - 1
     for method, below, body, _ in USES:
         assert (await guarded.call("pub", method, f"/none{below}", body)).code == "not-found"
 

@@ -121,7 +121,7 @@ async def test_a_limited_token_cannot_access_other_streams(tmp_path: Path) -> No
 
 
 async def revoked_at(node: HttpNode, text: str) -> float:
-    """Seconds until the token is refused."""
+    """Waits until the token is refused, and returns how many seconds that took."""
     began = time.monotonic()
     while (await node.call("GET", "/v1/info", headers=bearer(text))).status == 200:
         assert time.monotonic() - began < 5
@@ -150,7 +150,8 @@ async def test_a_tail_ends_soon_after_its_token_is_revoked(
 ) -> None:
     """The tail ends long before its next heartbeat, whether or not events are flowing."""
     soon_s = 2 * auth.WATCH_S + auth.FRESH_S
-    monkeypatch.setattr(auth, "WATCH_S", 0.05)  # The rest of `soon_s` is a margin for a busy machine.
+    # Poll faster, so that `soon_s` leaves a margin for a busy machine.
+    monkeypatch.setattr(auth, "WATCH_S", 0.05)
     admin, text = await add(tmp_path, "admin"), await add(tmp_path, "read")
     async with running_node(tmp_path, {"http.heartbeat_ms": 600_000}) as node:
         headers = bearer(text) | {"Accept": "text/event-stream"}
@@ -218,7 +219,7 @@ class OneToken:
 
 
 async def test_the_authenticator_is_stale_until_it_reads_the_tokens_and_caches_them() -> None:
-    """A read of the tokens is valid for `FRESH_S` on the fake clock."""
+    """The cached tokens stay valid for `FRESH_S` seconds on the fake clock."""
     now = 0.0
     source = OneToken("read")
     authenticator = Authenticator(source, lambda: now)

@@ -44,7 +44,7 @@ def shoald(node_loop, tmp_path_factory):
 
 @pytest.fixture
 def no_store(monkeypatch):
-    """The persistence module is chosen, but no store is."""
+    """Configures `eventsourcing` to use shoal's adapter, but without naming a store."""
     for name in [name for name in os.environ if name.startswith("SHOAL_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("PERSISTENCE_MODULE", "shoal.adapters.eventsourcing")
@@ -56,10 +56,11 @@ def no_store(monkeypatch):
 
     monkeypatch.setattr(Datastore, "__init__", construct_and_record)
     yield
-    # The library's cases leave applications open, and the garbage collector must not close them in a later test.
+    # The `eventsourcing` test cases leave applications open. Release their stores now, or garbage collection would
+    # close them during a later test.
     for release in releases:
         release()
-    clear_topic_cache()  # it refuses a second class of the same name, and tests run more than once
+    clear_topic_cache()  # The cache refuses two classes with one name, and tests run repeatedly.
 
 
 @pytest.fixture

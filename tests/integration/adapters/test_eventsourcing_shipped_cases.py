@@ -1,6 +1,6 @@
-"""The test cases that the `eventsourcing` library ships for persistence modules, embedded and remote.
+"""Runs the `eventsourcing` library's own persistence tests against shoal's adapter.
 
-`make soak` runs the three cases that keep many threads busy for seconds, and all cases with a remote store.
+The runs with a remote store, and three slow multi-threaded cases, are part of `make soak`.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class Applications(application.ApplicationTestCase):
 
 
 class CountersView(adapter.ShoalTrackingRecorder, projection.EventCountersView):
-    """Each counter is the length of a stream."""
+    """A view that stores each counter as a stream. The counter's value is the number of events in the stream."""
 
     def get_created_event_counter(self):
         return self._length("created")

@@ -222,7 +222,7 @@ async def test_a_server_that_is_down_or_silent_is_reported(url, monkeypatch):
 )
 async def test_an_endless_response_is_not_buffered(url, start, result):
     async def respond(reader, writer):
-        if start:  # only in SMTP does the server speak first
+        if start:  # the client speaks first, except in SMTP (where `start` is empty)
             await reader.read(1)
         writer.write(start + b"220-and so on\r\n" * 10_000)
         await reader.read()
@@ -370,7 +370,8 @@ async def test_the_response_of_a_plain_webhook_determines_the_outcome(
     head, status, error, pause_s, monkeypatch
 ):
     monkeypatch.delattr(ssl.SSLContext, "load_default_certs")
-    monkeypatch.setenv("SSL_CERT_FILE", __file__)  # so that no context of an earlier test is reused
+    # Prevents reuse of an SSL context that an earlier test cached.
+    monkeypatch.setenv("SSL_CERT_FILE", __file__)
 
     async def serve(reader, writer):
         await reader.read(1)

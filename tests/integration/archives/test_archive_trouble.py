@@ -1,4 +1,4 @@
-"""An archive that cannot be written shows wherever a user looks for trouble."""
+"""Tests that a failure to write to an archive appears in every report of the node's problems."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def test_a_full_disk_is_reported_before_any_write(tmp_path: Path) -> None:
 async def test_the_leaders_unmounted_archive_shows_in_health_and_in_commands_sent_to_a_follower(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(board_health, "level_of", lambda *_: "ok")  # whatever the state of this machine
+    monkeypatch.setattr(board_health, "level_of", lambda *_: "ok")  # ignore this machine's real health
     one, two = disk(tmp_path / "one"), disk(tmp_path / "two")
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         leader = await cluster.grow(2, archives=[f"usb={one}"])

@@ -1,4 +1,4 @@
-"""Events are removed only after an archive holds them, whatever happens to its disk."""
+"""Tests that events are removed only after they are archived, even if the archive's disk fails."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MOVE: dict[str, Any] = {"keep_versions": 1, "require_snapshot": False, "archive"
 
 
 class FakeUsb(RealFiles):
-    """Real files. Those of the archive have the `fault` that a test sets."""
+    """Real file operations, except that files in the archive directory fail in the way that `fault` selects."""
 
     def __init__(self, path: Path) -> None:
         self.path, self.fault = path, ""

@@ -1,4 +1,4 @@
-"""`shoal read --archive` merges files, names what is missing, and never mixes stores."""
+"""Tests that `shoal read --archive` merges archive files of one store only, and reports missing events."""
 
 from __future__ import annotations
 

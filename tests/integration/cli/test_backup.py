@@ -66,7 +66,7 @@ async def test_an_interrupted_restore_says_how_to_continue(
 
     command = ("restore", tmp_path / "monday", "--data-dir", tmp_path / "new")
     with monkeypatch.context() as patch:
-        patch.setattr(Importer, "seal", interrupt)  # Any step of the restore would do.
+        patch.setattr(Importer, "seal", interrupt)  # Interrupt the restore at an arbitrary step.
         code, output = await shoal(*command)
     assert code == 130
     assert "new is not complete yet: run the same command again" in output

@@ -34,7 +34,7 @@ async def shoal(*arguments: str, code: int = 0, stdin: str | None = None) -> Res
 
 
 class FakeCluster:
-    """A fake cluster that records changes. Each error in `refusals` refuses one change."""
+    """A fake cluster that records membership changes. Each error in `refusals` makes one change fail."""
 
     def __init__(self, name: str) -> None:
         self.name = name

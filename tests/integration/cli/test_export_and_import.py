@@ -1,4 +1,4 @@
-"""`shoal export`, `shoal import`, `shoal verify FILE` and `GET /v1/export` lose and repeat no event."""
+"""Tests that `shoal export`, `shoal import`, `shoal verify` and `GET /v1/export` never lose or repeat an event."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ ODD = [
 
 
 class Board(NamedTuple):
-    """A store of its own on the shared node."""
+    """A separate store on the node that the tests share, with helpers to run `shoal` commands against it."""
 
     url: str
     store: Store
@@ -192,7 +192,7 @@ async def test_a_printed_page_is_appended_oldest_first_and_a_part_is_reported(
 
 
 async def cut(board: Board, snapshot: int | None) -> None:
-    """Give the stream `s` the sum 21 in six events, and remove the first three."""
+    """Append six events to stream `s`, whose values add up to 21, and then remove the first three."""
     await board.count_to("s", 6)
     if snapshot is not None:
         state = (await board.store.aggregate("s", at=snapshot, finalize=False)).state

@@ -1,4 +1,4 @@
-"""Nodes find each other behind published ports, after a change of address, and through a common seed."""
+"""Tests that nodes find each other with port forwarding, changed addresses, or one shared seed node."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def test_a_node_keeps_its_addresses_while_the_interfaces_cannot_be_listed(
 
 
 async def test_seed_addresses_are_enough_behind_published_ports(cluster: InProcessCluster) -> None:
-    """The advertised peer addresses are unreachable. Clients still get the advertised client addresses."""
+    """Nodes connect through their seeds, although the peer addresses that they advertise are unreachable."""
     nowhere = [f"127.0.0.1:{port}" for port in free_ports(2)]
     seeds = [cluster.peer_address("n1"), cluster.peer_address("n2")]
     for node_id, expected in zip(("n1", "n2"), nowhere, strict=True):

@@ -1,4 +1,4 @@
-"""Any member with stores can back up a cluster, and a node restored from the backups starts a new cluster."""
+"""Tests that any member except a witness can back up a cluster, and that restoring starts a new cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A position that the leader has returned is valid on every node, until the cluster is recovered from one node."""
+"""Tests that an event position returned by the leader is valid on every node.
+
+Such a position may become invalid only when the cluster is recovered from a single surviving node.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 def condition(after: int) -> Any:
-    """An append to another stream, on the condition that no event of the type `other` follows the position."""
+    """The body of an append that succeeds only if no event of type `other` exists after position `after`."""
     return {
         "writes": [{"stream_id": "t", "events": [{"event_type": "t", "data": 1}]}],
         "condition": {"query": {"items": [{"types": ["other"]}]}, "after": after},
@@ -33,7 +36,7 @@ def condition(after: int) -> Any:
 async def test_a_follower_accepts_every_position_that_its_leader_has_returned(
     cluster: InProcessCluster,
 ) -> None:
-    """This includes positions that the follower has not applied yet, even in a local read."""
+    """A follower accepts a position that it has not applied yet, even in a read with `local` consistency."""
     leader = await cluster.grow(2)
     follower = cluster.up["n2"].http
     for number in range(20):

@@ -1,4 +1,4 @@
-"""Which keys of members are valid after renewals, removals, wipes and leader changes, over real TLS and HTTP."""
+"""Tests that only a member's current TLS key is accepted, also after key renewals and membership changes."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ async def test_a_replaced_key_is_refused(cluster: InProcessCluster, caplog: pyte
         return member.key_hash
 
     node = cluster.up["n2"].node
-    node.transport.reload(new)  # Like KeyWatch, this closes no connection.
-    # The old key is valid until the change is committed, and an election can discard a change that is not.
+    node.transport.reload(new)  # Existing connections stay open, as with KeyWatch.
+    # Wait until the key change is committed. Before that, the old key is valid and an election could undo the change.
     logs = [member.node._driver.core.log for member in cluster.up.values()]
     await until(lambda: all(is_retired(log.committed_configuration, old.key_hash) for log in logs))
     assert known() == new.key_hash
@@ -115,7 +115,7 @@ async def test_a_replaced_key_stays_refused_when_the_node_is_wiped_and_added_aga
 async def test_the_key_of_a_removed_node_is_refused_for_a_new_node_with_its_name(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Otherwise anyone with the removed board could impersonate the new node after learning the new node's ids."""
+    """Otherwise someone who has the removed board's key could impersonate the new node."""
     leader = await cluster.grow()
     tls_dir = cluster.directory / "tls" / "n3"
     old = await asyncio.to_thread(load_identity, tls_dir)

@@ -1,4 +1,4 @@
-"""A single node stores events larger than a cluster accepts, and then becomes a member of a cluster."""
+"""Tests for a single node that joins a cluster after storing events above the cluster's size limit."""
 
 from __future__ import annotations
 

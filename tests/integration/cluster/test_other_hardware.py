@@ -1,4 +1,4 @@
-"""A member whose card is moved to another board waits until it is accepted. On the same board it does not wait."""
+"""Tests that a member whose SD card is moved to another board waits until an operator accepts the move."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 def edit_record(
     cluster: InProcessCluster, node_id: str, *, forgets: str, hardware_only: bool = False
 ) -> None:
-    """Removes the member `forgets` from the file in which the stopped node `node_id` records its members' starts.
+    """Edit the file in which the stopped node `node_id` records when each member started.
 
-    With `hardware_only`, the entry stays and only its hardware is removed.
+    Removes the entry of the member named by `forgets`. With `hardware_only`, removes only that entry's hardware field.
     """
     path = cluster.directory / node_id / MEMBER_STARTS_FILE
     record = json.loads(path.read_bytes())
@@ -97,7 +97,7 @@ async def test_a_member_on_other_hardware_waits_until_it_is_accepted_through_any
 async def test_other_members_detect_new_hardware_when_the_card_has_no_record(
     cluster: InProcessCluster,
 ) -> None:
-    """n2 has no record of n3's hardware either. n2 still learns that n3 is waiting, and can accept n3."""
+    """Neither n3 nor n2 remembers n3's old hardware. n2 must still see that n3 awaits acceptance, and accept it."""
     await cluster.grow()
     await cluster.stop("n3")
     edit_record(cluster, "n3", forgets="n3")
@@ -116,7 +116,7 @@ async def test_other_members_detect_new_hardware_when_the_card_has_no_record(
 async def test_a_waiting_member_acknowledges_nothing_to_nodes_that_would_count_it(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Earlier releases do not refuse a member because of its hardware."""
+    """Two nodes imitate an earlier release, which does not refuse a member whose hardware has changed."""
     first = await cluster.grow()
     for node_id in ("n1", "n2"):
         monkeypatch.setattr(cluster.up[node_id].node.stale_members, "objection", lambda _: None)
@@ -195,7 +195,7 @@ async def test_a_member_on_the_same_or_unknown_hardware_does_not_wait(
 
 @pytest.mark.soak
 async def test_a_member_recorded_without_hardware_moves_without_waiting(cluster: InProcessCluster) -> None:
-    """Earlier releases did not record a member's hardware, so the hardware is unknown right after an update."""
+    """Earlier releases did not record which board a member runs on, so its board is unknown after an update."""
     await cluster.grow()
     for node_id in ("n1", "n2", "n3"):
         await cluster.stop(node_id)

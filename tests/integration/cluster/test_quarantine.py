@@ -31,7 +31,7 @@ async def append(member: Member, count: int, first: int = 0) -> None:
 
 
 async def quarantined(cluster: InProcessCluster) -> Member:
-    """Makes n3 of three nodes diverge and stop, and returns the leader."""
+    """Starts three nodes, corrupts the state of n3 so that it diverges and stops, and returns the leader."""
     first = await cluster.grow()
     await append(first, 6)
     diverged = cluster.up["n3"]
@@ -101,7 +101,7 @@ async def test_a_quarantined_node_votes_but_does_not_lead(cluster: InProcessClus
 
 
 async def test_a_node_with_damaged_databases_rejoins_with_a_copy(cluster: InProcessCluster) -> None:
-    """The node's journal is truncated, so only the other members have all the data."""
+    """The node has already deleted the start of its journal, so it cannot rebuild its databases by itself."""
     first = await cluster.grow(**{"storage.segment_bytes": 64 * 1024, "storage.commit_rows": 10})
     for number in range(150):
         assert (await first.http.append("s", "x" * 1_000 + str(number))).status == 201

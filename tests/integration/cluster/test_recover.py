@@ -1,4 +1,4 @@
-"""After the permanent loss of a quorum, the last node reports the loss and can be recovered alone."""
+"""Tests that the last surviving node reports a lost quorum, and can be recovered as a one-node cluster."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ async def test_telemetry_and_metrics_follow_the_quorum(cluster: InProcessCluster
 
 
 async def test_former_members_with_data_are_reported_as_a_split_brain(cluster: InProcessCluster) -> None:
-    """One node is recovered as a cluster of its own. If the other members then return, it reports a split brain."""
+    """One node is forcibly recovered as a single-node cluster. It reports a split brain if the old members return."""
     received: list[Any] = []
     telemetry.attach(
         "test", [telemetry.CLUSTER_SPLIT_BRAIN_DETECTED], lambda *arguments: received.append(arguments[2])
@@ -131,7 +131,8 @@ async def test_former_members_with_data_are_reported_as_a_split_brain(cluster: I
         await until(lambda: last.node._driver.leader is None and last.node.members.margin < 0)
         await last.change("recover", node_id="n2", cluster_id="reef")
         await cluster.ready("n2")
-        await until(lambda: not last.node.members.discovered)  # No other node runs, so none is reported.
+        # Wait until the two stopped nodes are forgotten.
+        await until(lambda: not last.node.members.discovered)
         assert received == []
         await cluster.start("n1")
         await cluster.start("n3")

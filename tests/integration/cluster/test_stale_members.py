@@ -1,4 +1,4 @@
-"""A member is restored from an old card image. The events that it acknowledged since then must not be lost."""
+"""Tests that no acknowledged event is lost when a member is restored from an old SD card image."""
 
 from __future__ import annotations
 
@@ -33,13 +33,16 @@ class Image:
 
 
 async def streams_of(cluster: InProcessCluster, node_id: str) -> list[int]:
-    """The statuses that a node returns for the stream `kept` and for a stream that does not exist."""
+    """The HTTP status codes for reading the stream `kept` and for reading a stream that does not exist."""
     node = cluster.up[node_id].http
     return [(await node.call("GET", f"/v1/streams/{name}")).status for name in ("kept", "unknown")]
 
 
 async def grow_and_forget(cluster: InProcessCluster) -> None:
-    """n1 and n2 acknowledge an event that n3 never receives. Then n2 stops and is restored from an older image."""
+    """Start three nodes, and make n2 lose an event that it acknowledged, by restoring an older disk image.
+
+    n3 is stopped during the append, so only n1 still has the event.
+    """
     first = await cluster.grow()
     await cluster.stop("n2")
     image = Image(cluster, "n2")
@@ -52,7 +55,7 @@ async def grow_and_forget(cluster: InProcessCluster) -> None:
 
 
 async def assert_all_caught_up(cluster: InProcessCluster) -> None:
-    """Checks that all nodes have the event and are voters."""
+    """Waits until all three nodes are voters, and checks that each has the event that the test appended."""
     nodes = [member.node for member in cluster.up.values()]
     await until(lambda: not any(node.stale_members.instance.forgot for node in nodes))
     await until(lambda: all(voters(member) == 3 for member in cluster.up.values()))
@@ -65,10 +68,10 @@ async def assert_all_caught_up(cluster: InProcessCluster) -> None:
 async def test_an_old_image_that_first_connects_to_a_lagging_node_loses_no_event(
     cluster: InProcessCluster,
 ) -> None:
-    """n2 is restored from an old image. n2 and n3 both lack an event, so they must not elect a leader.
+    """n2 is restored from an old disk image. n2 and n3 both lack an event, so they must not elect a leader.
 
-    n3 detects the restore because it remembers a start of n2 that the image does not record. This works even if the
-    restored n2 first ran alone, and so advanced its count of starts.
+    Each node counts its starts. n3 detects the restore because it remembers a start of n2 that the image does not
+    record. This works even if the restored n2 first ran alone, which raised its count.
     """
     await grow_and_forget(cluster)
     await cluster.stop("n1")
@@ -85,9 +88,9 @@ async def test_an_old_image_that_first_connects_to_a_lagging_node_loses_no_event
 
 @pytest.mark.soak
 async def test_a_node_that_was_found_stale_remembers_that_after_a_restart(cluster: InProcessCluster) -> None:
-    """n1 tells n2 that n2's data is stale, and stops.
+    """Node n1 tells n2 that n2's data is stale, and then n1 stops.
 
-    After a restart, n2 still does not vote for n3, although n3 has no record from which to detect the stale data.
+    After a restart, n2 must still refuse to vote. The third node cannot detect the stale data, so n2 must remember it.
     """
     await grow_and_forget(cluster)
     second = await cluster.start("n2")
@@ -106,7 +109,7 @@ async def test_a_node_that_was_found_stale_remembers_that_after_a_restart(cluste
 
 
 async def test_an_old_image_in_a_cluster_of_two_catches_up_automatically(cluster: InProcessCluster) -> None:
-    """Both nodes have every committed entry, so nothing is lost if one of them is rolled back."""
+    """In a cluster of two, both nodes have every committed entry. So restoring an old image of one loses nothing."""
     first = await cluster.grow(2)
     await cluster.stop("n2")
     image = Image(cluster, "n2")

@@ -99,7 +99,7 @@ async def test_a_follower_that_lags_misses_no_subscription(
 async def test_a_leader_that_lags_behind_its_own_cluster_misses_no_subscription(
     cluster: InProcessCluster,
 ) -> None:
-    """The followers may commit and respond before the leader has written to its own disk."""
+    """The followers can commit a new subscription and respond before the leader has written it to its own disk."""
     leader = await cluster.grow()
     resume = lag(leader)
     assert (await cluster.up["n2"].http.call("PUT", ONE, ALL)).status == 201
@@ -151,9 +151,9 @@ async def test_what_was_parked_through_another_node_is_replayed(cluster: InProce
 async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_follower_that_lags(
     cluster: InProcessCluster, method: str, path: str, body: Any, status: int
 ) -> None:
-    """The follower still sees a subscription that the token may change.
+    """A lagging follower still sees an old subscription, which the restricted token may change.
 
-    On the leader, a subscription to all streams has replaced it under the same name.
+    On the leader, that name now belongs to a subscription to all streams, so the request must be refused.
     """
     leader = await cluster.grow()
     follower = cluster.up["n2"]

@@ -88,7 +88,7 @@ async def record_of(member: Member) -> TokenRecord:
 
 
 async def until_shared(member: Member) -> None:
-    """Waits until the node's token record shows that the cluster shares its tokens."""
+    """Waits until the node has recorded that it uses the cluster's shared tokens."""
     async with asyncio.timeout(PATIENCE_S):
         while not (await record_of(member)).shared:  # noqa: ASYNC110 - polls a file
             await asyncio.sleep(0.01)
@@ -231,7 +231,7 @@ async def test_a_node_added_later_gets_the_tokens_and_restores_no_revoked_token(
 
 @pytest.mark.soak
 async def test_files_from_before_a_revocation_do_not_restore_the_token(cluster: InProcessCluster) -> None:
-    """Power may fail between the writes to the log, the token file and the token record."""
+    """A revocation updates the log and two token files. A power cut can leave either file out of date."""
     first = await cluster.grow()
     token = await add(place(first), "admin")
     await until_known(cluster.up.values(), token)
@@ -310,7 +310,8 @@ async def test_tokens_are_local_until_the_level_is_confirmed_and_revocations_the
     first = await cluster.grow()
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 2)
     own, common = await add(place(first), "admin"), await add(place(first), "admin")
-    for node_id in ("n2", "n3"):  # Feature level 1 does not replicate tokens, so operators copied the file.
+    # Copy the token file as an operator would, because level 1 does not replicate tokens.
+    for node_id in ("n2", "n3"):
         await asyncio.to_thread(shutil.copy, place(first) / TOKENS_FILE, place(cluster.up[node_id]))
     third = await add(place(cluster.up["n3"]), "admin")
     await until_known([first, cluster.up["n3"]], common)

@@ -162,7 +162,7 @@ async def test_a_full_witness_still_passes_its_entries_to_a_returning_node(clust
 
 @pytest.mark.soak
 async def test_a_witness_that_is_far_behind_receives_no_databases(cluster: InProcessCluster) -> None:
-    """The two nodes have committed the entries that the witness lacks, so it does not need them."""
+    """The witness does not need the entries that it missed, because both data nodes have committed them."""
     first = await site(cluster)
     second = cluster.up["n2"]
     held = journal_of(cluster.up["w"])[1]

@@ -1,4 +1,4 @@
-"""What all inputs and outputs share: definitions, secrets, status, and running on the leader."""
+"""Tests for the behaviour that all connectors share, such as definitions, secrets and status reports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The target InfluxDB, with a real server of version 1 and a fake for the responses of version 2 and of proxies."""
+"""Tests for the InfluxDB output, against a real InfluxDB 1 server. InfluxDB 2 and proxies are faked."""
 
 from __future__ import annotations
 
@@ -139,7 +139,9 @@ async def test_a_field_of_another_type_arrives_under_a_name_with_its_type(server
     data = [{name: 21.5}, {name: "ON"}, {name: True}, {name: 3}, {name: "OFF", f"{name}_string": "own"}]
     events = [event(version, each, event_type="a b") for version, each in enumerate(data)]
     async with connected(server.url(database)) as target:
-        with pytest.raises(Refused, match="field type conflict"):  # A new field: the output halves the batch.
+        # A new field with mixed types fails the whole batch. A real output would then split the batch, as is done
+        # below.
+        with pytest.raises(Refused, match="field type conflict"):
             await target.send(events)
         for batch in (events[:1], events[1:], events):
             assert await target.send(batch) == {}

@@ -1,4 +1,4 @@
-"""The MQTT input and target against Mosquitto, with MQTT 5 and, through a proxy, with 3.1.1."""
+"""Tests the MQTT input and output against Mosquitto. MQTT 5 is tested directly, and MQTT 3.1.1 through a proxy."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def broker():
 
 
 class Site:
-    """A store whose input reaches the broker through a proxy. Each `running` is like a new leader."""
+    """A store whose MQTT input reaches the broker through a proxy. Each `running` call simulates a new leader."""
 
     def __init__(self, store, broker, version):
         self.store, self.broker, self.version = store, broker, version
@@ -95,7 +95,7 @@ class Site:
         self.cut = True
 
     async def values(self):
-        """The stored values, once a last message has passed through."""
+        """Publish an end marker, wait until it is stored, and return the values of all other messages."""
         self.ends += 1
         await self.publish("end", str(self.ends))
         async with asyncio.timeout(waiting.TIMEOUT_S):

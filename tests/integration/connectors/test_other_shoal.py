@@ -1,4 +1,4 @@
-"""An output to another shoal: exactly once, in order, with ids and times, and without loops."""
+"""Tests that an output copies events to another shoal store exactly once and in order, and never in a loop."""
 
 from __future__ import annotations
 

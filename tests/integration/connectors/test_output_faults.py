@@ -1,4 +1,4 @@
-"""Outputs to another shoal deliver every event once and in order, while links are cut and processes are killed."""
+"""Tests that an output to another shoal node delivers each event once and in order, despite crashes and outages."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_many_nodes_feed_one_while_links_are_cut(sites, rounds, tmp_path, 
             links.append((node, proxy, directions))
         for _ in range(rounds):
             for node, proxy, directions in links:
-                # Cutting only the way back loses the response to a batch that was stored.
+                # Cut one direction only. If it is the return path, a batch is stored but its response is lost.
                 if random.random() < 0.4:
                     random.choice(directions).cut()
                 elif random.random() < 0.6:

@@ -1,4 +1,4 @@
-"""The target PostgreSQL, with a real server."""
+"""Tests for the PostgreSQL output, against a real PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -95,11 +95,12 @@ async def test_each_kind_of_payload_and_time_is_stored_exactly(url, database):
 
 async def test_repeats_are_stored_once_and_lookalikes_are_all_stored(url, database):
     await send(url, event(1), event(3))
-    # A restored source begins a new history, has corrected a time, and replays an event that was parked.
+    # Simulate a store restored from a backup: it has a new history id, resends event 1 with a corrected time, and
+    # replays the parked event 2.
     restored = Origin("renamed", "main", "second")
     await send(url, event(1, clock_raw=NOW_US + 5), event(2), event(3), event(3), origin=restored)
     assert await column(database, "(extract(epoch FROM time) * 1000000)::bigint") == [NOW_US] * 3
-    # Other stores use the same stream, id and position.
+    # These events come from other stores. They have the same stream, id and position, but are not repeats.
     await send(url, event(1, epoch_us=NOW_US + 1), event(1, b"[]"))
     assert await column(database, "position") == [1, 1, 1, 2, 3]
 

@@ -1,6 +1,6 @@
-"""A board's network script with BusyBox's DHCP client, on virtual cables in a private network namespace.
+"""Tests for a board's network script, with BusyBox's DHCP client in a private network namespace.
 
-As a program, this module runs the scenario inside that namespace.
+The tests run this module as a script inside that namespace.
 """
 
 from __future__ import annotations

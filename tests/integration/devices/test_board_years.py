@@ -1,4 +1,7 @@
-"""The file sizes and totals of a long-running node. `make years` simulates the full two years."""
+"""Tests that a node's files stay small and its totals stay correct over months of simulated readings.
+
+`make years` runs a longer simulation of two years.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node's records about microcontrollers are damaged. Few devices are affected, and the error names the remedy."""
+"""Tests that damage to a node's records of microcontrollers affects few devices, and gives a helpful error."""
 
 import asyncio
 import random

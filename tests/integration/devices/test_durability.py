@@ -1,4 +1,4 @@
-"""The keys and high-water marks of microcontrollers across crashes, restores, a full disk and leader changes."""
+"""Tests that a node keeps each microcontroller's key and high-water mark through faults and restores."""
 
 import asyncio
 import socket
@@ -47,7 +47,10 @@ def is_bound(port):
 
 
 async def discovered(address, count=1):
-    """Probes on loopback until `count` nodes have responded. Only the last datagram of each round is valid."""
+    """Send discovery probes on loopback until `count` nodes have responded, and return their URLs.
+
+    Three invalid datagrams precede each valid probe.
+    """
     message = b"EVQ1" + bytes(8) + b"pump"
     probe, urls = message + mac(KEY, message), set()
     with socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as device:
@@ -86,7 +89,7 @@ async def test_a_late_command_changes_nothing_even_in_the_replay_after_a_crash(s
         assert await pump.send(1, 2, 3) == (200, 3)
         assert await pump.stored() == [1, 2, 3]
         verified = (await pump.http.call("POST", "/v1/verify")).json
-        # Device registry and high-water marks.
+        # The two snapshots hold the device registry and the high-water marks.
         assert (verified["problems"], verified["snapshots"]) == ([], 2)
 
 

@@ -1,4 +1,4 @@
-"""`POST /v1/appends`, and the client that uses it: each append has the outcome that it would have alone."""
+"""Tests for `POST /v1/appends` and its client: each append in a batch behaves as if it were sent alone."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def test_each_append_has_the_limits_that_it_would_have_alone(tmp_path: Pat
 
 
 def without_positions(outcomes: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Appends to different streams may be stored in any order."""
+    """Returns the outcomes with positions blanked, as appends to different streams may be stored in any order."""
     return [(each.get("appended") or each["problem"]) | {"position": None} for each in outcomes]
 
 
@@ -140,7 +140,7 @@ async def test_a_cancelled_request_reports_the_end_of_each_append(server: HttpNo
 
     def observe(event: Any, _measurements: Any, metadata: Any, _config: Any) -> None:
         if event == telemetry.STREAM_WRITE_START:
-            asyncio.current_task().cancel()  # as a node does with requests that outlast its shutdown
+            asyncio.current_task().cancel()  # imitate a shutdown, which cancels unfinished requests
         else:
             ended.append(metadata["stream_id"])
 

@@ -1,4 +1,4 @@
-"""The shortcut for usual appends must be indistinguishable from the ordinary path, apart from its speed."""
+"""Tests that the fast path for common appends behaves exactly like the ordinary HTTP handler."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ JSON = "Host: localhost\r\nContent-Type: application/json\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 
 CASES = [
-    # The target, the headers, the body, the status, and whether the shortcut reads the body.
+    # Each case: request path, headers, body, expected status, and whether the append fast path reads the body.
     ("s?expected_version=-1", JSON, EVENT, 201, True),
     ("s?expected_version=-1", JSON, EVENT, 409, True),
     ("s", JSON, WITH_ID, 201, True),
@@ -78,7 +78,7 @@ class Client:
         self.reader, self.writer = reader, writer
 
     async def response(self) -> tuple[list[bytes], bytes]:
-        """Return the lines of the next response's head, without the date, and its body."""
+        """Return the next response's status and header lines, except Date, and the response's body."""
         head = await self.reader.readuntil(b"\r\n\r\n")
         length = re.findall(rb"Content-Length: (\d+)", head)[0]
         lines = [line for line in head.split(b"\r\n") if not line.startswith(b"Date: ")]
@@ -101,7 +101,7 @@ async def connected(address: tuple[str, int]) -> AsyncIterator[Client]:
 
 @pytest.fixture
 def direct(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """The bodies that the shortcut has read."""
+    """Records the body of each request that the append fast path handles."""
     bodies: list[bytes] = []
     real = append.append_json
 
@@ -114,7 +114,7 @@ def direct(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 
 async def transcript(node: HttpNode, direct: list[bytes], *, unusual: bool) -> list[object]:
-    """Send all cases on one connection. Return the responses, and then the counters."""
+    """Send all `CASES` on one connection. Return the responses, followed by the node's counter metrics."""
     history = (await node.call("GET", "/v1/events")).headers["Shoal-History"]
     seen: list[object] = []
     async with connected(node.address) as client:
@@ -143,7 +143,7 @@ async def test_both_paths_give_the_same_responses_and_counters(tmp_path: Path, d
 async def test_the_token_is_checked_for_each_append_of_a_connection(
     tmp_path: Path, extra_header: str
 ) -> None:
-    """The first append also puts the path into the cache of routes."""
+    """The first append caches the route. Later appends that use the cached route must still be authorised."""
     cases = [
         (await tokens.add(tmp_path, "append", streams=["s"]), 201),
         (await tokens.add(tmp_path, "append", streams=["other"]), 403),
@@ -170,7 +170,7 @@ async def test_an_append_to_an_unescaped_stream_id_is_acknowledged(
 
 
 async def test_responses_keep_their_order_however_the_requests_arrive(tmp_path: Path) -> None:
-    """Both counts exceed aiohttp's limit on queued requests, so a miscounted request would stall the connection."""
+    """Both 40 and 50 exceed aiohttp's request queue limit, so any error in counting requests stalls the connection."""
     async with running_node(tmp_path) as node, connected(node.address) as client:
         bodies = [(await client.ask(post("s")))[1] for _ in range(40)]
         client.writer.write((post("s") + post("s", JSON + "X-Unusual: 1\r\n")) * 25)
@@ -240,7 +240,7 @@ async def test_a_shutdown_waits_for_the_shortcut_and_announces_the_end_of_the_co
 
 async def test_an_idle_connection_is_closed_after_a_shortcut(monkeypatch: pytest.MonkeyPatch) -> None:
     async def at_once(*_request: object) -> bytes:
-        for connection in server.connections:  # as if the timer had expired during a slow request
+        for connection in server.connections:  # Cancel the keep-alive timer, as if it had expired.
             connection.keep_alive(True)
         return OK
 

@@ -1,4 +1,4 @@
-"""`GET /v1/backup`: who may download a backup, what it contains, and what a download costs the node."""
+"""Tests for `GET /v1/backup`: its access control, its content, and its effect on the running node."""
 
 from __future__ import annotations
 
@@ -102,7 +102,10 @@ def wal_bytes(node: Node) -> int:
 async def test_a_slow_reader_does_not_block_sqlite_checkpoints_unless_the_disk_is_full(
     tmp_path: Path, free: int | None
 ) -> None:
-    """Data that must be consistent is copied to a temporary file. Without free space, the backup is still correct."""
+    """A backup buffers data in a temporary file, so a slow reader holds no SQLite transaction open.
+
+    If the disk is full, the transaction stays open instead, and the backup is still correct.
+    """
     files = FailingFiles()
     async with opened(small(tmp_path / "data"), Dependencies(clock=FakeClock(), files=files)) as node:  # type: ignore[arg-type] # it has the same methods
         await fill(node)

@@ -1,4 +1,4 @@
-"""The formats of a graph of causation, over HTTP, with blocking calls, and in `shoal trace`."""
+"""Tests for the output formats of a causation graph, in the HTTP API, the sync client and `shoal trace`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The connection limit, on both asyncio and uvloop, whose transports share no code."""
+"""Tests for the connection limit. They run on both asyncio and uvloop, whose transports share no code."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ READS = sorted(
             "/latest",
             "/series",
             "/related",
-        }  # they need SQLite: see test_series_and_related.py
+        }  # these routes need SQLite: see test_series_and_related.py
         and not route.path.startswith(("/events/{event_id}/", "/correlations/"))  # these need SQLite too
     }
 )
@@ -80,7 +80,8 @@ async def recorded_node(data_dir: Path) -> AsyncIterator[Recorded]:
 
     async def fold(*args: Any, **given: Any) -> Any:
         result = await aggregate(*args, **given)
-        seen[1:] = [("aggregate", given.get("consistency"))]  # ignore the reads inside the store
+        # Drop the reads that `aggregate` made internally.
+        seen[1:] = [("aggregate", given.get("consistency"))]
         return result
 
     store.read_barrier, store.aggregate = read_barrier, fold

@@ -1,4 +1,4 @@
-"""`/v1/dashboard`: the charts are kept, shared and guarded, and no edit is lost."""
+"""Tests that `/v1/dashboard` stores and shares charts, checks access, and loses no edit."""
 
 from __future__ import annotations
 

@@ -138,7 +138,7 @@ async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessClus
 async def test_a_push_through_a_follower_ends_when_its_token_is_revoked(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader does not know the follower's token yet, and trusts the follower's authorization."""
+    """The token was created on the follower and has not reached the leader. The leader trusts the follower's check."""
     monkeypatch.setattr(token_sync, "POLL_S", 3_600)
     monkeypatch.setattr(auth, "FRESH_S", 0.0)
     monkeypatch.setattr(auth, "WATCH_S", 0.01)
@@ -275,12 +275,12 @@ async def test_a_large_response_is_forwarded_whole_with_its_length(cluster: InPr
 
 
 async def renew_key(cluster: InProcessCluster, leader: Member, follower: Member) -> TlsIdentity:
-    """Gives the leader a new key, waits until both nodes are connected with it, and returns the former identity."""
+    """Gives the leader a new key, waits until the follower reconnects, and returns the leader's old identity."""
     tls_dir = cluster.directory / "tls" / "n1"
     former = await asyncio.to_thread(load_identity, tls_dir)
     await asyncio.to_thread(partial(issue, cluster.authority, "n1", tls_dir, renew=True))
     leader.node.transport.reload(await asyncio.to_thread(load_identity, tls_dir))
-    # The follower closes the connections with the former key only after it has learned that the change is committed.
+    # The follower closes connections that use the leader's old key only once it knows that the key change is committed.
     log, transport = follower.node.node.driver.core.log, follower.node.transport
     await until(lambda: is_retired(log.committed_configuration, former.key_hash))
     await until(lambda: all(link.peer.key_hash != former.key_hash for link in transport._links if link.peer))
@@ -298,7 +298,7 @@ async def renew_key(cluster: InProcessCluster, leader: Member, follower: Member)
 async def test_nothing_is_forwarded_to_a_server_that_is_not_the_leader(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A server has the leader's address and a key of the cluster: another node's key, or the leader's former key."""
+    """An impostor at the leader's address presents another node's key, or the leader's former key."""
     leader, follower = await two(cluster)
     renewed = await renew_key(cluster, leader, follower)
     assert (await follower.http.call("PUT", ONE, ALL)).status == 201

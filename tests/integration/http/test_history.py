@@ -22,7 +22,7 @@ REQUIRED = {
     "/streams/{stream_id}/version_at": "?at=1",
     "/scavenge": "?pattern=s",
     "/series": "?field=n",
-    # The store in memory cannot serve these reads, so they end while they wait for a position.
+    # The in-memory store cannot serve these reads, so make them time out waiting for a position instead.
     "/latest": "?wait_for=9&wait_ms=0",
     "/dashboard": "?wait_for=9&wait_ms=0",
 }
@@ -76,7 +76,7 @@ async def test_live_responses_name_the_history(served: Served) -> None:
 
 
 async def test_a_tail_ends_when_its_store_begins_another_history(served: Served) -> None:
-    """Recovering a node changes its store's history id. A client that resumes the tail with the old id is refused."""
+    """Recovering a node changes its store's history id, so a client that is following live events is disconnected."""
     async with served.http.session.get(
         f"{served.http.url}/v1/events", headers={"Accept": "text/event-stream"}
     ) as response:

@@ -205,7 +205,7 @@ async def served(node: MemoryNode, data_dir: Path) -> AsyncIterator[tuple[Servic
 
 
 async def test_metrics_are_read_on_the_event_loop(tmp_path: Path) -> None:
-    """Reading them on another thread would fail if a subscription were created at the same time."""
+    """Reading metrics on another thread would fail if the event loop created a subscription at the same time."""
     async with served(Counting(FakeClock()), tmp_path) as (_, node):
         assert (await node.call("GET", "/metrics")).status == 200
 

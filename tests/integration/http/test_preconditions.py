@@ -152,7 +152,7 @@ async def test_every_get_route_supports_head_without_side_effects(served: Served
         assert (head.status, head.body) == (whole.status, b"")
         for name in (HISTORY, "Shoal-Position", "ETag", "Vary"):
             assert head.headers.get(name) == whole.headers.get(name)
-    # The route of a stream has its own HEAD handler.
+    # Skip `/streams/{stream_id}`, which has its own HEAD handler.
     if "text/event-stream" in route.offers and route.path != "/streams/{stream_id}":
         head = await node.call("HEAD", path, headers={"Accept": "text/event-stream"})
         assert (head.status, head.body) == (200, b"")
@@ -165,7 +165,7 @@ async def test_every_get_route_supports_head_without_side_effects(served: Served
 async def test_a_negotiated_response_has_vary_accept(served: Served, route: Any) -> None:
     """Errors have the header too, so that a cache never serves one format to a client that requested another."""
     served.subscriptions.events = []
-    # The store in memory cannot serve these two reads, so they end while they wait for a position.
+    # The in-memory test store cannot serve these two routes, so make them time out on an unreached position first.
     query = "?wait_for=9&wait_ms=0" if named(route) in {"GET /latest", "GET /dashboard"} else ""
     reply = await served.http.call(route.method, path_of(route) + query, headers=CBOR)
     assert reply.headers["Vary"] == "Accept"

@@ -1,4 +1,4 @@
-"""Reading over HTTP: pages, directions, links, events of all streams, queries, snapshots, folding, parameters."""
+"""Tests for the HTTP routes that read events, snapshots and aggregates, including paging and query parameters."""
 
 from __future__ import annotations
 
@@ -229,7 +229,7 @@ async def test_a_read_passes_the_requested_consistency_to_the_barrier(
         await barrier(self, consistency)
 
     monkeypatch.setattr(StoreContext, "read_barrier", read_barrier)
-    server = await server.fresh()  # a store binds the method when it is opened
+    server = await server.fresh()  # reopen the store, so that it picks up the patched method
     await server.append("s", {"event_type": "t", "data": {}, "event_id": "an-id"})
     assert (await server.call("PUT", "/v1/streams/s/snapshots/0", {"data": {}})).status == 204
     settled.clear()
@@ -238,7 +238,7 @@ async def test_a_read_passes_the_requested_consistency_to_the_barrier(
         reply = await server.call(method, f"{path}consistency={consistency}", body)
         assert reply.status == 200
         assert settled.pop(0) == consistency
-        assert set(settled) <= {"local"}  # after the first barrier, all reads are local
+        assert set(settled) <= {"local"}  # any further barriers are only local
         settled.clear()
     await server.call(method, path.rstrip("?"), body)
     assert settled[0] == "linearizable"

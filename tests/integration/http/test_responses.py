@@ -1,4 +1,4 @@
-"""Responses: content negotiation before any effect, numbers of any size, page limits, and errors during a tail."""
+"""Tests for HTTP responses: content negotiation, very large numbers, page limits, and errors in live streams."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TO_CBOR = {"Accept": "application/cbor"}
 
 @asynccontextmanager
 async def memory_node(data_dir: Path, node: MemoryNode) -> AsyncIterator[HttpNode]:
-    """An HTTP server for an in-memory node, which a test may break."""
+    """Runs an HTTP server for an in-memory node, into which a test can inject faults."""
     service = Service(node, configured(data_dir), TokenFile(data_dir), now_ms=lambda: 0)
     connections = Connections(service.handle, limit=9, header_timeout_s=9)
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
@@ -140,7 +140,7 @@ async def test_a_node_with_a_full_disk_is_ready_and_reports_the_full_disk(tmp_pa
 async def test_a_tail_that_fails_in_the_store_is_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, error: ShoalError
 ) -> None:
-    """The headers have already been sent, so the response cannot report the error."""
+    """The HTTP headers of the live stream have already been sent, so the response cannot report the error."""
     node = MemoryNode(FakeClock())
 
     async def broken(*_: Any, **__: Any) -> AsyncIterator[Any]:

@@ -1,4 +1,4 @@
-"""Live tails over server-sent events: catching up, live events, resuming, heartbeats, slow readers and shutdown."""
+"""Tests for the live event feed, which is sent as server-sent events."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ SSE = {"Accept": "text/event-stream"}
 
 
 class Tail:
-    """A live tail as its reader sees it: blocks of fields."""
+    """Reads a live response of server-sent events, one event at a time."""
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self.response = response
 
     async def block(self) -> dict[str, Any]:
-        """The next block; a comment is under the key ""."""
+        """Read the next server-sent event, and return its fields. An SSE comment has the key ""."""
         lines = (await self.response.content.readuntil(b"\n\n")).decode().splitlines()
         fields = dict(line.split(":", 1) for line in lines if line)
         return {name: value.strip() for name, value in fields.items()}
@@ -115,7 +115,8 @@ async def test_an_idle_tail_sends_heartbeat_comments(tmp_path: Path) -> None:
         tail(node, "/v1/events") as events,
     ):
         assert (await events.block())["event"] == "caught-up"
-        for _ in range(2):  # no empty line follows, because some clients would treat it as a message
+        # Heartbeats have no blank line after them, which some clients would take for a message.
+        for _ in range(2):
             assert await events.response.content.readline() == b": still here\n"
         await node.append("s", 1)
         assert await events.data() == 1

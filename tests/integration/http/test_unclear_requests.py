@@ -1,4 +1,4 @@
-"""Requests that would be misread are refused with the remedy: times in other units, and slashes in ids."""
+"""Tests that times in the wrong unit and slashes in ids are refused, with an error that says what to do."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def test_a_token_does_not_learn_that_other_streams_have_events_of_1970(tmp
             while (await node.call("GET", "/v1/streams/own")).status == 200 or (
                 await node.call("GET", "/v1/streams/own", headers=headers)
             ).status == 401:
-                pass  # the node has not read this token yet
+                pass  # poll until the node has loaded this token
             read = await node.call("GET", f"/v1/streams/own?since={SECONDS}", headers=headers)
             removal = await node.call(
                 "POST", "/v1/streams/own/scavenge", {"before": SECONDS}, headers=headers

@@ -1,4 +1,4 @@
-"""Logging in to real NATS servers, and staying connected."""
+"""Tests for logging in to real NATS servers and staying connected."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespace
 
 @asynccontextmanager
 async def fake_server(**greeting: object) -> AsyncIterator[tuple[str, asyncio.Future[bytes]]]:
-    """A server that only greets. Yield its address, and all that its first client sends."""
+    """A fake NATS server that sends only its INFO line.
+
+    Yields its address, and a future for the first data that a client sends.
+    """
     received = asyncio.get_running_loop().create_future()
 
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -260,7 +263,8 @@ async def test_a_node_leaves_a_frozen_server_although_data_waits_to_be_sent(
     tls = make_tls(tmp_path)
     settings = "authorization { token: hunter2 }\n" + tls.settings * encrypted
     with nats_servers(tmp_path, 3, settings=settings) as nats:
-        url = nats.urls[0].replace("//", "//hunter2@")  # The other servers are only announced.
+        # The client learns of the other servers from this one.
+        url = nats.urls[0].replace("//", "//hunter2@")
         async with connected([url], ca_file=tls.ca_file if encrypted else None) as connection:
             await until(lambda: len(connection.client.servers) == 3, poll_s=0.01)
             nats.servers[0].pause()

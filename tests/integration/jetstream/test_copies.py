@@ -1,4 +1,4 @@
-"""Copies keep the log short, and no failure during a copy leaves a new node without a way to start."""
+"""Tests that database copies in NATS keep the log short, and that a new node can start after a failed copy."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ MIB = 1024 * 1024
 
 
 class Killed(BaseException):
-    """Ends a copy without giving it a chance to tidy up in NATS."""
+    """Simulates a crash during a database copy, so that no cleanup happens in NATS."""
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The JetStream adapter against real servers: its messages, its stop conditions, and faults of the servers."""
+"""Tests the JetStream adapter against real NATS servers: what it sends, when it stops, and server faults."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ until = partial(waiting.until, poll_s=0.005)
 
 
 class Replica:
-    """An adapter without a node. `entries` is its journal, which is kept across restarts."""
+    """A JetStream driver without a node around it. `entries` is its fake journal, which survives restarts."""
 
     def __init__(self, config: Config, connection: Connection) -> None:
         self.config, self.connection = config, connection
@@ -90,7 +90,7 @@ class Replica:
 
 
 class Lab:
-    """Makes replicas and nodes of one log, and closes them."""
+    """Starts test replicas and nodes that share one JetStream log, and closes them after the test."""
 
     def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
         self.directory, self.stack = directory, stack
@@ -115,7 +115,7 @@ class Lab:
         return config, connection
 
     async def replica(self, name: str, urls: Sequence[str] = ()) -> Replica:
-        """Start a replica, and wait until it knows a leader. The first one leads."""
+        """Start a replica, and wait until it knows a leader. The first replica that is started becomes the leader."""
         replica = Replica(*await self.connect(name, urls))
         await replica.start()
         self.stack.callback(lambda: replica.driver.stop())  # noqa: PLW0108 - a restart replaces the driver
@@ -193,7 +193,8 @@ async def test_every_node_skips_late_entries_of_an_old_term_and_messages_of_othe
     await old.driver.resign(10, "b")
     await until(lambda: new.driver.serves)
     client, names, claimed = old.connection.client, old.connection.names, len(new.entries)
-    for expected in (claimed - 1, claimed):  # NATS refuses the first, and stores the second
+    # Only the second publish has the expected sequence, so NATS stores only it.
+    for expected in (claimed - 1, claimed):
         await publish(old.connection, Record(RecordKind.ENTRY, 1, 7 + expected, data=b"late"), expected)
     for subject in (f"{names.log}.entry", f"{names.live}.entry", names.beat):
         await client.publish(subject, b"hello")
@@ -219,7 +220,7 @@ async def test_a_full_stream_refuses_an_entry_and_continues_when_it_has_space(la
     names = only.connection.names
     settings = {key: value for key, value in log_settings(names).items() if value}
     await only.connection.api(f"STREAM.UPDATE.{names.stream}", settings | {"max_bytes": 1_500_000})
-    refusal = await only.propose(bytes(2_000_000))  # its first part is stored
+    refusal = await only.propose(bytes(2_000_000))  # split into messages, of which only the first fits
     assert isinstance(refusal, DiskFull)
     assert "maximum bytes" in str(refusal)
     await until(lambda: only.driver.why_unavailable() is None)
@@ -328,7 +329,8 @@ async def test_a_leader_that_was_disconnected_appends_nothing_to_a_recreated_str
     old = await lab.replica("a")
     client, names = old.connection.client, old.connection.names
     _, admin = await lab.connect("admin")
-    await old.driver._subscriptions.pop(0).unsubscribe()  # it misses what is stored, as if disconnected
+    # Make the leader miss new messages, as if disconnected.
+    await old.driver._subscriptions.pop(0).unsubscribe()
     await client.flush()
     await recreate(admin)
     await admin.client.request(f"{names.log}.claim", encode(Record(RecordKind.CLAIM, 1, 7, data=b"b")), 30)
@@ -346,13 +348,16 @@ async def test_a_full_cluster_is_named_although_the_stream_then_loses_its_leader
     for _ in range(8):
         only.propose(bytes(300_000))
     await until(lambda: only.driver._server_full)
-    assert not only.driver.serves  # so further appends fail with the cause, and not with an unknown outcome
+    assert not only.driver.serves  # having stepped down, the node refuses appends with a clear error
     await until(lambda: "no leader" in str(only.driver._log.refusal))
     assert "give JetStream more storage" in str(only.driver.why_unavailable())
 
 
 async def three_servers(lab: Lab) -> tuple[NatsServers, Replica, Replica]:
-    """Start three servers, a leader on one that does not lead the stream, and a follower on the other."""
+    """Start three NATS servers, and a shoal leader and follower.
+
+    Each shoal node connects to a different server, neither of which leads the NATS stream.
+    """
     nats = lab.servers(3)
     _, connection = await lab.connect("admin", nats.urls)
     await ensure_streams(connection)

@@ -42,7 +42,7 @@ async def test_nodes_share_their_tokens_after_the_restore_of_a_backup_at_level_1
 
 async def test_a_server_without_jetstream_is_refused_at_once():
     async with connected(shared_nats().urls) as connection:
-        # Such a server does not announce JetStream, and nobody responds to its subjects.
+        # Imitate a server without JetStream: it does not announce JetStream, and API requests get no response.
         del connection.client.greeting["jetstream"]
         connection.names = SimpleNamespace(api="nobody", inbox=connection.names.inbox)
         with pytest.raises(ConfigError, match="--jetstream"):

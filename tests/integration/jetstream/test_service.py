@@ -1,4 +1,4 @@
-"""Complete nodes on one NATS server: everything works through a follower, and nodes may come and go."""
+"""Tests whole nodes that share one NATS server: requests through a follower, and nodes that join or leave."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`shoal tokens` reports only what it knows about nodes on JetStream."""
+"""Tests that `shoal tokens` in JetStream mode does not claim that a change has reached unreachable nodes."""
 
 from __future__ import annotations
 

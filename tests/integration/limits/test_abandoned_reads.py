@@ -26,7 +26,7 @@ ENDLESS = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x+1 FROM c) SELECT 
 
 
 class Endless:
-    """Work on a thread that ends only with an error. Events signal when it begins and ends."""
+    """Wraps a thread job that runs until it is interrupted. `began` and `ended` signal its start and end."""
 
     def __init__(self, work: Callable[..., object]) -> None:
         self._work = work

@@ -1,4 +1,4 @@
-"""Slow clients, too many clients, large bodies and invalid HTTP: the node responds or closes, and stores nothing."""
+"""Tests that slow clients, too many clients, large bodies and invalid HTTP cannot hang the node or store anything."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def test_headers_sent_byte_by_byte_have_one_deadline(tmp_path: Path) -> No
 
 
 async def test_a_second_request_has_its_own_deadline(tmp_path: Path) -> None:
-    """An idle connection may outlast the header timeout, which starts when the next request begins."""
+    """The header timeout starts when a request begins, so a connection may stay idle for longer between requests."""
     async with running_node(tmp_path, DEADLINES) as node:
         reader, writer = await asyncio.open_connection(*node.address)
         for _ in range(2):
@@ -210,9 +210,9 @@ class Watched(Connections):
 @pytest.mark.parametrize("live", [False, True])
 @pytest.mark.parametrize("before", [b"", b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"])
 async def test_an_unread_response_is_aborted_unless_it_is_a_live_tail(live: bool, before: bytes) -> None:
-    """A client that stops reading must not keep a page in the node's memory indefinitely. Only a live tail may stall.
+    """A client that stops reading must not hold a page of events in the node's memory indefinitely.
 
-    A page is aborted even if the same connection carried a live response earlier.
+    Only a live tail may stall. A stalled page is aborted even if its connection carried a live tail earlier.
     """
 
     async def respond(request: web.BaseRequest) -> web.StreamResponse:

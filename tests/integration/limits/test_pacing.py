@@ -61,7 +61,7 @@ async def ask(
 async def test_unread_responses_block_further_large_responses_but_not_small_ones(
     tmp_path: Path, headers: bytes
 ) -> None:
-    """Unread responses may hold up to four pages of memory.
+    """Responses that clients have not read may together hold at most four full pages of events in memory.
 
     A further large response is refused before it begins. Responses that have begun are completed.
     """
@@ -157,7 +157,7 @@ async def test_a_list_of_snapshots_beyond_a_page_is_refused_with_their_versions(
         refused = await node.call("GET", "/v1/streams/s/snapshots")
         assert (refused.status, refused.code) == (400, "invalid-request")
         assert (refused.json["versions"], refused.json["limit"]) == ([0, 1, 2], PAGE)
-        # Like an embedded store, the client lists all snapshots.
+        # The Python client still returns all snapshots, as an embedded store does.
         async with shoal.connect(node.url) as store:
             assert [each.version for each in await store.snapshots.list("s")] == [0, 1, 2]
         assert (await node.call("GET", "/v1/streams/s/snapshots/1")).status == 200
@@ -229,7 +229,7 @@ async def test_a_large_body_does_not_block_the_event_loop(
 async def test_a_large_body_gets_the_same_response_as_a_small_one(
     tmp_path: Path, body: str, event_bytes: int
 ) -> None:
-    """White space makes the body large, in one case larger than the limit for an event."""
+    """The body is padded with white space. In one case the padded body exceeds the size limit for an event."""
     async with running_node(tmp_path, {"limits.event_bytes": event_bytes}) as node:
         small = await node.call("POST", "/v1/streams/a", body.encode())
         large = await node.call("POST", "/v1/streams/b", body.encode() + b" " * (LARGE_BYTES + 1))

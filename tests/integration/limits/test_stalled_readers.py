@@ -1,4 +1,4 @@
-"""Live readers that stop reading hold no events in memory, delay nobody, and miss nothing when they continue."""
+"""Tests that a stalled live reader keeps no events in the node's memory, blocks no others, and misses none."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Stalls:
 
 @pytest.fixture
 def stalls(monkeypatch: pytest.MonkeyPatch) -> Stalls:
-    """Allows live responses no buffer memory, so that each frees its events as soon as its socket is full."""
+    """Sets the buffer limit of streaming responses to zero, and counts the responses that wait on a full socket."""
     monkeypatch.setattr(pacing, "_LIVE_BYTES", 0)
     found, writable = Stalls(), Connection.writable
 

@@ -1,4 +1,4 @@
-"""Discovery over real sockets: nodes on one host find each other, and foreign traffic does not disturb them."""
+"""Tests that nodes on one host discover each other over real sockets, and ignore unrelated traffic."""
 
 from __future__ import annotations
 
@@ -312,7 +312,7 @@ async def test_members_and_their_boot_numbers_survive_a_restart(tmp_path: Path) 
     first = DiscoveryNode(config, "one")
     async with running(first):
         first.discovery.remember("two", ("two:1",))
-        await first.rounds.get()  # The file is written, and the pause before the next write begins.
+        await first.rounds.get()  # Wait until the peers file has been written.
         send(port, encode(Beacon("reef", "two", ("two:1",), 7, 3), SECRET))
         await first.found.get()
         first.turns.put_nowait(None)

@@ -323,7 +323,7 @@ async def test_a_client_that_fails_too_often_is_blocked_until_the_next_minute(
 
 
 async def test_a_token_is_not_sent_to_another_authority(issuer: EnrolmentServer, tmp_path: Path) -> None:
-    # The name is the same, the authority is not.
+    # This cluster has the same name, but a different certificate authority.
     async with enrolment_server(tmp_path / "lagoon", "reef") as other:
         token = await token_of(other)
         received: list[Any] = []

@@ -132,7 +132,7 @@ async def test_a_node_that_missed_a_rotation_is_refused_afterwards(
     await nodes.renew(await asyncio.to_thread(rotate, nodes.ca_dir, "switch"), key=True)
     await nodes.bring(await asyncio.to_thread(rotate, nodes.ca_dir, "finish"))
     seen = len(nodes.nodes["one"].seen)
-    nodes.nodes["three"].transport.reload(away)  # Simulate a node that was off throughout.
+    nodes.nodes["three"].transport.reload(away)  # Simulate a node that was off during the whole key rotation.
     for link in list(nodes.nodes["three"].transport._links):
         link.end()
     with caplog.at_level(logging.DEBUG, "shoal.transport"):

@@ -52,7 +52,7 @@ async def test_nodes_find_each_other_and_a_listener_finds_both() -> None:
         await one.mdns.poll()
         assert (await two.found.get()).cluster_id == "pond"
         await one.mdns.close()
-        while two.mdns.peers():  # noqa: ASYNC110 - a goodbye packet has no callback
+        while two.mdns.peers():  # noqa: ASYNC110 - no callback reports that a peer has left
             await asyncio.sleep(0.01)
 
 

@@ -96,7 +96,8 @@ async def test_a_peer_that_reconnects_is_not_reported_as_lost(cluster: PeerNetwo
     await until(lambda: not first.ready)
     await until(lambda: one.transport.connected("two"))
     assert one.lost == []
-    assert "two" in one.broken  # Messages in flight may have been lost.
+    # The link is still reported as broken, because messages in flight may have been lost.
+    assert "two" in one.broken
 
 
 async def test_a_stopped_peer_is_reported_immediately(cluster: PeerNetwork) -> None:
@@ -125,7 +126,7 @@ async def test_retry_delays_grow_and_have_jitter(cluster: PeerNetwork) -> None:
 
 
 async def test_a_peer_that_comes_back_and_connects_is_dialled_at_once(cluster: PeerNetwork) -> None:
-    """Otherwise a restarted node would wait for its leader until the leader's retry delay has passed."""
+    """Otherwise a restarted node would not hear from the leader until the leader's reconnect delay had passed."""
     one, two = await cluster.pair()
     await two.transport.close()
     again = await cluster.node("two", two.identity)
@@ -161,7 +162,7 @@ async def test_a_silent_peer_is_dropped_and_dialled_again(cluster: PeerNetwork) 
 
 
 async def test_a_message_may_take_longer_than_the_silence_timeout(cluster: PeerNetwork) -> None:
-    """On a slow network, a large event delays the pings that are queued behind it."""
+    """A large event on a slow network delays the pings queued behind it, but must not make the link time out."""
     one, two = await cluster.pair()
     await until(lambda: one.transport._diallers["two"].bulk)
     bulk = one.transport._diallers["two"].bulk
@@ -296,7 +297,8 @@ async def test_a_new_key_is_used_for_new_connections_and_drops_no_old_ones(clust
 async def test_an_http_connection_is_passed_to_the_http_server(cluster: PeerNetwork) -> None:
     two = await cluster.node("two", http=Echo)
     one = await cluster.node("one")
-    assert await http_response(one, two) == b""  # The caller has not sent a hello yet.
+    # Refused, because node one has not sent its hello message yet.
+    assert await http_response(one, two) == b""
     await cluster.join(one, two)
     assert await http_response(one, two) == b"GET /"
     two.members.clear()
@@ -317,7 +319,10 @@ async def test_http_of_a_removed_node_is_closed(cluster: PeerNetwork) -> None:
 
 
 async def test_closing_an_http_connection_twice_is_harmless(cluster: PeerNetwork) -> None:
-    """This imitates aiohttp. On the second close asyncio drops its TLS state, and later calls fail."""
+    """The test closes the connection twice, as aiohttp does.
+
+    The second close makes asyncio drop its TLS state, so later calls on that transport would fail.
+    """
     one, two = await cluster.pair(http=Impatient)
     reader, writer = await open_http(one, two)
     writer.write(b"GET /")
@@ -392,9 +397,9 @@ async def test_a_failed_accept_is_retried(
 
 
 async def test_a_connection_that_completes_after_closing_is_ended(cluster: PeerNetwork) -> None:
-    """Otherwise the connection would keep responding to pings.
+    """A connection left open after the transport has closed would keep responding to pings.
 
-    When the node reopens, its peer would then see two nodes with the same identity.
+    After the node reopened, its peer would see two nodes with the same identity.
     """
     one, two = await cluster.pair()
     await one.transport.close()

@@ -192,7 +192,7 @@ async def test_another_cluster_cannot_connect(
 
 
 def unverifying(directory: Path | None = None, alpn: tuple[str, ...] = ("shoal/1",)) -> ssl.SSLContext:
-    """A client context that verifies no certificate and optionally has its own."""
+    """Returns a TLS client context that does not verify the server. It may present a client certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -476,7 +476,7 @@ async def test_connections_per_host_and_second_are_limited_except_for_trusted_pe
 async def test_a_caller_that_keeps_its_side_open_does_not_block_shutdown(
     cluster: PeerNetwork,
 ) -> None:
-    """When a handshake is abandoned, asyncio closes the connection twice. The connection then cannot be aborted."""
+    """Asyncio closes a connection twice after an abandoned TLS handshake, and `abort` then has no effect on it."""
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
     await until(lambda: two.transport._links)

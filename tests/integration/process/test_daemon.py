@@ -1,4 +1,4 @@
-"""`shoald` as a system process: neither output errors nor signals end it by accident."""
+"""Tests that the `shoald` process survives output errors, and signals that are not meant to stop it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CODE = "import sys; from shoal.__main__ import main; sys.exit(main())"
 
 async def until(holds: Callable[[], bool]) -> None:
     async with asyncio.timeout(SOON_S):
-        while not holds():  # noqa: ASYNC110 - another process has no event to wait on
+        while not holds():  # noqa: ASYNC110 - must poll, as the change is in another process
             await asyncio.sleep(0.01)
 
 
@@ -70,7 +70,7 @@ async def terminate(process: Process) -> int:
 
 
 async def test_a_moved_log_file_is_reopened_on_sighup(tmp_path: Path) -> None:
-    """This is how logrotate rotates logs."""
+    """Logrotate renames the log file and then sends SIGHUP, as this test does."""
     node = Shoald(tmp_path / "data")
     try:
         await node.start()
@@ -87,7 +87,7 @@ async def test_a_moved_log_file_is_reopened_on_sighup(tmp_path: Path) -> None:
 
 
 async def test_a_truncated_log_file_has_no_hole(tmp_path: Path) -> None:
-    """This is logrotate's `copytruncate`, on a file that is open without append mode, as after a shell's `>`."""
+    """Simulates logrotate's `copytruncate` on a log file that was opened without append mode, as `>` does."""
     log = tmp_path / "log"
     with log.open("wb") as output:
         async with shoald(tmp_path, output) as (process, _):
@@ -131,7 +131,7 @@ async def test_a_new_certificate_is_used_at_once_after_sighup(tmp_path: Path) ->
             pass
         trust = await certify()
         process.send_signal(signal.SIGHUP)
-        async with asyncio.timeout(5):  # without a signal, the files are polled after ten seconds
+        async with asyncio.timeout(5):  # Without SIGHUP, the reload would take up to ten seconds.
             while b"SIGHUP" not in await process.stderr.readline():
                 pass
         async with aiohttp.ClientSession() as session, session.get(f"https://{address}/livez", ssl=trust):
@@ -191,7 +191,7 @@ async def start_blocked_shutdown(process: Process, url: str) -> asyncio.StreamWr
 
 @pytest.mark.parametrize("first", [False, True])
 async def test_a_second_signal_ends_the_process_at_once(tmp_path: Path, first: bool) -> None:
-    """This also works for PID 1, for which the kernel drops signals that have no handler."""
+    """The process must also exit when it is PID 1, although the kernel drops unhandled signals for PID 1."""
     code = f"import os; os.getpid = lambda: 1; {CODE}" if first else CODE
     with (tmp_path / "log").open("wb") as output:
         async with shoald(tmp_path, output, code=code) as (process, url):

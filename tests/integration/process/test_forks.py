@@ -1,4 +1,4 @@
-"""Forked processes, as in pre-fork servers and `multiprocessing`: a child must not use what its parent has open."""
+"""Tests that a forked child, as in a pre-fork server, cannot use the stores that its parent opened."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ for _ in range(2):
 
 
 async def test_a_connection_ends_with_its_process_although_a_child_lives() -> None:
-    """Otherwise a node would mistake a consumer that has exited for a slow one."""
+    """If a forked child kept the socket open, the node would mistake a consumer that has exited for a slow one."""
     ends: asyncio.Queue[None] = asyncio.Queue()
     both_asked = asyncio.Barrier(2)  # the client asks for the members of the cluster on a second connection
 
@@ -176,7 +176,7 @@ async def test_a_connection_ends_with_its_process_although_a_child_lives() -> No
         await reader.readuntil(b"\r\n\r\n")
         await both_asked.wait()
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}")
-        with suppress(ConnectionResetError):  # if the process has ended without reading the response
+        with suppress(ConnectionResetError):  # raised if the client exited without reading the response
             await reader.read()
         ends.put_nowait(None)
         writer.close()
@@ -197,7 +197,7 @@ os._exit(0)
         try:
             async with asyncio.timeout(15):
                 for _ in range(both_asked.parties):
-                    await ends.get()  # while the child still waits
+                    await ends.get()  # the connection must close while the forked child is still alive
                 assert await process.wait() == 0
         finally:
             os.close(proceed)

@@ -65,7 +65,7 @@ async def test_the_files_of_a_store_that_root_opens_belong_to_the_owner_of_the_d
     node = await Node.open(Config(data_dir=place / "data"))
     try:
         await node.store("main").streams.append("s", ANY_VERSION, [NewEvent("t", 1)])
-        # The spare segment is being created in the background, and changes its owner a moment later.
+        # Ignore the spare journal segment: a background thread creates it, and sets its owner a moment later.
         assert [path for path in foreign(place) if path.name != "spare"] == []
     finally:
         await node.close()

@@ -1,4 +1,4 @@
-"""`shoal service` below a scratch root. No test changes this machine or talks to its systemd."""
+"""Tests for `shoal service`, using a temporary root directory and never the machine's real systemd."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reas
 
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(command, "require_usable", lambda _: None)  # the clone may be in a home directory
+    monkeypatch.setattr(command, "require_usable", lambda _: None)  # allow a checkout inside a home directory
     (tmp_path / "root").mkdir()
     return tmp_path / "root"
 
@@ -312,4 +312,4 @@ def test_the_commands_of_the_units_record_the_board_and_a_sensor(root: Path) -> 
         for stream_id in ("ds18b20-0b", f"board-{socket.gethostname()}"):
             wait_for(lambda stream_id=stream_id: store.streams.exists(stream_id))
         assert store.streams.read("ds18b20-0b")[0].data == {"celsius": 21.5}
-        wait_for(store.retention.list)  # The agent has limited the size of its streams.
+        wait_for(store.retention.list)  # Wait for the agent to set its retention policy.

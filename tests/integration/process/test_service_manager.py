@@ -22,7 +22,7 @@ from tests.support.processes.shoald import clean_environ, free_port
 
 
 class Manager:
-    """A socket that receives the notifications."""
+    """A fake service manager: a socket that receives the node's status notifications."""
 
     def __init__(self, address: str) -> None:
         self.name = address.replace("\0", "@", 1)
@@ -56,7 +56,7 @@ async def manager(address: str) -> AsyncIterator[Manager]:
 
 
 async def test_a_node_notifies_its_service_manager_of_each_state(tmp_path: Path) -> None:
-    """The socket has an abstract name, as systemd uses for user services."""
+    """The notification socket is an abstract Unix socket, like the one that systemd gives to user services."""
     listen = f"127.0.0.1:{free_port()}"
     async with manager(f"\0shoal-test-{os.getpid()}") as systemd:
         process = await asyncio.create_subprocess_exec(
@@ -129,7 +129,7 @@ async def test_the_watchdog_is_not_fed_while_the_disk_does_not_respond(
                     await systemd.until(STATUS=f"the disk does not respond: {trouble}")
                 assert await systemd.next() == {"STATUS": f"the disk does not respond: {trouble}"}
                 node.broken = OSError(5, "Input/output error")
-            assert len(caplog.records) == 2  # a state is logged when it changes
+            assert len(caplog.records) == 2  # only changes of state are logged
             node.hangs, node.broken = False, None
             await systemd.until(WATCHDOG="1")
             daemon.stop.set()

@@ -38,7 +38,7 @@ async def start(*arguments: str, environ: Mapping[str, str] | None = None) -> Pr
 async def running(
     *arguments: str, environ: Mapping[str, str] | None = None
 ) -> AsyncIterator[tuple[Process, str]]:
-    """A process and the first line that it printed."""
+    """Starts a node, and yields its process and the first line that it printed."""
     process = await start(*arguments, environ=environ)
     assert process.stdout is not None
     try:
@@ -89,7 +89,7 @@ async def test_the_ready_line_and_the_log_are_json_when_asked_for(tmp_path: Path
 
 @pytest.mark.parametrize("number", quick_first([signal.SIGTERM, signal.SIGINT]))
 async def test_shutdown_finishes_requests_in_flight(tmp_path: Path, number: int) -> None:
-    """An append whose body is still arriving is completed. Idle connections and tails are closed."""
+    """An append whose body is still arriving is completed. Idle connections and live event streams are closed."""
     async with running(*here(tmp_path)) as (process, line):
         host, port = line.split()[3].removeprefix("http://").split(":")
         async with aiohttp.ClientSession() as session:

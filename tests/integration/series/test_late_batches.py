@@ -71,7 +71,7 @@ async def test_the_search_skips_old_blocks_and_says_when_it_reaches_its_limit(
         await record(node, [NEWEST])
         for start in range(0, 4_000, 1_000):
             await record(node, range(start, start + 1_000))
-            if interleaved:  # the time index can then rule out no block
+            if interleaved:  # with a new event in every block, the time index can skip none
                 await record(node, [NEWEST], "other")
         await commit(node)
         found = await newest(node)

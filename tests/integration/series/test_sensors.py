@@ -1,4 +1,4 @@
-"""What charts read: a series for each stream, states, the value before a range, CSV, and the latest values."""
+"""Tests for the reads that charts use, such as a series for each stream, CSV output and the latest values."""
 
 from __future__ import annotations
 

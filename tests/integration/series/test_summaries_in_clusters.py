@@ -1,4 +1,4 @@
-"""Each node's summaries agree with its events, however the node got its databases."""
+"""Tests that a node's cached series summaries match its events, also after its databases were replaced."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SETTINGS = {"storage.segment_bytes": SEGMENT}
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With these limits, only the summaries can give an exact series."""
+    """Lower the limits on reading raw events, so that an exact series can only come from precomputed summaries."""
     for name in ("EXACT_ROWS", "SURVEY_ROWS", "SAMPLE_ROWS"):
         monkeypatch.setattr(series_candidates, name, 5)
     monkeypatch.setattr(series_chunks, "DIRECT_EVENTS", 5)
@@ -43,7 +43,7 @@ async def record(node: Node, numbers: Iterable[int], stream: str = "s") -> None:
 
 
 async def change_the_past(node: Node) -> None:
-    """Turn the numbers 100 to 199 into 110 to 199, and a late batch of 0 to 29."""
+    """Remove the oldest 10 of the numbers 100 to 199, and append 0 to 29 as late events."""
     await node.store("main").streams.scavenge("s", keep_versions=90, require_snapshot=False)
     await record(node, range(30), "late")
 
@@ -52,7 +52,7 @@ BEFORE, AFTER = (100, 199, 100), (0, 199, 120)
 
 
 async def exact(node: Node, leader: Node | None = None) -> tuple[float, float, int]:
-    """The minimum, maximum and count on `node`, once it has caught up with `leader` and built its summaries."""
+    """Waits until `node` has caught up and its series is exact, not sampled. Returns the min, max and count."""
     await node.sequencer.wait_applied((leader or node).consensus.commit_index, 20_000)
     await commit(node)
     async with asyncio.timeout(20):
@@ -146,7 +146,8 @@ async def test_a_restored_node_summarises_its_own_events(tmp_path: Path) -> None
     config = await restored([backup], tmp_path / "new")
     await asyncio.to_thread((tmp_path / "old/summaries").rename, tmp_path / "new/summaries")
     async with opened(config) as node:
-        await record(node, range(30), "late")  # reuses the positions of the events that the backup lacks
+        # These events get positions that the old node used for other events.
+        await record(node, range(30), "late")
         assert await exact(node) == (0, 199, 130)
 
 
@@ -159,7 +160,7 @@ async def test_a_jetstream_node_stays_exact_when_its_cache_is_replaced(tmp_path:
         async with log.node("b", leads=False) as node:
             assert await exact(node, leader) == await exact(leader) == BEFORE
         await change_the_past(leader)
-        for _ in range(2):  # the second copy purges the entries that b lacks
+        for _ in range(2):  # the second database copy purges log entries that node b lacks
             await leader.store("main").streams.append("pad", ANY_VERSION, [NewEvent("pad", 0)])
             await log.copies(leader).make()
         async with log.node("b", leads=False) as node:

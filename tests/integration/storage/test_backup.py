@@ -1,4 +1,4 @@
-"""A restore yields exactly what was backed up, whatever happened before, between and during the backups."""
+"""Tests that a restore yields exactly the data that was backed up, even if the store changed during the backup."""
 
 from __future__ import annotations
 

@@ -110,7 +110,7 @@ async def test_old_files_get_smaller_while_events_are_appended_and_read(tmp_path
     async with opened(config) as again:
         assert await everything(again) == live
         kinds = {each.connection.pragma("auto_vacuum") for each in again._engine.databases()}
-        assert kinds == {2}  # Incremental auto-vacuum releases free pages only on request.
+        assert kinds == {2}  # 2 is SQLite's incremental auto-vacuum mode.
 
 
 async def test_the_causation_index_keeps_the_events_from_before_and_during_compaction(tmp_path: Path) -> None:
@@ -140,7 +140,7 @@ async def test_the_causation_index_keeps_the_events_from_before_and_during_compa
 
 
 async def test_deletes_commit_early_only_if_that_frees_disk_space(tmp_path: Path) -> None:
-    """Each commit wears the flash, and a file without auto-vacuum cannot release a small amount of free space."""
+    """Each SQLite commit wears the flash. Without auto-vacuum, committing a small delete would not shrink the file."""
     async with filled(with_own_directory(tmp_path)) as node:
         streams, database = node.store("main").streams, node._engine.stores["main"].db
         await streams.append("some", ANY_VERSION, events(700, size=PAD))
@@ -156,7 +156,7 @@ async def test_deletes_commit_early_only_if_that_frees_disk_space(tmp_path: Path
 async def test_a_store_created_during_compaction_is_not_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The copy lacks the new store and is discarded."""
+    """The compacted copy of the databases lacks the new store, so the node must discard that copy."""
     config = with_own_directory(tmp_path)
     made = asyncio.Event()
     async with filled(config) as node:
@@ -305,7 +305,7 @@ async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
         await node.store("main").streams.append("new", ANY_VERSION, events(1))
         await commit(node)
         await run_job(node._threads.journal, lambda: None)
-        assert node._journal.segment_count < 5  # The journal is truncated again.
+        assert node._journal.segment_count < 5  # Old journal segments are being deleted again.
     async with opened(with_own_directory(tmp_path / "cut")) as again:
         assert await everything(again) == live
 
@@ -334,7 +334,10 @@ async def test_a_disk_error_in_the_last_step_of_compaction_loses_no_data(
 async def test_a_full_disk_while_a_copy_catches_up_cancels_only_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, last_entries: int
 ) -> None:
-    """The copy catches up on a separate thread, or on the writer's thread if few entries remain."""
+    """Compaction replays new entries into its database copy.
+
+    It uses a separate thread, or the writer's thread if few entries remain.
+    """
     caplog.set_level("INFO")
     config = with_own_directory(tmp_path)
 
@@ -373,7 +376,7 @@ async def test_an_import_from_another_node_waits_for_a_running_compaction(
         async with asyncio.timeout(30):
             await making.wait()
         importer = await asyncio.to_thread(node.make_importer)
-        # The original, not the compacted copy.
+        # The import replaces the original database directory, not the compacted copy.
         assert importer._incoming.replaces == node._engine.directory.name
         await asyncio.to_thread(importer.close)
         await commit(node)

@@ -155,7 +155,7 @@ async def test_a_damaged_database_with_a_truncated_journal_prevents_startup(tmp_
 
 
 async def test_a_large_file_is_checked_after_a_reader_found_damage(tmp_path, monkeypatch):
-    """The reader stops the node and leaves a marker file, so the next startup checks every page."""
+    """A read that finds damage stops the node and leaves a marker file, so the next startup checks every page."""
     live = await filled(tmp_path)
     monkeypatch.setattr(engine, "CHECKED_BYTES", 0)
     pages_of_events(database(tmp_path))
@@ -308,7 +308,7 @@ async def test_verify_names_a_damaged_journal(tmp_path):
 
 
 async def test_a_database_that_was_moved_away_is_rebuilt_or_startup_is_refused(tmp_path):
-    """`shoal verify` recommends moving a damaged database away."""
+    """Operators will do this, because `shoal verify` recommends moving a damaged database away."""
     live = await filled(tmp_path)
     (tmp_path / "db").rename(tmp_path / "db.damaged")
     async with opened(small(tmp_path), inline_dependencies()) as node:

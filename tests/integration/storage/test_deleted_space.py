@@ -89,7 +89,7 @@ async def test_removal_pauses_for_appends_but_keeps_up_with_heavy_writes(
 
 
 async def test_deleting_many_small_streams_frees_space_too(tmp_path: Path) -> None:
-    """The delete itself removes the rows of a small stream."""
+    """A small stream's rows are removed as soon as the delete is applied, rather than later in the background."""
     async with opened(small(tmp_path)) as node:
         streams = [f"s{n}" for n in range(40)]
         for stream in streams:
@@ -160,9 +160,9 @@ async def test_write_ahead_logs_are_truncated_when_the_node_is_idle(
 
 
 async def test_a_full_disk_accepts_appends_again_after_a_delete(tmp_path: Path) -> None:
-    """The disk can hold the file that reserves emergency space, but no more.
+    """The disk has room for the emergency reserve file, and for nothing else.
 
-    Appends resume because free pages inside the databases count as free space.
+    Appends resume after the delete because free pages inside the databases count as free space.
     """
     files = FailingFiles()
     async with opened(

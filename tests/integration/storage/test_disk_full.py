@@ -87,7 +87,7 @@ async def test_a_delete_uses_the_reserve_when_no_space_is_free(tmp_path):
         stored = await append_until_full(store)
         if spare.exists():
             spare.unlink()
-        for _ in range(20):  # Use up the rest of the current segment with deletes.
+        for _ in range(20):  # Fill the rest of the current journal segment with delete commands.
             await asyncio.gather(*(store.streams.delete(f"gone-{n}" * 20) for n in range(100)))
             if not (tmp_path / "reserve").exists():
                 break
@@ -178,7 +178,7 @@ class FullVFS(apsw.VFS):
         self.name = f"full-{id(self)}"
         super().__init__(self.name, base="")
 
-    def xOpen(self, name, flags):  # noqa: N802 - SQLite's name
+    def xOpen(self, name, flags):  # noqa: N802 - SQLite defines the name
         return FullFile(self, name, flags)
 
 
@@ -207,7 +207,7 @@ def full():
 
 
 async def test_a_commit_on_a_full_disk_is_rolled_back_and_replayed_from_the_journal(tmp_path, full):
-    """SQLite drops the transaction, but no acknowledged event is lost and `applied_index` does not run ahead."""
+    """SQLite rolls back, but no acknowledged event is lost, and `applied_index` counts only what was stored."""
     files = FailingFiles()
     config = small(tmp_path, reserve_bytes=SEGMENT)
     async with opened(config, Dependencies(clock=FakeClock(), files=files, vfs=full.name)) as node:
@@ -260,7 +260,7 @@ def _also_first(first, second):
 
 
 async def test_nothing_is_appended_while_the_reserve_cannot_be_allocated(tmp_path, caplog):
-    """The reserve is a file that the node removes to free space. Without it, SQLite could run out of space for good."""
+    """The reserve is a file that the node deletes when the disk fills, so that SQLite has room to recover."""
     files = FailingFiles()
     files.free = 5 * SEGMENT
     caplog.set_level("INFO")
@@ -341,7 +341,7 @@ async def test_confirming_a_level_on_a_full_disk_changes_nothing_and_can_be_retr
 
 
 async def test_a_store_created_since_the_last_commit_survives_the_rollback(tmp_path, full):
-    """The store's file is reopened, and reads on the writer's connection must use the new connection."""
+    """A rollback reopens the store's database file. Later reads must use the new connection, not the closed one."""
     async with opened(small(tmp_path), Dependencies(clock=FakeClock(), vfs=full.name)) as node:
         await commit(node)
         other = await node.create_store("other")
@@ -356,7 +356,7 @@ async def test_a_store_created_since_the_last_commit_survives_the_rollback(tmp_p
 
 
 async def test_a_store_dropped_and_recreated_since_the_last_commit_survives_the_rollback(tmp_path):
-    """The rollback brings back the older file until the replay drops it again."""
+    """The rollback restores the dropped store's old file. Replaying the journal then drops that store again."""
     async with opened(small(tmp_path, commit_rows=2)) as node:
         old = await node.create_store("other")
         await old.streams.append("old", NO_STREAM, events(5))
@@ -452,7 +452,7 @@ def _fill(directory, files, mounted):
 
 
 async def test_a_node_starts_on_a_full_disk(tiny_disk):
-    """Startup frees the space that was reserved for a full disk, and the stored events can be read."""
+    """Startup releases the disk space that was kept in reserve, and the stored events can be read."""
     directory, mounted = tiny_disk
     files = FailingFiles()
     config = small(directory / "data", reserve_bytes=8 * SEGMENT)

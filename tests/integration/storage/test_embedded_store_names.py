@@ -1,4 +1,7 @@
-"""A name that no file can have must not reach the journal, where it would make every later start fail."""
+"""Tests that a store name that cannot be a file name is refused before it is written to the journal.
+
+Replaying such a name would make every later start fail.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A UUID above all stored ones is not looked up in SQLite, and a repeated append is still recognised."""
+"""Tests that duplicates are detected, although a UUID greater than all stored ids is not looked up in SQLite."""
 
 from __future__ import annotations
 

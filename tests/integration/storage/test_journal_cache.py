@@ -1,4 +1,4 @@
-"""A node whose log is durable elsewhere keeps its data directory as a cache."""
+"""Tests for a node whose data directory is only a cache, because its log is stored durably elsewhere."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.support.fixtures.nodes import (
 
 
 class FakeExternalLog:
-    """An adapter whose log is the list `entries`. Its node leads from the start."""
+    """A fake consensus backend whose log is the list `entries`. Its node is the leader from the start."""
 
     role, serves, has_lease, is_alone, is_witness = "leader", True, True, False, False
 
@@ -184,7 +184,7 @@ async def test_only_the_latest_damaged_cache_is_kept(tmp_path):
         (tmp_path / "db/note").write_text(str(number))
         DAMAGE["generation"](tmp_path)
     assert [path.read_text() for path in tmp_path.glob("quarantine-*/note")] == ["2"]
-    assert len(list(tmp_path.glob("quarantine-*"))) == 2  # the databases and the journal
+    assert len(list(tmp_path.glob("quarantine-*"))) == 2  # one for the databases, one for the journal
 
 
 async def test_a_data_directory_of_raft_is_never_taken_for_a_cache(tmp_path):

@@ -138,7 +138,8 @@ async def test_calls_on_a_store_that_is_being_dropped_succeed_or_raise_a_shoal_e
 
 async def test_concurrent_drops_remove_a_store_once_and_close_its_resources(tmp_path):
     async with opened(small(tmp_path)) as node:
-        for consumed in (False, True):  # Closing a consumer suspends the drop, so the drops interleave.
+        # With a consumer, dropping the store has to wait for it to close, so the concurrent drops interleave.
+        for consumed in (False, True):
             store = await node.create_store("extra")
             await store.streams.append("s", NO_STREAM, events(1))
             await store.subscriptions.create("all", None, "sub")
@@ -231,7 +232,7 @@ async def test_rows_of_hard_deleted_streams_are_removed_gradually(tmp_path, monk
 
 
 async def test_a_node_closed_right_after_a_hard_delete_stays_closed(tmp_path, monkeypatch):
-    """The timer that continues removing rows must not start a thread on closed files."""
+    """After a hard delete, a timer removes the rows in steps. It must not start a thread once the node is closed."""
     monkeypatch.setattr("shoal.storage.engine.writer.STEP_PAUSE_S", 0.01)
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
@@ -273,7 +274,7 @@ async def test_closing_twice_is_harmless_and_later_calls_are_refused(tmp_path):
 
 
 async def test_a_read_that_starts_after_a_delete_sees_it_even_if_sqlite_commits_meanwhile(tmp_path):
-    """A read may get a SQLite snapshot from before the delete was committed, while the commit clears it from memory."""
+    """A read may use a SQLite snapshot that lacks the delete, while a concurrent SQLite commit drops it from memory."""
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(5))
@@ -282,7 +283,7 @@ async def test_a_read_that_starts_after_a_delete_sees_it_even_if_sqlite_commits_
         context = store._context
 
         class Slow:
-            """A reader that runs its query, lets the node commit, and only then returns the outdated rows."""
+            """A reader that runs its query, waits for a SQLite commit, and then returns the now outdated rows."""
 
             def __getattr__(self, name):
                 return getattr(context.reader_before, name)
@@ -383,7 +384,7 @@ async def turns():
 
 
 async def test_a_store_recreated_before_its_first_file_existed_reads_its_own_file(tmp_path):
-    """On a slow card, or on a node that is catching up, entries are decided long before the writer applies them."""
+    """The SQLite writer can lag far behind the in-memory state, for example on a slow SD card."""
     async with opened(small(tmp_path)) as node:
         writer, gates = node._threads.writer, (threading.Event(), threading.Event())
         first_there = asyncio.get_running_loop().create_future()
@@ -442,7 +443,7 @@ async def test_a_stream_deleted_during_a_read_of_all_events_is_hidden_completely
         reader = context.reader
 
         class Slow:
-            """Deletes the stream before it runs a query."""
+            """A database reader that deletes stream `s` before it runs each query."""
 
             async def run(self, query, *arguments):
                 await store.streams.delete("s")
@@ -457,7 +458,7 @@ async def test_a_stream_deleted_during_a_read_of_all_events_is_hidden_completely
 
 
 async def test_a_commit_that_lacks_the_last_entry_schedules_another_commit(tmp_path):
-    """An entry without rows, such as a delete, would otherwise stay uncommitted until the next write."""
+    """Otherwise an entry that adds no rows, such as a delete, would not be committed to SQLite until the next write."""
     async with opened(small(tmp_path)) as node:
         await node.store("main").streams.append("s", NO_STREAM, events(1))
         await commit(node)

@@ -108,7 +108,7 @@ def test_a_replay_of_the_whole_journal_repeats_the_original_decisions(pool: Proc
 
 @pytest.mark.soak
 def test_the_same_seed_writes_the_same_log(pool: ProcessPoolExecutor) -> None:
-    """Otherwise a failing image could not be rebuilt from its description."""
+    """Otherwise the disk image of a failed test could not be reproduced from its seed."""
     first, second = pool.map(log_shape, (1, 1))
     assert len(first) > 1000
     assert first == second

@@ -1,4 +1,4 @@
-"""Each item of a `PrivateCollection` is saved separately. Migrating from one document for all items loses nothing."""
+"""Tests that a `PrivateCollection` saves each item separately, and migrates losslessly from a single document."""
 
 from __future__ import annotations
 

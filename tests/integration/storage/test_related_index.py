@@ -1,4 +1,7 @@
-"""The index of causation and correlation ids is right while it is built, and after everything that changes a file."""
+"""Tests that the index of causation and correlation ids is correct.
+
+It is checked while it is being built, and after each operation that changes a database file.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ COUNT = 30
 
 
 async def fill(node: Node) -> None:
-    """A chain through three streams, with metadata in JSON, in JSON with escapes, and in CBOR."""
+    """Appends a causation chain across three streams, with metadata as JSON, escaped JSON and CBOR."""
     for n in range(COUNT):
         plain = {"causation_id": f"e{n - 1}", "correlation_id": f"{LONG} {n % 2}"}
         escaped = Raw(
@@ -62,7 +65,7 @@ async def entries(node: Node) -> int:
 
 
 def drop_index(data_dir: Path) -> None:
-    """Leave the file as the migration leaves an existing store."""
+    """Empty the index and mark all events as unindexed, as they are directly after the schema migration."""
     connection = apsw.Connection(str(next(data_dir.glob("db/g*/main-*.db"))))
     connection.execute("DELETE FROM related")
     begin_backlog(connection)

@@ -172,7 +172,7 @@ async def do(store: Any, command: Any) -> Any:
 
 
 def for_current_state(store: Any, command: Any) -> Any:
-    """Makes a command valid: sets the subscription's `generation`, and drops positions after the store's head."""
+    """Makes a command valid for the subscription's current generation, and drops positions that do not exist yet."""
     known = store._context.memory.subscriptions.get(command.name)
     command = structs.replace(command, generation=known.generation if known else 0)
     if isinstance(command, Settle):
@@ -201,7 +201,7 @@ async def play(node: Any, script: Any, clock: FakeClock) -> list[Any]:
 
 
 async def late_retries(node: Any) -> list[Any]:
-    """The results of appending events whose ids may be stored, deleted or expired."""
+    """Append events with ids that may have been used before, and return each append's result or error."""
     results = []
     for stream_id in STREAMS:
         for number in range(6):
@@ -217,7 +217,7 @@ async def late_retries(node: Any) -> list[Any]:
 @given(turns, st.sampled_from([2, 100_000]))
 @pytest.mark.soak
 def test_a_killed_node_replays_to_the_same_decisions(tmp_path_factory, script, commit_rows):
-    """This includes conflicts, duplicates, conditions and deletes, wherever SQLite last committed."""
+    """Replay must reproduce every command's result, no matter which entries were already committed to SQLite."""
 
     async def main() -> None:
         root = tmp_path_factory.mktemp("replay")
@@ -242,7 +242,7 @@ def test_a_killed_node_replays_to_the_same_decisions(tmp_path_factory, script, c
 
 
 def test_a_condition_and_a_concurrent_delete_are_decided_in_log_order(tmp_path):
-    """Both are submitted in one iteration of the event loop, and the replay gives the same result."""
+    """The delete and the conditional append are submitted together. Replaying the journal gives the same result."""
 
     async def main() -> None:
         async with opened(small(tmp_path / "live"), inline_dependencies()) as node:
@@ -285,7 +285,7 @@ selections = st.builds(
 
 
 async def all_reads(node: Any, draws: list[tuple[EventFilter, int | None, int]]) -> list[Any]:
-    """The results or errors of every kind of read."""
+    """Runs every kind of read, and returns each read's result or error."""
     store = node.store("main")
     streams = store.streams
     asked = [
@@ -318,7 +318,7 @@ async def all_reads(node: Any, draws: list[tuple[EventFilter, int | None, int]])
 @settings(max_examples=in_soak(60))
 @given(turns, st.lists(st.tuples(selections, st.none() | st.integers(0, 20), st.integers(1, 4)), max_size=4))
 def test_every_read_returns_the_same_wherever_the_last_commit_was(tmp_path_factory, script, draws):
-    """Reads from the tail alone, from the tail and SQLite, and from SQLite alone."""
+    """Compares reads from memory alone, from both memory and SQLite, and from SQLite alone."""
 
     async def main() -> None:
         results = []
@@ -349,7 +349,7 @@ def _timeless(results: list[Any]) -> str:
 
 
 def test_following_next_through_all_pages_gives_each_event_once(tmp_path):
-    """This holds for any page size, across SQLite and the tail, in both directions and past removed events."""
+    """This holds for any page size and direction, with events in SQLite and in memory, and with deletions."""
 
     async def main() -> None:
         async with opened(small(tmp_path), inline_dependencies()) as node:

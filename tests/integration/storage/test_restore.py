@@ -27,7 +27,7 @@ from tests.support.fixtures.backups import back_up, fill, restored
 from tests.support.fixtures.nodes import FailingFiles, everything, opened, small
 
 LAST_CUTS = 15
-"""How many of the last possible power cuts are always tested. The restore becomes complete within these steps."""
+"""Power cuts at this many final steps of a restore are always tested, because the restore completes there."""
 
 
 class Saved(NamedTuple):
@@ -70,7 +70,7 @@ def state_of(config: Config) -> str:
 
 
 def content_of(config: Config) -> dict[str, Any]:
-    """The content of the restored node."""
+    """Opens the restored node, and returns all of its data."""
 
     async def read() -> dict[str, Any]:
         async with opened(config) as node:

@@ -1,4 +1,4 @@
-"""Clients detect that a node was restored to an earlier state, even after it has grown past their positions."""
+"""Tests that clients detect a restore from a backup, even once the store has regrown past their last position."""
 
 from __future__ import annotations
 

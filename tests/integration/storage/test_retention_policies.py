@@ -1,4 +1,4 @@
-"""The leader applies retention policies automatically, and a wrong clock removes nothing."""
+"""Tests that the leader applies retention policies automatically, and that a wrong clock deletes no events."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ async def test_a_stalled_subscription_holds_events_only_up_to_its_hold_limit(
         store = node.store("main")
         await store.subscriptions.create("stream", "s", "mail", retention_hold_max_ms=DAY_MS)
         await store.retention.set("s", max_count=1_000)
-        await evaluations(node, 1)  # The clock is monitored from here on.
+        await evaluations(node, 1)  # Retention starts to monitor the clock at this first evaluation.
         for _ in range(3):
             await store.streams.append("s", ANY_VERSION, events(10))
             clock.advance(DAY_MS - 1_000)
@@ -206,7 +206,7 @@ async def test_on_a_full_disk_held_events_are_removed_last(tmp_path: Path) -> No
         await store.retention.set("*", max_count=1)
         await until_first(node, 9)
         await until_first(node, 9, "held")
-    async with opened(small(tmp_path)) as node:  # The disk was full until the node stopped.
+    async with opened(small(tmp_path)) as node:  # Restart, to end the simulated full disk.
         (loss,) = await node.store("main").streams.read("$retention")
         assert loss.data["stream_id"] == "held"
 

@@ -1,4 +1,4 @@
-"""A node folds stored events from joined payloads. The result equals that of reading and folding every event."""
+"""Tests that the node's fast path for aggregates gives the same result as folding the events one by one."""
 
 from __future__ import annotations
 

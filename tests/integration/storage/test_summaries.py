@@ -1,4 +1,4 @@
-"""The summaries of series are built on demand, stay within their limits, and survive any loss of their file."""
+"""Tests that cached summaries of time series are built on demand, stay within limits, and can be rebuilt."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def chunks_read(monkeypatch: pytest.MonkeyPatch) -> list[range]:
-    """The gaps at which chunks were read from the store."""
+    """Records the range of positions that is passed to each `read_chunk` call."""
     gaps: list[range] = []
 
     def recorded(*arguments: Any) -> Any:
@@ -67,7 +67,7 @@ async def built(node: Any) -> None:
 
 
 async def exact(node: Any, query: SeriesQuery = ALL) -> tuple[float, float, int]:
-    """The minimum, maximum and count, once the summaries are built."""
+    """Wait until the summaries are built, then return the exact minimum, maximum and event count of the series."""
     await ask(node, query)
     await built(node)
     found = await ask(node, query)
@@ -77,7 +77,7 @@ async def exact(node: Any, query: SeriesQuery = ALL) -> tuple[float, float, int]
 
 
 async def on_disk(node: Any) -> dict[str, bytes]:
-    """The files of the summaries, once their thread has done what is queued."""
+    """Returns the contents of the series summary files, after their worker thread has finished its queued jobs."""
     paths = node.config.data_dir.glob("summaries/*")
     return await run_job(node._threads.summaries, lambda: {path.name: path.read_bytes() for path in paths})
 

@@ -1,4 +1,4 @@
-"""A consumer's loop on a real store: order after a failure, slow handlers, resets, and unusable handlers."""
+"""Tests for consumer loops on a real store: event order after a failure, slow or invalid handlers, and resets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Waiting pulls and pushed events: nothing stays leased to a client that has disconnected."""
+"""Tests that a client that disconnects during a pull or a push keeps no leases."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
 
 @asynccontextmanager
 async def pulling(served: Served) -> AsyncIterator[asyncio.StreamWriter]:
-    """A client with its own socket, whose pull has reached the store."""
+    """Send a pull request on a raw socket, and yield the socket's writer once the store is handling the pull."""
     _, writer = await asyncio.open_connection(*served.http.address)
     body = json.dumps(WAITING)
     writer.write(
@@ -169,7 +169,7 @@ async def test_a_large_pull_that_is_not_read_is_given_back(served: Served) -> No
     await reader.read(10)
     writer.transport.abort()
     async with asyncio.timeout(5):
-        while len(served.subscriptions.calls) < 2:  # noqa: ASYNC110 - the fake has no event for it
+        while len(served.subscriptions.calls) < 2:  # noqa: ASYNC110 - the fake can only be polled
             await asyncio.sleep(0.01)
     assert served.subscriptions.calls[1:] == [GIVEN_BACK]
 
@@ -228,7 +228,8 @@ async def test_a_push_ends_soon_after_its_token_is_revoked(
     tmp_path: Path, flowing: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     soon_s = 2 * auth.WATCH_S + auth.FRESH_S
-    monkeypatch.setattr(auth, "WATCH_S", 0.05)  # The rest of `soon_s` is a margin for a busy machine.
+    # Poll faster, so that `soon_s` leaves a margin for a busy machine.
+    monkeypatch.setattr(auth, "WATCH_S", 0.05)
     await add(tmp_path, "admin")
     text = await add(tmp_path, "read")
     async with subscription_node(tmp_path, {"http.heartbeat_ms": 600_000}) as served:

@@ -1,4 +1,4 @@
-"""A subscription's lag is the number of its unsettled events, wherever these are kept and whoever consumes them."""
+"""Tests that a subscription's lag equals the number of its unsettled events, for each kind of selector."""
 
 from __future__ import annotations
 

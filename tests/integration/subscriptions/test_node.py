@@ -1,4 +1,4 @@
-"""Subscriptions on a real node: restarts, crashes, live delivery, the cost of idle and slow consumers, and leaks."""
+"""Tests for subscriptions on a real node, including restarts, live delivery and resource use."""
 
 from __future__ import annotations
 
@@ -315,7 +315,7 @@ async def test_idle_subscriptions_release_their_dispatchers(tmp_path):
 
 
 async def test_a_selector_of_level_1_stays_the_same_subscription(tmp_path, monkeypatch):
-    """Feature level 1 rounds a selector's numbers to doubles. The unrounded selector must still count as equal."""
+    """Creating a subscription again must be idempotent, although feature level 1 rounded its selector's numbers."""
     selector = {"n": Decimal("0.1234567890123456789")}
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     async with opened(small(tmp_path)) as node:

@@ -21,7 +21,7 @@ from tests.support.waiting import until
 
 
 async def append_to(subscriptions: Any) -> None:
-    """Appends through the reference to the store that the subscriptions still hold."""
+    """Appends an event to the store that `subscriptions` belongs to."""
     await subscriptions._streams.append("s", ANY_VERSION, events(1))
 
 
@@ -264,7 +264,7 @@ async def test_a_cancelled_pull_does_not_stall_other_waiting_pulls(node, subscri
 async def test_an_ack_by_event_settles_nothing_in_the_next_generation(
     node, subscriptions, monkeypatch, meanwhile, error, comes
 ):
-    """The subscription is reset or recreated while the ack looks up an event that is already settled."""
+    """The subscription is reset or recreated while the ack is still reading an event that was settled earlier."""
     await append(node, 2)
     await subscriptions.create("all", None, "sub")
     await subscriptions.ack_leases("sub", leases(await subscriptions.pull("sub", 1)))
@@ -306,7 +306,7 @@ async def test_a_waiting_consumer_does_not_retry_in_a_busy_loop_while_the_disk_i
     with monkeypatch.context() as patch:
         patch.setattr(subscriptions._context, "submit", refused)
         clock.advance(1_000)
-        found = await subscriptions.pull("sub")  # the failed attempt must be stored
+        found = await subscriptions.pull("sub")  # the lease has expired, so a failed delivery must be saved
         waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
         dispatcher = subscriptions._dispatchers["sub"]
         await until(lambda: dispatcher._calls.waiting)

@@ -38,7 +38,7 @@ async def test_a_lazy_ack_is_stored_when_a_consumer_waits_for_it(node, subscript
     found = await subscriptions.pull("sub", 1, 0, "one")
     assert await subscriptions.ack_leases("sub", leases(found)) == 0
     again = await subscriptions.pull("sub", 1, wait_ms, "two")
-    while not again:  # a pull that does not wait must be repeated
+    while not again:  # with `wait_ms` 0, the pull may return before the ack is stored
         await asyncio.sleep(0)
         again = await subscriptions.pull("sub", 1, wait_ms, "two")
     assert places(again) == [2]
@@ -81,7 +81,7 @@ async def test_a_lazy_ack_is_deferred_while_it_blocks_no_consumer(node, subscrip
 
 
 async def test_leases_that_are_open_when_a_store_closes_do_not_count_as_failures(tmp_path):
-    """This holds for any number of clean shutdowns. Only a crash counts as a failed attempt."""
+    """Repeated clean shutdowns use up no retries. Only a crash counts as a failed delivery attempt."""
     async with opened(small(tmp_path)) as node:
         await append(node, 3)
         await node.store("main").subscriptions.create("all", None, "sub", max_retries=0)

@@ -1,4 +1,4 @@
-"""An event records the best known time at which it happened, even if earlier events were stamped by a wrong clock."""
+"""Tests that a clock that was wrong in the past does not distort the `clock_time` of later events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Scripted stand-ins for nodes, consumers and microcontrollers.
+"""Scripted fakes of nodes, consumers and microcontrollers.
 
-A test uses them for behaviour that the real component never shows.
+Tests use them to simulate behaviour that the real components never show.
 """

@@ -2,7 +2,7 @@
 
 
 class FakeChip:
-    """A chip whose RTC starts at 0 on power-on. `machine.PWRON_RESET` is 1 on both ports."""
+    """A chip whose RTC starts at 0 on power-on. Reset cause 1 is `machine.PWRON_RESET` on both ESP32 and Pico."""
 
     def __init__(self):
         self.uptime_ms, self.rtc_ms, self.cause = 0, 0, 1
@@ -33,7 +33,10 @@ class FakeChip:
 
 
 class FakeEsp32(FakeChip):
-    """Its RTC runs through deep sleep and resets. The reset causes are those of ports/esp32/modmachine.c."""
+    """A fake ESP32, whose RTC keeps running during deep sleep and resets.
+
+    The reset causes match MicroPython's ports/esp32/modmachine.c.
+    """
 
     HARD_RESET, DEEPSLEEP_RESET = 2, 4
 
@@ -46,7 +49,10 @@ class FakeEsp32(FakeChip):
 
 
 class FakePico(FakeChip):
-    """It ends a deep sleep with a reset by its watchdog (ports/rp2/modmachine.c), and main.c then restarts the RTC."""
+    """A fake Raspberry Pi Pico. A deep sleep ends in a watchdog reset, which restarts the RTC from 0.
+
+    See ports/rp2/modmachine.c and main.c in MicroPython.
+    """
 
     def deepsleep(self, ms):
         self.reset()

@@ -1,4 +1,4 @@
-"""A microcontroller reduced to its requests. It shares no code with the node or the real client."""
+"""A fake microcontroller that only sends requests. It shares no code with the node or the real client."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def mac(key: bytes, message: bytes) -> bytes:
 def payload(
     data: Any, stream: str = "", kind: bytes = b"t", form: int = 0, time: tuple[int, int, int] = (0, CLOCK, 0)
 ) -> bytes:
-    """The payload of a record. `time` is its quality, clock and milliseconds."""
+    """The payload of a device's log record. `time` is (time quality, clock id, milliseconds)."""
     raw = data if isinstance(data, bytes) else str(data).encode()
     return struct.pack("<BBIqBB", form, *time, len(kind), len(stream)) + kind + stream.encode() + raw
 
@@ -77,7 +77,7 @@ class Sender:
         return await self.http.call("POST", *self.signed(action, rest))
 
     async def ask(self, action: str = "hello", rest: bytes = b"") -> Ack:
-        """Make a request whose response must be authentic."""
+        """Send a signed request, check the MAC of the response, and decode the response."""
         path, body = self.signed(action, rest)
         reply = await self.http.call("POST", path, body)
         assert reply.body[-32:] == mac(self.key, b"ack" + body[-32:] + reply.body[:-32]), reply
@@ -86,7 +86,7 @@ class Sender:
         return Ack(reply.status, hwm, crc, time_ms, reply.body[16:-32])
 
     async def send(self, *log: int | bytes, first: int = 1) -> tuple[int, int]:
-        """Send a log of numbers or payloads, starting at `first`. Returns the status and the high-water mark."""
+        """Send `log` as records numbered from `first`. Returns the response's status and high-water mark."""
         payloads = [each if isinstance(each, bytes) else payload(each) for each in log]
         return (await self.ask("events", batch(payloads, first)))[:2]
 
@@ -95,7 +95,7 @@ class Sender:
         return [] if reply.status == 404 else reply.json["events"]
 
     async def stored(self, stream: str = "") -> list[Any]:
-        """The data of the device's events, and the types of those that the node has added."""
+        """Return the data of each event from the device, and the type of each event that the node added."""
         return [
             each["data"] if each["event_type"] == "t" else each["event_type"]
             for each in await self.events(stream)

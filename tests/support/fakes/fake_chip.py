@@ -20,10 +20,10 @@ def install(directory, program, wifi=WIFI, **settings):
 
 
 def start(directory, chip, limit_s=100, heap="256k", **given):
-    """Run one start of an "ESP32", "RP2040" or "RP2350", for at most `limit_s` of virtual time.
+    """Simulate one boot of an "ESP32", "RP2040" or "RP2350", for at most `limit_s` of virtual time.
 
-    The result has `how` the chip stopped, what it `printed`, and the other facts of `chip.end`.
-    Pass `**result.state` for the next start. Without it the chip starts after a power cut.
+    The result has the fields that `chip.end` reports, such as `how` (why the chip stopped), and `printed` (its output).
+    Pass `**result.state` to the next call to continue from there. Otherwise the chip boots as after a power cut.
     """
     (directory / "chip.json").write_text(json.dumps({"chip": chip, "limit_s": limit_s, **given}))
     printed = ""

@@ -1,4 +1,4 @@
-"""A fake target for outputs, and helpers that set and watch an output over HTTP."""
+"""A fake external system to which outputs send events, and helpers that manage an output over HTTP."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from tests.support.waiting import TIMEOUT_S
 
 
 class FakeTarget:
-    """Records the data of events. While `failure` is set, `send` raises it.
+    """A fake output target that records the data of the events sent to it.
 
-    An event whose data is in `named` is refused by its position, and one in `unnamed` fails its whole batch.
+    While `failure` is set, `send` raises it. If an event's data is in `named`, `send` refuses only that event. If the
+    data is in `unnamed`, `send` refuses the whole batch.
     """
 
     def __init__(self) -> None:
@@ -57,7 +58,7 @@ async def until_status(node: HttpNode, **wanted: Any) -> dict[str, Any]:
                 status = (await node.call("GET", "/v1/outputs/out")).json["status"]
                 status = (
                     status if isinstance(status, dict) else {}
-                )  # a problem document, while there is no leader
+                )  # without a leader, `status` is an HTTP error code
     except TimeoutError:
         raise AssertionError(f"the status stayed {status}") from None
     return status

@@ -21,7 +21,10 @@ def batch(*numbers: int, **given: Any) -> list[Delivered]:
 
 
 class ScriptedSubscriptions:
-    """Pulls return `batches` one by one, and then wait indefinitely. An exception in a script is raised."""
+    """A fake whose pulls return `batches` one by one, and then wait indefinitely.
+
+    If a scripted response is an exception, the call raises it.
+    """
 
     def __init__(self, *batches: Sequence[Delivered] | Exception, **options: Any) -> None:
         self.batches = list(batches)

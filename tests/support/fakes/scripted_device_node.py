@@ -1,4 +1,7 @@
-"""A small node for microcontrollers whose responses a test can alter. It shares no code with the device."""
+"""A fake node for testing the microcontroller client. A test can alter the node's responses.
+
+The fake shares no code with the client.
+"""
 
 import asyncio
 import hmac
@@ -36,7 +39,8 @@ class ScriptedNode:
         self.requests = []
         self.connections = 0
         self.extra = b""
-        # The connection is closed after an altered response. If this returns None, nothing is sent.
+        # A test can set `alter` to change a response, or to return None to send nothing. The connection is closed after
+        # a changed response.
         self.alter = lambda response: response
         self.stored = asyncio.Event()
 

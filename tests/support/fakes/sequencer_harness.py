@@ -1,4 +1,4 @@
-"""The dependencies of a sequencer, in one object that responds only when the test asks it to."""
+"""One fake for all dependencies of a sequencer. The test controls when the fake responds."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from shoal.types import ANY_VERSION
 
 
 class SequencerHarness:
-    """Fakes a sequencer's consensus, applier and database reads. The fake database consists of the applied changes."""
+    """A real sequencer with fake consensus, applier and database. The database is a list of changes."""
 
     def __init__(self, name: str = "board", send: Callable[[str, Any], bool] = lambda *_: False) -> None:
         self.clock = FakeClock()
@@ -109,7 +109,7 @@ class SequencerHarness:
             await asyncio.sleep(0)
 
     async def through(self):
-        """Run until every submitted command is decided."""
+        """Run until every submitted command has been applied."""
         await self.turn()
         while self.done is not None:
             if self.fetches:

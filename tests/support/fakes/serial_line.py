@@ -1,4 +1,4 @@
-"""The real MicroPython at the end of a serial line that can damage what it carries."""
+"""Runs real MicroPython behind a simulated serial line that can corrupt the data."""
 
 import os
 import select
@@ -73,7 +73,8 @@ def serial_port(flash, to_device=bytes, to_host=bytes, *, running=False):
                     data = carry(os.read(source, 4096))
                     if running and b"\x03" in data:  # as a board's serial driver does for Ctrl-C
                         running = False
-                        # Unlike a chip, the unix port also interrupts a garbage collection, and then crashes.
+                        # Wait until the process is idle: MicroPython's unix port crashes if SIGINT arrives during
+                        # garbage collection.
                         while psutil.Process(process.pid).status() == psutil.STATUS_RUNNING:
                             time.sleep(0.001)
                         process.send_signal(signal.SIGINT)
@@ -85,7 +86,8 @@ def serial_port(flash, to_device=bytes, to_host=bytes, *, running=False):
         thread.start()
         try:
             yield os.ttyname(port)
-            process.wait(10)  # fails unless the command has restarted the device
+            # Times out unless the tested command restarted the device, which ends this process.
+            process.wait(10)
         finally:
             process.kill()
             thread.join()

@@ -1,8 +1,10 @@
-"""Runs `main.py` once on a stand-in for an ESP32 or a Pico W. `chip.json` has the chip's state and surroundings.
+"""Runs `main.py` once on a simulated ESP32 or Pico W. `chip.json` describes the chip and its environment.
 
-Each behaviour names the source that it follows. Paths are those of MicroPython's repository at version 1.28.
-Time is virtual: it jumps while the chip is idle, and stands still while the chip waits for a real socket.
-Only 127.0.0.1 is reachable. Packets to other addresses are dropped here, as if that host were switched off.
+Each simulated behaviour cites the source code that it imitates. Paths refer to MicroPython's repository at version
+1.28.
+
+Time is virtual: it jumps while the chip is idle, and stands still while the chip waits for a real socket. Only
+127.0.0.1 is reachable. Packets to other addresses are dropped, as if that host were switched off.
 """
 
 import json
@@ -35,7 +37,7 @@ class Overlay:
 class Time:
     ms = 0
     asleep_ms = 0
-    # The RTC starts in 2021 on an RP2 (ports/rp2/main.c) and in 2000 on an ESP32, where only a power cut clears it
+    # The RTC starts in 2021 on an RP2 (ports/rp2/main.c). On an ESP32 it starts in 2000, and only a power cut resets it
     # (ESP-IDF, system_time.rst).
     rtc_ms = 1_609_459_200_000 if RP2 else given.get("rtc_ms", 946_684_800_000)
 
@@ -62,7 +64,10 @@ class Time:
 
 
 def end(how, asleep_ms=0):
-    """Report how the chip stopped and what survives. The test then ends the process, so no `finally` block runs."""
+    """Print how the chip stopped and the state that it keeps, then hang.
+
+    The test kills the process, so that no `finally` block runs, as on a real chip.
+    """
     state = {"cause": how, "memory": RTC.content.hex(), "rtc_ms": Time.rtc_ms + Time.ms + asleep_ms}
     facts = {
         "how": how,
@@ -77,7 +82,7 @@ def end(how, asleep_ms=0):
 
 
 class RTC:
-    """ports/esp32/machine_rtc.c: there is one buffer, and it survives everything but a power cut."""
+    """Fakes the ESP32's RTC memory (ports/esp32/machine_rtc.c): one buffer, which only a power cut clears."""
 
     content = bytes.fromhex(given.get("memory", ""))
 
@@ -89,7 +94,10 @@ class RTC:
 
 
 class Timer:
-    """ports/rp2/machine_timer.c. The callback also runs during a lookup (`poll_sockets` in extmod/modlwip.c)."""
+    """A fake of MicroPython's RP2 timer (ports/rp2/machine_timer.c).
+
+    The callback also runs during a DNS lookup (`poll_sockets` in extmod/modlwip.c).
+    """
 
     ONE_SHOT = 0
     running = None
@@ -114,12 +122,12 @@ class Machine:
         self.timeout_ms = self.due_ms = 0
 
     def reset_cause(self):
-        """ports/*/modmachine.c: an RP2 resets itself with its watchdog, so it tells only a power cut apart."""
+        """An RP2 reports every reset except a power cut as a watchdog reset (MicroPython's ports/*/modmachine.c)."""
         cause = {"reset": 2, "watchdog": 3, "deep sleep": 4}.get(given.get("cause"), 1)
         return 3 if RP2 and cause != 1 else cause
 
     def WDT(self, timeout):  # noqa: N802
-        """ports/rp2/machine_wdt.c limits the timeout. On both chips another call replaces it."""
+        """Start the fake watchdog, or replace its timeout. The RP2's limit is from ports/rp2/machine_wdt.c."""
         assert timeout <= 8388 or not RP2
         self.timeout_ms = timeout
         self.mem32[CONTROL] = self.mem32[SCRATCH] = 1 << 30
@@ -130,10 +138,10 @@ class Machine:
         self.due_ms = Time.ms + self.timeout_ms
 
     def lightsleep(self, ms):
-        """ports/rp2/modmachine.c: any interrupt ends it, and its alarm counts microseconds in 32 bits.
+        """Sleep as an RP2 does: any interrupt ends the sleep, and the duration must fit 32 bits of microseconds.
 
-        ports/rp2/mpnetworkport.c: lwIP's timer fires every 64 ms, and once more after the link has gone.
-        In 1.24 and 1.25 it never stops.
+        lwIP's timer interrupts every 64 ms while Wi-Fi is connected, and once more afterwards. In MicroPython 1.24 and
+        1.25 that timer never stops. See modmachine.c and mpnetworkport.c in ports/rp2.
         """
         if ms >= (1 << 32) // 1000:
             raise ValueError("sleep too long")
@@ -143,7 +151,7 @@ class Machine:
         Time.pass_ms(ms)
 
     def deepsleep(self, ms):
-        """ports/rp2/modmachine.c: on an RP2 it is one light sleep and a reset."""
+        """An RP2 implements deep sleep as a light sleep followed by a reset (ports/rp2/modmachine.c)."""
         if not RP2:
             end("deep sleep", ms)
         self.lightsleep(ms)
@@ -154,9 +162,10 @@ class Machine:
 
 
 class WLAN:
-    """extmod/network_cyw43.c and ports/esp32/network_wlan.c: `connect` returns at once, and `status` tells the rest.
+    """A fake Wi-Fi interface. `connect` returns at once, and `status` reports the progress.
 
-    The access point is Farm, with the password `the password`. Joining takes two seconds.
+    The only access point is named Farm, and its password is `the password`. Joining takes two seconds. Modelled on
+    MicroPython's extmod/network_cyw43.c and ports/esp32/network_wlan.c.
     """
 
     powered = False
@@ -208,7 +217,10 @@ class WLAN:
 
 
 class Network:
-    """The constants are from extmod/modnetwork.c and ports/esp32/modnetwork_globals.h."""
+    """A fake of MicroPython's `network` module.
+
+    The constants are from extmod/modnetwork.c and ports/esp32/modnetwork_globals.h.
+    """
 
     def __init__(self):
         self.WLAN, self.STA_IF, self.code = WLAN, 0, "XX"
@@ -216,15 +228,19 @@ class Network:
         self.STAT_NO_AP_FOUND, self.STAT_WRONG_PASSWORD = (-2, -3) if RP2 else (201, 202)
 
     def country(self, code):
-        """extmod/network_cyw43.c passes the country to the radio when it is switched on."""
+        """Set the Wi-Fi country, but only while the radio is off.
+
+        MicroPython passes the country to the radio only at power-on (extmod/network_cyw43.c).
+        """
         if not WLAN.powered:
             self.code = code
 
 
 def getaddrinfo(host, port, *more):
-    """extmod/modlwip.c and ports/esp32/modsocket.c: a lookup blocks until lwIP has an answer or gives up.
+    """Simulates a DNS lookup, which blocks until lwIP answers or gives up.
 
-    ports/rp2/mpnetworkport.c: in 1.26 and 1.27 lwIP's timer stops without a link, so it never gives up.
+    See MicroPython's extmod/modlwip.c and ports/esp32/modsocket.c. On an RP2 without a network link, MicroPython 1.26
+    and 1.27 block forever, because lwIP's timer stops (ports/rp2/mpnetworkport.c).
     """
     if host.strip("0123456789."):
         seen["lookups"].append([Time.ms, host])
@@ -250,7 +266,7 @@ class Unreachable:
 
 
 class Datagrams(Overlay):
-    """A UDP socket that gives a real node the time to respond."""
+    """A UDP socket that waits in real time for a node's response, although the chip's clock is simulated."""
 
     expecting = False
 
@@ -273,7 +289,7 @@ def open_socket(family, kind, *more):
 
 
 class Poller(Overlay):
-    """Replaces the poller of extmod/asyncio/core.py, which is where the chip is idle."""
+    """Replaces the poller of MicroPython's asyncio, so that idle waits advance the simulated time."""
 
     waiting = 0
 
@@ -297,7 +313,7 @@ class Poller(Overlay):
 def start():
     import asyncio
 
-    # Tasks that are ready at once are queued at the real time, so the virtual time has to be ahead of that.
+    # asyncio stamps immediately runnable tasks with the real time. Start the virtual time later, so that they are due.
     ahead_ms = time.ticks_ms() + 10**7
     asyncio.core.ticks = lambda: ahead_ms + Time.ms
     queue = asyncio.core._io_queue

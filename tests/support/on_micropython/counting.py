@@ -24,7 +24,7 @@ def count(run, events, attempts):
 
 
 def count_until_killed(run):
-    """Record and deliver concurrently. Each printed line has the numbers of events on flash and still pending."""
+    """Emit events while uploading them. Each line prints how many are saved to flash and how many await upload."""
     device = Device()
 
     async def record():

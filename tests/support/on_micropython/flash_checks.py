@@ -1,4 +1,4 @@
-"""The log and the device on a real littlefs2 that loses power, fills up or fails."""
+"""Checks the flash log and the device on a real littlefs2 file system that loses power, fills up or fails."""
 
 import json
 import os
@@ -67,7 +67,7 @@ def cut_log(progsize, segment_bytes, per_sync, syncs):
 
 
 def cut_rotation():
-    """The (key in use, key after a restart) pairs over all power cuts while a new key is saved."""
+    """Cut the power at each write while a new key is saved. Returns the (key in use, key after restart) pairs."""
     with Flash() as flash:
         device = _device()
     pairs = set()
@@ -89,13 +89,13 @@ def erases_per_event(progsize, urgent):
 
 
 def emit_beside_full_flash(progsize):
-    """Emit and deliver 60 events while other files take every free block. Returns those delivered."""
+    """Emit 60 events while other files fill the flash, and return the events that were delivered."""
 
     def fill(prefix):
         for index in range(os.statvfs(".")[3]):
             try:
                 files.write("%s-%d" % (prefix, index), "wb", bytes(3000))
-            except OSError:  # the directory has taken the last block
+            except OSError:  # the flash is full: the directory itself used the last free block
                 return
 
     with Flash(12, progsize):
@@ -110,7 +110,10 @@ def emit_beside_full_flash(progsize):
 
 
 def emit_through(trouble, full):
-    """Emit 1,100 events, the middle 1,000 during `trouble`. Returns those delivered and the count reported lost."""
+    """Emit 1,100 events, with the flash fault `trouble` active for the middle 1,000.
+
+    Returns the delivered events, and the number of events that were reported as lost.
+    """
     with Flash(10) as flash:
         device = _device(full=full)
         delivered = []

@@ -62,7 +62,7 @@ def _six_records():
 
 
 def _survives(expected):
-    """Check that the log delivers the expected records and a new one. Returns the log."""
+    """Open the log, append a record, and check that it follows the `expected` records. Returns the log."""
     log = Log("log")
     assert log.append([b"new"]) == 1
     assert drain(log) == [(seq, payload(seq)) for seq in expected] + [(log.last, b"new")], expected
@@ -78,7 +78,8 @@ def truncations():
             restore(image, [("4", torn)])
             whole = sum(torn[:end] == image["4"][:end] for end in (18, 32, 46))
             log = _survives(range(1, 4 + whole))
-            assert (log.last == 4 + whole) == (size in (18, 32, 46) and not junk)  # otherwise there is a gap
+            # After a torn record, the log skips some sequence numbers.
+            assert (log.last == 4 + whole) == (size in (18, 32, 46) and not junk)
             cases += 1
     return cases
 

@@ -1,4 +1,4 @@
-"""Applications for the device whose dev.json is in the working directory."""
+"""Small MicroPython programs that send events. They read their settings from dev.json in the working directory."""
 
 import asyncio
 import gc
@@ -21,7 +21,7 @@ def send(*values):
 
 
 def live_heap(rounds, events):
-    """The bytes in use after each round of events, which `run` delivers meanwhile."""
+    """Emit `events` events in each of `rounds` rounds, and return the heap bytes in use after each round."""
     device = Device()
     used = []
 
@@ -41,7 +41,7 @@ def live_heap(rounds, events):
 
 
 def kinds_of_errors():
-    """Flush until it succeeds, and return the names of the errors on the way."""
+    """Call `flush` until it succeeds, and return the type names of the errors from the failed attempts."""
     device = Device()
     kinds = set()
     while not asyncio.run(device.flush()):

@@ -9,7 +9,10 @@ OLD = {"app.py": b"old" * 200}
 
 
 class FakeDevice:
-    """Fetches from a dictionary, in which the empty name is the signed manifest, and writes event types to a file."""
+    """A fake device that downloads its updates from the dictionary `served`, and logs emitted event types to a file.
+
+    The key "" in `served` holds the signed manifest.
+    """
 
     def __init__(self, key, served):
         self.config = {"target": "default", "ota_keys": [key]}

@@ -1,4 +1,4 @@
-"""The power-cut suite: workloads, a model of what must survive, and checks of the reopened disk images.
+"""Support for power-cut tests, which run a workload, cut the power, and check what survives on disk.
 
-Its mutants show that the checks can fail.
+The `mutants` module injects deliberate bugs, to show that the checks can fail.
 """

@@ -1,4 +1,4 @@
-"""The checks of a reopened disk image. An image is compared with the same run without a power cut."""
+"""Checks a disk image after a simulated power cut, by comparing it with the same run without a power cut."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ _COUNTS = """
 
 
 class Found(NamedTuple):
-    """The contents of a store's file.
+    """The contents of a store's database file.
 
-    A row has an Event's fields, whether the caller gave the id, the clock reading and the chain hash. Rows of
-    deleted events are left out, because they may be removed at any time. `bases` has the hash from which each
-    stream's chain continues.
+    Each of `rows` holds an event's fields, whether the caller chose its id, its clock reading and its chain hash.
+    Deleted events are omitted, because their rows may be removed at any time. `bases` holds each stream's chain hash
+    before its first remaining event.
     """
 
     position: int
@@ -61,14 +61,14 @@ class Found(NamedTuple):
 
     @property
     def state(self) -> State:
-        """The contents in the model's form."""
+        """The store's contents as a `State`, for comparison with the model."""
         return State(
             self.position, frozenset(self.streams.items()), self.snapshots, self.subscribed, self.removed
         )
 
 
 class Problem(AssertionError):
-    """The image is in a state that a correct store cannot leave behind."""
+    """The disk image is in a state that a correct store could not leave after a power cut."""
 
 
 def reopen(data_dir: Path) -> Opened:
@@ -85,7 +85,7 @@ def reopen(data_dir: Path) -> Opened:
 
 
 def stores_in(data_dir: Path) -> tuple[StoreConfig, ...]:
-    """The store `main` has its own directory. The other stores are next to the catalogue."""
+    """Return a store configuration that gives the store `main` a directory of its own."""
     return (StoreConfig(MAIN, data_dir=data_dir / OWN),)
 
 
@@ -133,10 +133,10 @@ def read_file(connection: apsw.Connection, position: int) -> Found:
 
 
 class Reference:
-    """What a store held in the run without a power cut: its rows, and its state after each change (a step).
+    """The expected contents of a store, taken from a run without a power cut.
 
-    Both are indexed, because thousands of disk images are compared with them. `base` is the step that was already on
-    the disk when the recording began.
+    It holds the store's rows, and its state after each change (a step). `base` is the step that was already on disk
+    when the recording of writes began.
     """
 
     def __init__(self, name: str, found: Found, model: Model, base: int, marks: Iterable[object]) -> None:
@@ -172,7 +172,7 @@ class Reference:
 
 
 def bounds(name: str, least: int, marks: Iterable[object]) -> Iterator[tuple[int, int]]:
-    """Yields the range of model states that a power cut may leave, once at the start and once after each mark.
+    """Yields the range of model states that the disk may hold after a power cut, at the start and after each mark.
 
     A mark records a request or a response. The range begins at the last acknowledged state, and each request in flight
     extends the range by one.
@@ -214,14 +214,14 @@ def _check_content(row: tuple[Any, ...], model: Model) -> None:
 
 
 def check_rows(found: Found, reference: dict[int, tuple[Any, ...]]) -> None:
-    """Checks that no stream lacks a readable version, and that rows equal those of the run without a power cut."""
+    """Checks that no stream has a gap in its versions, and that each row matches the run without a power cut."""
     versions = {name: stream.visible_from - 1 for name, stream in found.streams.items()}
     for row in found.rows:
         name, version, position = row[:3]
         if version != versions[name] + 1:
             raise Problem(f"{name} continues with version {version} after {versions[name]}")
         versions[name] = version
-        # The reference lacks the rows that were deleted later in the run.
+        # Skip rows that `reference` lacks: the run without a power cut deleted them later.
         if reference.get(position, row) != row:
             raise Problem(f"position {position} holds {row}, not {reference[position]}")
     for name, stream in found.streams.items():

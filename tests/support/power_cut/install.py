@@ -1,4 +1,4 @@
-"""Installs a Raft snapshot on a recorded disk. A power cut at any point must leave the old state or the new one."""
+"""Installs a Raft snapshot while recording disk writes. A power cut must leave the old state or the new one."""
 
 from __future__ import annotations
 
@@ -86,7 +86,10 @@ def record(path: Path, *, follows: bool, again: bool = False) -> Installed:
 
 
 def check_image(installed: Installed, image: Image) -> str:
-    """Opens an image and returns whether it is "old" or "new". Raises AssertionError or an error from opening."""
+    """Opens a disk image, and returns "old" or "new": whether its state is from before or after the snapshot install.
+
+    Raises AssertionError, or any error from opening the image.
+    """
     target = open_target(image.path)
     try:
         assert target.journal.hard_state == installed.voted, target.journal.hard_state

@@ -1,4 +1,4 @@
-"""Jobs of the power-cut suite, each for a separate process: record a run of a node, then simulate power cuts."""
+"""Jobs of the power-cut tests. Each runs in its own process, records a node's writes and simulates power cuts."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def replay(seed: int) -> str | None:
 def cut_and_check(
     recorded: Recorded, target: Path, count: int, seed: int, outcome: Outcome, *, enough: int | None = None
 ) -> None:
-    """Cut the power `count` times, or until `enough` images have failed."""
+    """Check recovery from `count` simulated power cuts. Stop early once `enough` checks have failed."""
     for number, image in enumerate(images(recorded.log, target, count, seed)):
         outcome.images += 1
         try:
@@ -177,7 +177,10 @@ def integrity_check(opened: Opened) -> None:
 
 
 def run_again(recorded: Recorded, image: Image, path: Path, outcome: Outcome) -> None:
-    """Restarts the node on the image, retries the unacknowledged requests, continues the workload, and cuts again."""
+    """Restart the node on the disk image that a power cut left, and test a second power cut.
+
+    Before the second cut, the unacknowledged requests are retried and the workload continues.
+    """
     text = f"second run after {image.describe()}"
     try:
         steps = check_image(image, recorded, thorough=True)
@@ -203,7 +206,7 @@ def run_again(recorded: Recorded, image: Image, path: Path, outcome: Outcome) ->
 
 
 class _StillLoop(asyncio.SelectorEventLoop):
-    """A loop whose time stands still: no timer fires, so the log depends on the seed alone."""
+    """An event loop with a frozen clock. No timer fires, so the recorded writes depend only on the seed."""
 
     def time(self) -> float:
         return 0.0
@@ -237,7 +240,7 @@ def record(root: Path, wrap: mutants.Wrap, scenario: Scenario, bases: Mapping[st
 
 
 def log_shape(seed: int) -> list[tuple[object, ...]]:
-    """The disk operations of a first run. The bytes are left out, because SQLite salts its WAL at random."""
+    """Returns the disk operations of a node's first run, without the data, because SQLite's WAL has a random salt."""
     with scratch() as path:
         log = record(
             path / "live", lambda files: files, lambda disk, files: first_run(disk, files, seed), {}
@@ -280,9 +283,9 @@ async def first_run(
 
 @contextmanager
 def eager_vacuum() -> Iterator[list[int]]:
-    """Makes databases release free pages at once, and compact old files even if few pages are free.
+    """Makes databases shrink at every opportunity, however few of their pages are free.
 
-    Yields a list that collects the number of pages freed by each release.
+    Yields a list that collects the number of pages freed by each call of `release_free_pages`.
     """
     given_back: list[int] = []
     release_free_pages = Database.release_free_pages
@@ -307,7 +310,7 @@ def eager_vacuum() -> Iterator[list[int]]:
 async def copy_databases(node: Node, workloads: Sequence[Workload], clock: FakeClock) -> None:
     """Runs the workloads until the databases have been compacted by copying. Raises Problem if that fails.
 
-    Copying is how files that shoal's first release wrote are compacted.
+    The databases are marked as unable to shrink in place, like those of shoal's first release, which forces a copy.
     """
     for store in node._engine.stores.values():
         store.db.can_shrink = False
@@ -379,7 +382,7 @@ def unacknowledged(marks: Sequence[object], name: str) -> list[Sequence[Any]]:
 
 
 def dependencies_of(disk: PowerCutDisk, files: Files, clock: FakeClock, seed: int) -> Dependencies:
-    """Dependencies with one thread, a fake clock and seeded randomness, which record every write in the log."""
+    """Return deterministic node dependencies: one thread, a fake clock and seeded randomness. Writes are recorded."""
     loop = asyncio.get_running_loop()
     return Dependencies(
         clock=clock,
@@ -391,7 +394,7 @@ def dependencies_of(disk: PowerCutDisk, files: Files, clock: FakeClock, seed: in
 
 
 def config(data_dir: Path, segment_bytes: int = SEGMENT_BYTES) -> Config:
-    """A configuration with small limits, so that a short run commits, rolls and truncates often."""
+    """A configuration with small limits, so that even a short run has many SQLite commits and journal segments."""
     return Config(
         data_dir=data_dir,
         stores=stores_in(data_dir),

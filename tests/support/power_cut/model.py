@@ -41,8 +41,8 @@ class StreamState(NamedTuple):
 class State(NamedTuple):
     """A store's state, without the events themselves. Equal states mean the same point in the store's history.
 
-    `removed` describes the events that were removed from the beginning of a stream. It holds the highest position of
-    such an event overall, for each event type, and for each tag.
+    `removed` holds the highest position of any event removed from the start of a stream: overall, per event type and
+    per tag.
     """
 
     position: int
@@ -66,7 +66,7 @@ class Model:
         self.note()
 
     def until(self, step: int) -> Model:
-        """A copy of the history that ends after `step`, where a power cut interrupted it."""
+        """Returns a copy of the model as it was after `step`, as if a power cut had ended the run there."""
         cut = Model()
         cut.states = self.states[: step + 1]
         last = cut.states[-1]
@@ -139,7 +139,8 @@ class Model:
             names = [("any", ""), ("type", event.event_type), *(("tag", tag) for tag in event.tags or ())]
             for name in names:
                 self.removed[name] = max(position, self.removed.get(name, 0))
-            # A snapshot that was saved before the event at its version cannot include that event, so it is removed too.
+            # Also remove a snapshot of this version that was saved before the event was appended: it cannot include the
+            # event.
             saved = (stream_id, event.version)
             if saved in self.snapshots and self._saved_after[*saved, self.snapshots[saved]] < position:
                 del self.snapshots[saved]
@@ -168,7 +169,7 @@ class Model:
         self.note()
 
     def readable(self) -> list[str | None]:
-        """The stream of each event in order, None for those that are hidden."""
+        """Return the stream id of each event in order, or None for an event that is no longer readable."""
         return [event.stream_id if self.shows(event) else None for event in self.events]
 
     def shows(self, event: StoredEvent) -> bool:
@@ -191,6 +192,6 @@ class Model:
 
 
 def same(what: str, found: object, wanted: object) -> None:
-    """Raises unless the values are equal. Pytest does not explain a bare assertion in this module."""
+    """Raises AssertionError with both values if they differ. Pytest does not rewrite `assert` in this module."""
     if found != wanted:
         raise AssertionError(f"{what}: {found!r}, not {wanted!r}")

@@ -1,4 +1,4 @@
-"""Rules of storage broken on purpose. The power-cut suite must find each."""
+"""Deliberate bugs in the storage code (mutants). The power-cut tests must detect each one."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Wrap = Callable[[Files], Files]
 
 
 class _NoSync:
-    """Files whose data sync does nothing."""
+    """A wrapper around `Files` whose `sync_data` does nothing."""
 
     def __init__(self, files: Files) -> None:
         self._files = files
@@ -41,7 +41,8 @@ def _dropped_at_commit(commit: Callable[[Database, int, int], None]) -> Callable
 
 
 def _applied_apart(self: Database, index: int, term: int) -> None:
-    digest = self._digest  # keep the digest valid, so that the separate transaction is the only bug
+    # Keep the digest valid: the only injected bug is saving the index in a second transaction.
+    digest = self._digest
     self.begin()
     self.put_meta(digest=digest())
     self.connection.execute("COMMIT")

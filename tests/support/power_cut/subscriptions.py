@@ -1,6 +1,6 @@
-"""Subscriptions in the power-cut suite: a model that follows the responses, and random commands based on it.
+"""Random subscription commands for the power-cut tests, and a model of the state that they should produce.
 
-A command that is refused, or changes nothing, leaves the model alone.
+The model is updated from each response. A refused command does not change it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Draw = tuple[Command, Callable[[Any], None]]
 
 
 class ParkedRow(NamedTuple):
-    """An event that a subscription has put aside."""
+    """A parked event of a subscription, as stored in the `parked` table."""
 
     name: str
     position: int
@@ -88,7 +88,7 @@ class SubscriptionsModel:
         self._keep(lambda row: row.name != name)
 
     def reset(self, response: SubscriptionState, checkpoint: int) -> None:
-        """Records a reset, which starts a new generation."""
+        """Record that a subscription was reset, and check that its generation number increased."""
         before = self.states[response.name]
         if response.generation <= before.generation:
             raise AssertionError(
@@ -105,7 +105,10 @@ class SubscriptionsModel:
         self._keep(lambda row: row.name != response.name or row.position <= checkpoint)
 
     def settled(self, command: Settle, response: SubscriptionState, readable: Sequence[str | None]) -> None:
-        """Records a settlement. `readable[i]` is the stream of position i + 1, or None if that event is hidden."""
+        """Records a settlement.
+
+        `readable[i]` is the stream id of the event at position i + 1, or None if unreadable.
+        """
         before = self.states[command.name]
         if response.advanced_us < before.advanced_us:
             raise AssertionError(f"the time of {command.name} went back")
@@ -156,7 +159,7 @@ class Draws:
         return self._model.subscriptions
 
     def draw(self) -> Draw:
-        """Returns a random command. The model may change before the response arrives."""
+        """Returns a random command. The model of the subscriptions may change before the command's response arrives."""
         name = self._rng.choice(NAMES)
         known = self._subscriptions.states.get(name)
         if known is None:

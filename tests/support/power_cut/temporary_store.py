@@ -16,14 +16,17 @@ EVENTS: Final = 3
 
 
 class TemporaryStore:
-    """`states` has the store's contents after each step: its events' data, or None if it does not exist."""
+    """A store that is repeatedly created, filled and dropped.
+
+    `states` has the data of the store's events after each step, or None where the store did not exist.
+    """
 
     def __init__(self, mark: Callable[[object], None]) -> None:
         self.states: list[tuple[int, ...] | None] = [None]
         self._mark = mark
 
     async def resume(self, node: Node) -> None:
-        """Starts from the state that a power cut left."""
+        """Takes the events that survived a power cut as the initial expected state."""
         if TEMPORARY in node.stores:
             found = await node.store(TEMPORARY).streams.read_all(None, 10_000)
             self.states = [tuple(event.data for event in found)]
@@ -46,7 +49,7 @@ class TemporaryStore:
 
 
 class TemporaryStoreHistory:
-    """The history of the temporary store, prepared for comparison with images."""
+    """The successive states of the temporary store, against which each simulated power cut is checked."""
 
     def __init__(self, temporary: TemporaryStore, marks: Iterable[object]) -> None:
         self._states = temporary.states

@@ -1,7 +1,7 @@
-"""A workload for the power-cut suite, whose responses are checked against the model.
+"""A workload for the power-cut tests. Its responses are checked against a model of the store.
 
-All randomness comes from a seed and, with `InlineWorker`, everything runs in one thread, so the same seed
-writes the same log. Each command is marked on the disk at its request and at its response.
+The run is deterministic: it is seeded, and `InlineWorker` keeps it in one thread. Each request and each response adds a
+marker to the recorded log of disk writes.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _REFUSED: Final = (
     ConditionFailed,
     EventDeleted,  # a late retry
     EventIdReused,
-    InvalidRequest,  # a snapshot of a version that was deleted meanwhile
+    InvalidRequest,  # raised on saving a snapshot of a stream version that was deleted meanwhile
     NotFound,  # a subscription that was deleted or reset meanwhile
     StreamNotFound,
     StreamTombstoned,
@@ -58,7 +58,7 @@ _REFUSED: Final = (
 
 
 class Requested(NamedTuple):
-    """Marks that command `number` was submitted to the store. `writes` is set for an append."""
+    """A marker in the write log: command `number` was submitted to the store. `writes` is set for an append."""
 
     store: str
     number: int
@@ -66,7 +66,7 @@ class Requested(NamedTuple):
 
 
 class Responded(NamedTuple):
-    """Marks that the store responded. `step` is the number of changes in the model at that time."""
+    """A marker that records a response from the store. `step` counts the model's changes up to then."""
 
     store: str
     number: int
@@ -74,7 +74,7 @@ class Responded(NamedTuple):
 
 
 class Workload:
-    """Rounds of commands, several at once, against a store that may be closed and opened in between."""
+    """Runs rounds of concurrent commands against a store, which may be reopened between rounds."""
 
     def __init__(self, name: str, seed: int, mark: Callable[[object], None], model: Model) -> None:
         self.name = name
@@ -213,7 +213,7 @@ class Workload:
     async def _race(self, store: Store) -> None:
         """Races a delete with an append whose condition matches the deleted stream's last event.
 
-        Both may be decided in one entry; the journal's replay must give the same result.
+        Both commands may end up in one log entry. Replaying that entry from the journal must give the same result.
         """
         stream_id, other = self.rng.sample(STREAMS[1:], 2)
         last = next((n for n, e in enumerate(reversed(self.model.events)) if e.stream_id == stream_id), None)
@@ -230,7 +230,7 @@ class Workload:
         )
 
     async def _delete(self, store: Store) -> None:
-        # Only one of the six streams is ever tombstoned, and only late, so that the others stay in use.
+        # Hard-delete only the first stream, and only late in the run, so that the other streams stay writable.
         hard = self.rng.random() < 0.1 and len(self.model.events) > 150
         stream_id = STREAMS[0] if hard else self.rng.choice(STREAMS)
         await self._request(
@@ -238,7 +238,7 @@ class Workload:
         )
 
     async def _remove_beginning(self, store: Store) -> None:
-        """Scavenges events that all subscriptions have passed. If there are none, sends a subscription command."""
+        """Scavenges events that all subscriptions have processed. If there are none, sends a subscription command."""
         states = self.model.subscriptions.states.values()
         settled = min((state.checkpoint for state in states), default=len(self.model.events))
         free = [
@@ -275,7 +275,7 @@ class Workload:
         )
 
     async def save_large_snapshot(self, store: Store) -> Callable[[], Awaitable[None]]:
-        """Saves a snapshot that needs its own pages. Returns a function that deletes it, which frees the pages."""
+        """Saves a snapshot that spans several SQLite pages. Returns a function that deletes it to free the pages."""
         stream_id = next(name for name in STREAMS if self.model.actual(name) >= 0)
         version = self.model.actual(stream_id)
         data = "large" * 2_500

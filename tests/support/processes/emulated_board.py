@@ -1,4 +1,4 @@
-"""A real image in the emulator, as the firmware tests use it."""
+"""Helpers that run a real firmware image in QEMU for the firmware tests."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def shoal_command(*arguments: object, exit_code: int = 0, **options: Any) -> str
 
 
 def until(condition: Callable[[], Any], describe: Callable[[], str] = str) -> Any:
-    """Poll, because an emulated board cannot be given a fake clock."""
+    """Poll `condition` in real time until it returns a true value, and return that value."""
     deadline_s = time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline_s:
         with suppress(Unavailable):
@@ -47,7 +47,7 @@ def until(condition: Callable[[], Any], describe: Callable[[], str] = str) -> An
 
 
 class EmulatedBoard:
-    """A provisioned card, with a token and an SSH key for it."""
+    """An SD card image provisioned for an emulated board, with the token and SSH key to access that board."""
 
     def __init__(self, image: Path, directory: Path, **settings: Any) -> None:
         self.card, self._key = directory / "card.img", directory / "ssh-key"
@@ -88,7 +88,7 @@ class EmulatedBoard:
         return shoal_command(*arguments, "--url", self.url, "--token", self.token, *trust, **options)
 
     def ssh(self, command: str) -> str:
-        """Run a command on the board. Its host key must stay the same for the life of the card."""
+        """Run a command on the board over SSH. Fails if the board's host key has changed since the first call."""
         known = f"-oUserKnownHostsFile={self._key.with_name('known-hosts')}"
         options = ("-Fnone", "-oBatchMode=yes", "-oStrictHostKeyChecking=accept-new", known, "-i", self._key)
         return run("ssh", *options, "-p", self.ports[22], "root@127.0.0.1", command)

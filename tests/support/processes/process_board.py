@@ -1,6 +1,7 @@
-"""A simulated board that runs real processes on a temporary root. A thread acts as the boot script and init.
+"""Simulates a board by running real processes in a temporary root directory.
 
-As a program, this module runs the real agent with the fake engine, and confirms an update without the usual delay.
+A thread plays the boot script and init. When run as a program, this module starts the real agent with a fake update
+engine, and confirms updates without the usual delay.
 """
 
 from __future__ import annotations

@@ -210,7 +210,7 @@ async def line_of(process: Process, *, having: str = "") -> str:
 
 
 def number(reading: str) -> int:
-    """The version of a reading's event."""
+    """Extract the event version, which follows the `#`, from the text of a reading."""
     return int(reading.split("#")[1].split(maxsplit=1)[0])
 
 

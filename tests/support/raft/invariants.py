@@ -38,14 +38,14 @@ class Invariants:
     # -- writes ----------------------------------------------------------------------------------
 
     def created(self, entry: Entry, before: int) -> None:
-        """Record an entry that follows an entry of term `before` in some log."""
+        """Record a log entry, and check Raft's Log Matching property. `before` is the term of the preceding entry."""
         known = self._known.setdefault((entry.index, entry.term), (entry, before))
         assert known == (entry, before), (
             f"log matching: {entry.index}/{entry.term} is {known}, but also {entry} after term {before}"
         )
 
     def written(self, name: str, journal: Journal, entries: Sequence[Entry]) -> None:
-        """Check a write: an index and a term identify an entry and all before it (log matching, 5.3)."""
+        """Check that a journal write keeps the Log Matching property (Raft 5.3) and all committed entries."""
         if not entries:
             return
         before = term_at(journal, entries[0].index - 1)
@@ -76,7 +76,7 @@ class Invariants:
             self._leading.pop(name, None)
 
     def _count(self, name: str, node: RaftNode, boards: Mapping[str, Disk]) -> None:
-        """Record the entries that a leader has committed, even in the step in which it stepped down."""
+        """Record the entries that a leader has newly committed. This applies even if the node has just stepped down."""
         term, _ = self._leading[name]
         while self.last < node.log.commit:
             entry = (node.log.from_index(self.last + 1, 1) or [None])[0]
@@ -177,5 +177,5 @@ def term_at(journal: Journal, index: int) -> int | None:
 
 
 def holds(journal: Journal, entry: Entry) -> bool:
-    """Returns whether an entry is on a disk, or was applied there and then compacted."""
+    """Return whether the journal contains the entry, or has already compacted the entry's index."""
     return entry.index < journal.first_index or entry in journal.from_index(entry.index, 1)

@@ -48,7 +48,7 @@ class SimBoard:
     proposals: dict[tuple[int, int], bytes] = field(default_factory=dict)
     """Proposals that wait for their commit, by index and term."""
     reads: dict[int, int] = field(default_factory=dict)
-    """The lowest index that each pending read may return."""
+    """Maps each pending read to the lowest read index that would be correct for it."""
     wake_ms: int = -1
 
     def clock(self, now_ms: int) -> int:
@@ -71,7 +71,7 @@ class Simulation:
         self.twice = self.random.choice((0.0, 0.05))
         self.trip_ms = self.random.choice((15, 15, 150))
         self.crash_probability = self.random.choice((0.0, 0.3))
-        """The probability of a power cut around the write of a term or vote, which safety depends on."""
+        """The probability of a power cut around the time that a node saves its term or vote."""
         self.preferred_timeout_ms = self.random.choice((300, 300, 1_000))
         self.faulty = True
         names = self.random.choice(("ABC", "ABC", "ABCDE"))

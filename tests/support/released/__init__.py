@@ -1,4 +1,4 @@
-"""Builds earlier releases from git's history, and records what they stored and offered.
+"""Builds earlier releases from git, and records their stored data and public interfaces.
 
-The tests that use the records are in `tests/released`.
+The tests in `tests/released` use these recordings.
 """

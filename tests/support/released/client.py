@@ -98,7 +98,7 @@ async def use_store(url: str, name: str) -> list[Any]:
 
 
 async def tailed(store: Any) -> list[Any]:
-    """All events of a tail until it has caught up."""
+    """Returns the events that `streams.tail` yields before `CaughtUp`."""
     found = []
     async for event in store.streams.tail(EventFilter(), 0):
         if isinstance(event, CaughtUp):
@@ -140,7 +140,7 @@ def use_sync(url: str, name: str) -> list[Any]:
 
 
 def use_commands(url: str, name: str) -> list[Any]:
-    """The JSON output of some commands."""
+    """Run a fixed list of `shoal` commands, and return the arguments, exit code and JSON output of each."""
     found = []
     for arguments in (
         ["append", "cli", "said", '{"text":"hello"}', "--json"],

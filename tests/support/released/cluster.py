@@ -64,7 +64,7 @@ class Member:
                 leader = (await self.get_json("/v1/cluster"))["leader"]
                 if leader not in {None, self.node_id}:
                     await self.change("transfer-leader", self.node_id)
-                await asyncio.sleep(0.02)  # Another process can only be polled.
+                await asyncio.sleep(0.02)  # The node is a separate process, so poll it.
 
     async def change(self, what: str, node_id: str) -> None:
         """Makes a node join, leave or lead. Retries while there is no leader or the node is not yet discovered."""
@@ -76,7 +76,7 @@ class Member:
                     if response.status == 200:
                         return
                     assert response.status in {404, 503}, await response.text()
-                await asyncio.sleep(0.02)  # Another process can only be polled.
+                await asyncio.sleep(0.02)  # The node is a separate process, so poll it.
 
 
 def make_members(directory: Path, count: int, *, begin_with: int, **settings: str) -> list[Member]:
@@ -140,4 +140,4 @@ async def until_all_are_connected(members: Sequence[Member]) -> None:
             views = await asyncio.gather(*(member.get_json("/v1/cluster") for member in members))
             if all(view is not None and view["quorum"]["alive"] == len(members) for view in views):
                 return
-            await asyncio.sleep(0.02)  # Other processes can only be polled.
+            await asyncio.sleep(0.02)  # The nodes are separate processes, so poll them.

@@ -31,12 +31,12 @@ def released_commits() -> list[str]:
 
 
 def read(commit: str, name: str) -> Any:
-    """A document about a release; numbers with a fraction are text."""
+    """Load the JSON file `name` saved for the release `commit`. Floats are returned as strings."""
     return json.loads((FOLDER / commit / name).read_text(encoding="utf-8"), parse_float=str)
 
 
 def write(commit: str, name: str, content: Mapping[str, Any]) -> None:
-    """Write a document, each of its items on a line of its own."""
+    """Write `content` as a JSON file with one top-level key per line."""
     lines = [f"{json.dumps(key)}: {json.dumps(value, ensure_ascii=False)}" for key, value in content.items()]
     place = FOLDER / commit / name
     place.parent.mkdir(exist_ok=True)

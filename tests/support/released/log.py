@@ -1,6 +1,6 @@
-"""A log with every kind of command.
+"""A log with every kind of command, for compatibility tests.
 
-A release writes it with each command's outcome, and the current code replays it.
+An earlier release writes the log and records each command's outcome. The current code then replays the log.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class _Database:
 
 
 class Machine:
-    """Decides the entries of a log, as every node does."""
+    """Applies log entries to the state machine, as every node does."""
 
     def __init__(self) -> None:
         self.decider = Decider(_Database())
@@ -55,7 +55,7 @@ class Machine:
         """The outcome of each command, grouped by entry."""
 
     def decide(self, kind: Kind, index: int, term: int, payload: bytes) -> None:
-        """Decides the next entry. Raises StateDiverged if the entry's digest differs from that of the current state."""
+        """Applies the next entry. Raises StateDiverged if the state digest in the entry does not match."""
         entry, _ = committed_entry(Entry(index, term, int(kind), payload), lambda _: {})
         responses: list[Future[Any]] = [Future() for _ in entry.futures]
         entry.futures = responses
@@ -93,14 +93,14 @@ def _outcome(response: Future[Any]) -> Any:
 
 
 def _generation(state: Any) -> int:
-    """Returns a subscription's generation by its place in the state, because releases name that field differently."""
+    """Returns a subscription's `generation` field. It is read by index, as its name differs between releases."""
     return msgspec.structs.astuple(state)[1]
 
 
 def write_log(data_dir: Path) -> dict[str, Any]:
-    """Writes the log into a new, otherwise empty data directory. Returns the outcomes and the final digest.
+    """Writes a fixed test log into a new data directory. Returns the commands' outcomes and the final state digest.
 
-    All its commands are decided at the latest feature level that the release has.
+    The commands are applied at the latest feature level that the running release supports.
     """
     journal, machine = _journal_in(data_dir), Machine()
 
@@ -152,7 +152,7 @@ def _journal_in(data_dir: Path) -> Journal:
     )
 
 
-if __name__ == "__main__":  # A release runs this to write its own log.
+if __name__ == "__main__":  # Run as a script with a release's code, to write that release's log.
     directory = Path(sys.argv[1])
     directory.mkdir()
     print(json.dumps(write_log(directory)))  # noqa: T201 - the caller reads this output

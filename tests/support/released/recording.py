@@ -36,12 +36,18 @@ SETTINGS = {
     "SHOAL_STORAGE_SEGMENT_BYTES": str(64 * 1024),
 }
 COMMIT_ROWS = "25"
-"""In the second run SQLite commits after this many rows, so some data is in its WAL and some only in the journal."""
+"""The rows per SQLite commit in the node's second run.
+
+The value is low, so that the recorded data is partly in SQLite's WAL and partly only in the journal.
+"""
 APPENDS_BEFORE_KILL = 5
 
 
 def keep(commit: str, release: Path | None) -> None:
-    """Records what a release stores and offers. `release` is its build folder, or None for the current code. Blocks."""
+    """Records a release's public interface and stored data, for compatibility tests. Blocks.
+
+    `release` is the release's build folder, or None for the current code.
+    """
     environ = {**environ_of(release), **SETTINGS}
     kept.write(commit, kept.OFFERS, _printed("surface", environ))
     with TemporaryDirectory(prefix="shoal-released-") as folder:
@@ -99,7 +105,7 @@ async def _keep_log(commit: str, environ: Mapping[str, str], folder: Path) -> No
 
 
 async def _shown(commit: str, name: str, environ: Mapping[str, str], data_dir: Path) -> dict[str, Responses]:
-    """Starts the release on the data that it recorded, and returns its HTTP responses."""
+    """Starts an earlier release on its recorded data directory, and returns its HTTP responses."""
     node = Shoald(kept.unpack(commit, name, data_dir), environ=environ)
     async with aiohttp.ClientSession() as session:
         try:

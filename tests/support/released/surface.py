@@ -48,7 +48,8 @@ def offers() -> Offers:
 
 
 def _python() -> Iterator[tuple[str, Signature]]:
-    for name in filter(importlib.util.find_spec, MODULES):  # An earlier release lacks the later modules.
+    # Skip the modules that do not exist in this release.
+    for name in filter(importlib.util.find_spec, MODULES):
         module = importlib.import_module(name)
         for public in getattr(module, "__all__", _own_names(module)):
             value = getattr(module, public)

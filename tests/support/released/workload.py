@@ -1,4 +1,4 @@
-"""Writes data of every kind to a node of a release, over two runs, so that the node's files can be recorded."""
+"""Writes every kind of data to a node that runs a released version, to produce its files as test data."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import aiohttp
 import cbor2
 
 DELETED = ("deleted", "deleted-for-ever", "never-written")
-"""Streams that are not listed any more, or never were."""
+"""Streams that must not appear in a listing, because they were deleted or never written."""
 
 SETTINGS_PATHS = ("/v1/retention", "/v1/corrections", "/v1/alarms", "/v1/mp/devices")
 """The routes that show what `_use_level_two` defines."""
@@ -65,7 +65,7 @@ def readings(first: int, count: int) -> list[dict[str, Any]]:
 
 
 async def write_first_run(writer: Writer) -> None:
-    """Writes the data of the first run. That run ends with a clean shutdown, so this data ends up in SQLite."""
+    """Writes the data for the node's first run, which ends cleanly and so commits this data to SQLite."""
     await _append_every_kind(writer)
     await _define_subscriptions(writer)
     await writer.call("PUT", "stores/second", status=201)
@@ -171,7 +171,7 @@ async def _change_everything(writer: Writer, run: int) -> None:
         unsettled, parked, acked = await writer.pull(name, 3)
         await writer.settle(name, "nack", leases=[parked], action="park", reason=f"in life {run}")
         await writer.settle(name, "ack", leases=[acked])
-        if run == 1:  # The second run omits this ack, which leaves a gap before the settled events.
+        if run == 1:  # The second run omits this ack, so that an unsettled event precedes the settled ones.
             await writer.settle(name, "ack", leases=[unsettled])
     (tried,) = await writer.pull("all", 1)
     await writer.settle("all", "nack", leases=[tried], action="retry", reason="tried in vain")

@@ -39,7 +39,7 @@ log-enabled = false
 
 
 class Influxdb(ServerProcess):
-    """A running server. `USER` is its admin, and needs `PASSWORD`."""
+    """A running InfluxDB server, whose admin account is `USER` with `PASSWORD`."""
 
     def __init__(self) -> None:
         self.program = shutil.which("influxd") or pytest.skip(

@@ -18,7 +18,7 @@ from tests.support.waiting import until
 
 
 class Replica(NamedTuple):
-    """A running server, its `JetStreamNode`, and an HTTP client for it."""
+    """A running `shoald` server, with its `JetStreamNode` and an HTTP client."""
 
     shoald: Shoald
     node: Any
@@ -55,7 +55,7 @@ class JetStreamCluster:
         """Start `count` nodes. The first one is the leader."""
         started = [await self.start(f"n{number + 1}", **values) for number in range(count)]
         await until(lambda: len(started[0].node.members._successors()) == count - 1, poll_s=0.005)
-        if not started[0].node.node.leads:  # a busy machine has caused a takeover
+        if not started[0].node.node.leads:  # on a busy machine, another node may have become the leader
             await started[0].http.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n1"})
         return started
 

@@ -1,4 +1,4 @@
-"""Real NATS servers on loopback for tests. All calls block, and none belongs to an event loop."""
+"""Runs real NATS servers on loopback for tests. All calls block, and need no event loop."""
 
 from __future__ import annotations
 

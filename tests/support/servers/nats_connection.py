@@ -15,7 +15,7 @@ from shoal.jetstream.connection import Connection, connect
 async def connected(
     urls: list[str], *, cluster_id: str | None = None, patience_s: float = 20, **nats: Any
 ) -> AsyncIterator[Connection]:
-    """Connect with the keys `nats` of the configuration. By default, the cluster id is a new one."""
+    """Connect to NATS, with `nats` as extra settings of the `nats` section. The cluster id is random by default."""
     values = {
         "mode": "jetstream",
         "cluster_id": cluster_id or uuid.uuid4().hex,

@@ -20,7 +20,7 @@ _JETSTREAM = {"mem_storage": -1, "disk_storage": -1, "streams": -1, "consumer": 
 
 @dataclass(frozen=True)
 class Tls:
-    """The authority that clients must trust, and the lines for the servers' configuration."""
+    """TLS setup for test NATS servers: the CA file for clients, and the lines to add to the server configuration."""
 
     ca_file: Path
     settings: str

@@ -27,7 +27,7 @@ def _programs() -> Path:
 
 
 class Postgresql(ServerProcess):
-    """A running server. `USER` is its superuser, and needs `PASSWORD` over TCP."""
+    """A running PostgreSQL server. Its superuser is `USER`, who must give `PASSWORD` on TCP connections."""
 
     def __init__(self) -> None:
         self.programs = _programs()
@@ -46,7 +46,8 @@ class Postgresql(ServerProcess):
         pid_file = self.data / "postmaster.pid"
         pid_file.unlink(missing_ok=True)
         command = [str(self.programs / "postgres"), "-D", str(self.data), "-h", "127.0.0.1"]
-        # A killed process loses nothing without fsync. Dynamic shared memory would outlive it in /dev/shm.
+        # -F turns off fsync, which is safe because tests only kill the process. Use mmap for shared memory, so that a
+        # killed server leaves nothing in /dev/shm.
         command += ["-p", str(self.port), "-k", str(self.directory), "-F", "--shared_buffers=16MB"]
         command += ["--dynamic_shared_memory_type=mmap"]
         self.launch(command, lambda: pid_file.exists() and pid_file.read_text().split()[-1:] in READY)

@@ -50,7 +50,7 @@ class ServerProcess:
         if self.process is None:
             return
         if self.process.poll() is None:
-            self.process.send_signal(signal.SIGSTOP)  # It must not start another child meanwhile.
+            self.process.send_signal(signal.SIGSTOP)  # Pause the server, so that it starts no new children.
             children = psutil.Process(self.process.pid).children(recursive=True)
             for child in children:
                 with suppress(psutil.NoSuchProcess):

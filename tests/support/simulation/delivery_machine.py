@@ -1,4 +1,4 @@
-"""The consumer actions of the Hypothesis test that compares `Delivery` with its model. No node is needed."""
+"""Hypothesis rules that act as consumers, for the test that compares `Delivery` with a reference model."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ class ConsumersMachine(RuleBasedStateMachine):
     # -- settling --------------------------------------------------------------------------------
 
     def _picked(self, numbers: list[int], now: bool) -> list[Lease]:
-        """Picks from the currently held leases or from all leases ever granted, preferring the latest ones."""
+        """Picks a lease for each number: a held one if `now` is set and any is held, else any ever granted."""
         held = [event.lease for event in self.leader.live()]
         given = held if held and now else self.given
         return [given[-1 - number % len(given)] for number in numbers]
@@ -230,7 +230,10 @@ class ConsumersMachine(RuleBasedStateMachine):
         return "expired"
 
     def settled_here(self) -> set[int]:
-        """Returns the positions that count as settled once they have left the window: all those read so far."""
+        """Returns every position that the `Delivery` has read so far, and those already known to be settled.
+
+        Such a position counts as settled once it is no longer in the delivery window.
+        """
         return {at for at, _ in self.log if at <= self.delivery.scanned} | self.settled_known
 
     @precondition(lambda self: self.given)

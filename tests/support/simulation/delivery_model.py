@@ -160,14 +160,17 @@ class Leader:
             self.resume(call, now_ms)
 
     def busy_ms(self, call: Call) -> int:
-        """Returns the last time at which the consumer acted on an event of `call` or of an earlier pull or push."""
+        """Returns when the consumer last acted on an event delivered by the request `call` or an earlier request."""
         number, last_seen_ms = (
             self.last_activity.get(call.consumer, (0, 0)) if call.consumer in self.consumers else (0, 0)
         )
         return max(call.last_seen_ms, last_seen_ms if number <= call.number else 0)
 
     def _is_behind(self, event: Event, call: Call) -> bool:
-        """Whether `event` must wait for an earlier unsettled event of its ordered stream that `call` has not leased."""
+        """Whether `event` must wait for an earlier event of its stream, in an ordered subscription.
+
+        An earlier event blocks it if that event is neither settled nor leased by `call`.
+        """
         before = [each for each in self.stream(event.stream_id) if each.position < event.position]
         return self.options.ordered and any(
             not each.done and not (each.lease and each.call is call) for each in before
@@ -191,7 +194,7 @@ class Leader:
                 self.release_slot(event, now_ms)
 
     def blame(self, event: Event) -> bool:
-        """Counts a failure for an event that its consumer lost. Returns whether that parks the event."""
+        """Counts a failed delivery of the event, and parks it if no retries remain. Returns whether it was parked."""
         event.blamed = False
         event.failures += 1
         if event.failures > self.options.max_retries:
@@ -235,7 +238,10 @@ class Leader:
             self.stopped.add(event.stream_id)
 
     def settle(self, event: Event) -> None:
-        """Settles the event. Its stream stays with its consumer until the settlement is committed."""
+        """Settles the event.
+
+        The event's stream stays assigned to the same consumer until the settlement is committed.
+        """
         if not event.done:
             was_leased = event.lease
             event.done, event.pending, event.lease = "settled", True, None
@@ -304,9 +310,10 @@ class Leader:
             del self.events[position]
 
     def undone(self, positions: list[int], leases: dict[int, Any], now_ms: int) -> None:
-        """Reverts an uncommitted settlement.
+        """Reverts a settlement that was not committed.
 
-        Unexpired leases of present consumers continue, and the rest is redelivered.
+        An event keeps its lease if the lease has not expired and its consumer is still present. The other events are
+        redelivered.
         """
         for position in sorted(positions):
             event = self.events[position]

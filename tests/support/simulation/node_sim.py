@@ -1,4 +1,4 @@
-"""Simulates whole nodes in one thread from one seed. Clients work during faults, and every response must be true."""
+"""Simulates whole nodes in one thread from one seed, injects faults, and checks the responses that clients get."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ class Simulation:
 
     @property
     def digest(self) -> str:
-        """The hash of the trace and the frames so far."""
+        """The hash of the simulation's trace and network frames so far."""
         return self._hash.hexdigest()
 
     # -- running ---------------------------------------------------------------------------------
@@ -316,7 +316,7 @@ def _rows(connection: Any, state: StoreState) -> dict[str, Any]:
 
 
 def _known_ids(connection: Any, state: StoreState) -> list[tuple[int, str, int]]:
-    """The ids of deleted events that are still remembered. Each node removes the older ids at its own pace."""
+    """Returns the deleted event ids that have not expired. Nodes purge expired ids at different times."""
     known_from = {
         stream: Deletion(*kept).first_known(version + 1, state.epoch_us, state.deleted_ids)
         for stream, version, *kept in connection.execute(
@@ -331,7 +331,7 @@ def _known_ids(connection: Any, state: StoreState) -> list[tuple[int, str, int]]
 
 
 class Outcome(NamedTuple):
-    """The result of a seed. `error` is empty if all checks passed."""
+    """The result of one simulation run. `error` is empty if all checks passed."""
 
     seed: int
     error: str
@@ -350,7 +350,10 @@ def simulate(directory: Path, seed: int, **options: Any) -> Simulation:
 
 
 def outcomes(seeds: Sequence[int], mutant: str | None = None, *, enough: int = 1_000_000) -> list[Outcome]:
-    """Runs seeds until `enough` have failed. Use a separate process, because storage blocks the event loop."""
+    """Runs seeds until `enough` have failed.
+
+    Call this in a separate process, because the simulation does blocking disk I/O on its event loop.
+    """
     found = []
     with tempfile.TemporaryDirectory(dir=scratch_root()) as directory, applied(mutant):
         for seed in seeds:

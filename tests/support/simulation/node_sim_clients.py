@@ -49,7 +49,7 @@ class ClientNetwork:
         self.violations: list[str] = []
 
     def now_us(self) -> int:
-        """The virtual time, for the history."""
+        """The simulated time in microseconds, used to timestamp the recorded operations."""
         return round(self.loop.time() * 1e6)
 
     async def call(self, host: SimNode, work: Callable[[Node], Awaitable[Any]]) -> Any:
@@ -247,7 +247,7 @@ def _response_fields(operation: Operation, response: Any) -> dict[str, Any]:
 
 
 def place_of(event: Event) -> HistoryEvent:
-    """Converts an event to its form in a history."""
+    """Converts an event to a `HistoryEvent` for the consistency checker."""
     return HistoryEvent(
         event.stream_id, event.event_id, event.data_raw.decode(), event.version, event.position
     )
@@ -307,7 +307,7 @@ class Consumers:
 
         async def lag(node: Node) -> int:
             store = node.store(STORE)
-            # Entries that the other nodes have committed may not have reached this node's disk yet.
+            # Wait until this node has applied all committed entries, or the lag could be out of date.
             await store.read_barrier("leader")
             return (await store.subscriptions.stats(self.name)).lag
 

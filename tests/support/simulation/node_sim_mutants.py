@@ -54,11 +54,11 @@ async def _at_once(_self: Sequencer, _index: int, _timeout_ms: int) -> None:
 
 
 MUTANTS = ("no sync of the journal",)
-"""Mutants that very few seeds detect."""
+"""Deliberate bugs (mutants) that the simulation detects within very few random seeds."""
 SLOW = ("one is a quorum", "reads do not wait", "late is not applied")
-"""Mutants that about a dozen seeds detect."""
+"""Mutants that take about a dozen seeds to detect."""
 RARE = ("answered before it is durable", "one cut off leads on and asks nobody")
-"""Mutants that need many seeds. Run them after changing the simulation."""
+"""Injected bugs that only a run with many seeds detects. Run them after changing the simulation."""
 
 
 @contextmanager

@@ -239,7 +239,7 @@ class Simulation:
         return None if dispatcher is None else dispatcher.delivery
 
     async def _drain(self) -> None:
-        """Stops losing calls, and checks that every unsettled event is delivered."""
+        """Turns off simulated call loss, and checks that every unsettled event is delivered."""
         self.link.loss = 0.0
         await self._subscriptions.update(NAME, max_retries=1_000)
         for _ in range(400):
@@ -251,7 +251,7 @@ class Simulation:
             if got:
                 await self._subscriptions.ack_leases(NAME, [event.lease for event in got])
                 continue
-            # Lazy acks wait for a timer of the real clock, which this loop may outrun.
+            # Flush explicitly. Lazy acks are flushed by a real-time timer, which may not fire before this loop ends.
             await self._subscriptions._dispatchers[NAME].flush()
             if await self._is_done():
                 break

@@ -1,4 +1,4 @@
-"""Sums and counts over the data of events."""
+"""Tests for the functions that sum and count values in event data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Standard frames: what the `lz4` and `zstd` programs write and read, and what must be refused."""
+"""Tests that LZ4 and Zstandard frames are compatible with the `lz4` and `zstd` tools, and bad ones are refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which implementation runs, how it is reported, and the functions that have only one."""
+"""Tests for choosing and reporting the native or pure Python implementation, and for functions that have only one."""
 
 from __future__ import annotations
 

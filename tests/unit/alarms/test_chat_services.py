@@ -1,4 +1,4 @@
-"""The requests that chat services get."""
+"""Tests for the HTTP requests that send alarm notifications to chat services such as Slack."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An outbox sends notices to a scripted target. The tests check their order and the pauses between attempts."""
+"""Tests the order in which an outbox sends alarm notifications, and its pauses between attempts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ DELIVERED, FAILED, REFUSED = Outcome("delivered"), Outcome("failed", "down"), Ou
 
 
 class Scene:
-    """Gives the scripted outcomes in order, and then never responds. Pauses after failures take no time."""
+    """An outbox whose delivery attempts return scripted outcomes, and hang once the script runs out.
+
+    Pauses after failures take no time.
+    """
 
     def __init__(self):
         self.state = AlarmState(AlarmRule(AwayCondition(), notify=("http://x.test",)), 0, [0])
@@ -45,7 +48,7 @@ class Scene:
         return self.script.pop(0)
 
     async def play(self, ids, *outcomes):
-        """Record a notice for each letter, and return the letters that are sent."""
+        """Queues one notice per character of `ids`, runs the outbox, and returns the ids that it sent."""
         self.script, self.sent = [*outcomes], []
         for each in ids:
             self.state.record(Notice(each, "firing", each, "", f"time {each}"))

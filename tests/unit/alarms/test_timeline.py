@@ -1,4 +1,4 @@
-"""The order in which readings arrive does not matter."""
+"""Tests that an alarm's `Timeline` gives the same result whatever order the readings arrive in."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The machine's clock and its quality, and the timestamp that an event gets when the clock is not trusted."""
+"""Tests for the system clock, and for the timestamps that events get when that clock is not trusted."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def stamp(time_: EventTime, clock: FakeClock, last_us: int) -> int:
 
 
 class TestTrusted:
-    """Clock readings that are used unchanged."""
+    """Cases in which the wall clock is trusted, so that its reading becomes the event's timestamp."""
 
     @pytest.mark.parametrize("quality", ["ntp", "rtc"])
     @pytest.mark.parametrize("last_us", [0, LAST_US])
@@ -182,7 +182,10 @@ class TestNotTrusted:
         assert not event_time.trusted
 
     def test_the_order_does_not_follow_a_jump_ahead_of_synchronised_time(self) -> None:
-        """A jump of the clock may be corrected soon, but the time that orders events could never move back."""
+        """The timestamp that orders events ignores a sudden forward jump of the wall clock.
+
+        The jump may soon be corrected, but that timestamp can never decrease.
+        """
         clock, event_time = FakeClock(), EventTime()
         stamp(event_time, clock, 0)
         clock.advance(5000)
@@ -210,7 +213,8 @@ class TestNotTrusted:
         stamp(event_time, clock, 0)
         clock.quality = "unknown"
         clock.advance(10 * 3_600_000)
-        for last_us in (START_US, START_US + 400 * 24 * HOUR_US):  # another leader's clock was wrong
+        # The second value simulates an event from a former leader whose clock was far ahead.
+        for last_us in (START_US, START_US + 400 * 24 * HOUR_US):
             assert stamp(event_time, clock, last_us) == START_US + 10 * HOUR_US
 
 

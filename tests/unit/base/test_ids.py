@@ -1,4 +1,4 @@
-"""Event ids: strictly increasing UUIDv7 values, and the 16 bytes in which they are stored."""
+"""Tests that event ids are strictly increasing UUIDv7 values, and are stored as 16 bytes."""
 
 from __future__ import annotations
 

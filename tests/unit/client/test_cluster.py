@@ -300,7 +300,8 @@ async def test_the_outcome_is_unknown_and_lists_the_ids_if_no_node_responds(clie
         (problem(429, "too-busy"), OutcomeUnknown, "unknown"),
         (no_leader(), OutcomeUnknown, "unknown"),
         (problem(403, "forbidden"), ShoalError, "unknown"),
-        # The first attempt expects no stream (-1). It may be in flight, and would succeed after a delete.
+        # The retry gets a version conflict, but the outcome is still unknown. The first attempt may be in flight, and
+        # would succeed if the stream were deleted.
         (
             problem(409, "wrong-expected-version", stream_id="s", expected_version=-1, actual_version=4),
             WrongExpectedVersion,

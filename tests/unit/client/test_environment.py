@@ -1,4 +1,4 @@
-"""Like the command line, `connect` reads environment variables. If an address is given, they are ignored."""
+"""Tests that `connect` reads the `SHOAL_*` environment variables only when it is given no address."""
 
 from __future__ import annotations
 

@@ -36,7 +36,10 @@ def stored(stream_id):
 
 
 def storing(**problems):
-    """Store every append, except that a shared request gives `problems` to the streams with those names."""
+    """Return a fake handler that accepts appends.
+
+    In a request that combines several appends, each stream named in `problems` gets its given error instead.
+    """
 
     async def step(request):
         if request.url.name != SHARED:

@@ -20,7 +20,7 @@ from tests.support.fixtures.clients import Clients
 from tests.support.waiting import until
 
 CLOSE = b""
-"""As a part of a response, this closes the connection."""
+"""A marker in a scripted response that makes the fake server close the connection."""
 ONCE = RetryPolicy(attempts=1)
 
 
@@ -37,7 +37,10 @@ def stored(version: int) -> bytes:
 
 
 class RawNode:
-    """Responds to each POST with the next list of parts. An empty list leaves the request without a response."""
+    """A fake HTTP server. Each POST takes the next list from `script`, and sends its byte strings as the response.
+
+    An empty list leaves the request without a response.
+    """
 
     def __init__(self, script: list[list[bytes]]) -> None:
         self.script = script
@@ -72,7 +75,8 @@ async def raw_node(*script: list[bytes]) -> AsyncIterator[RawNode]:
 
 @pytest.fixture
 async def clients(monkeypatch):
-    monkeypatch.setattr(small_post, "IDLE_S", 3_600)  # so that idling does not explain a closed connection
+    # Disable the idle timeout, so that it cannot be what closes a connection.
+    monkeypatch.setattr(small_post, "IDLE_S", 3_600)
     made = Clients()
     yield made
     await made.close()

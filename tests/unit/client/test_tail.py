@@ -1,4 +1,4 @@
-"""A tail over HTTP resumes where its connection broke, without gaps or duplicates."""
+"""Tests that the client's live event feed resumes after a broken connection, without gaps or duplicates."""
 
 from __future__ import annotations
 

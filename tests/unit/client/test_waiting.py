@@ -1,4 +1,4 @@
-"""A waiting tail or pull does not block other calls. A call that was never sent reports "not-applied"."""
+"""Tests that a waiting tail or pull does not block other calls, and that an unsent call reports "not-applied"."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bootstrap: which node initiates it, which requests are granted or refused, and the status while a node waits."""
+"""Tests for cluster bootstrap: which node starts it, when other nodes agree, and the status meanwhile."""
 
 from __future__ import annotations
 
@@ -76,7 +76,8 @@ class TestClusterFormation:
         assert machine.ready() == []
         promise = machine.to_save
         assert promise is not None
-        machine.saved(Promise(MEMBERS))  # An equal promise does not count: it must be the same object.
+        # `saved` compares by identity, so it ignores this equal copy of the promise.
+        machine.saved(Promise(MEMBERS))
         assert machine.ready() == []
         machine.saved(promise)
         assert machine.ready() == [("b", AskGrant(MEMBERS)), ("c", AskGrant(MEMBERS))]
@@ -231,7 +232,7 @@ class TestBegin:
 
 
 class TestCounts:
-    """Too few nodes, too many nodes, and nodes of other clusters."""
+    """Tests for bootstrapping with too few nodes, too many nodes, or nodes of other clusters."""
 
     def test_more_nodes_than_expected_form_no_cluster_and_report_why(self) -> None:
         fleet = BootstrapNetwork("a", "b", "c", "d", expect=3)

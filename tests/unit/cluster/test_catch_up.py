@@ -1,4 +1,4 @@
-"""Sending and receiving a copy of the databases: after a failure, the node retries or reports it and stops."""
+"""Tests that a node whose transfer of a database copy fails either retries, or reports the error and stops."""
 
 from __future__ import annotations
 

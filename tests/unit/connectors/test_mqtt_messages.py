@@ -1,4 +1,4 @@
-"""From the bytes of a broker to events, without a network."""
+"""Tests for parsing MQTT packets and converting their messages to events, without a network."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The driver orders writes and sends so that every acknowledgement is durable. Each test covers one rule."""
+"""Tests that the Raft driver orders disk writes and messages so that it acknowledges only durable data."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def append(term: int, prev: tuple[int, int], *entries: tuple[int, int], commit: 
 
 
 async def test_acknowledgements_and_votes_are_sent_only_after_the_write() -> None:
-    """Ready, step 3: an acknowledgement or a vote follows the write that it confirms (paper, figure 2)."""
+    """An acknowledgement or a vote is sent only after it is written to disk (paper, figure 2)."""
     for message in (append(4, (1, 1), (2, 4)), AskVote(4, 9, 9, incarnation("B"))):
         node = FakeNode("B")
         await node.receive("A", message)
@@ -116,7 +116,7 @@ async def test_acknowledgements_and_votes_are_sent_only_after_the_write() -> Non
 
 
 async def test_term_and_vote_are_written_before_the_entries_of_the_batch() -> None:
-    """Paper, figure 2: one batch writes the hard state first and then the entries."""
+    """The term and vote must reach the disk before the entries of the same batch (Raft paper, figure 2)."""
     node = FakeNode("B")
     await node.receive("A", append(4, (1, 1), (2, 4)))
     node.disk()
@@ -127,7 +127,7 @@ async def test_term_and_vote_are_written_before_the_entries_of_the_batch() -> No
 
 
 async def test_entries_are_sent_while_the_leader_writes_them() -> None:
-    """Ready, step 1 (thesis 10.2.1): replication does not wait for the leader's disk."""
+    """The leader replicates entries without waiting for its own disk write (Raft thesis 10.2.1)."""
     node = FakeNode()
     await node.acknowledge(await node.lead())
     node.actions.clear()
@@ -137,7 +137,7 @@ async def test_entries_are_sent_while_the_leader_writes_them() -> None:
 
 
 async def test_a_proposal_completes_when_it_is_committed_and_locally_durable() -> None:
-    """Consensus.propose: neither the leader's disk alone nor the followers alone are enough."""
+    """A proposal completes only when it is both committed by a quorum and durable on the leader's own disk."""
     node = FakeNode()
     await node.acknowledge(await node.lead())
     node.actions.clear()
@@ -176,7 +176,7 @@ async def test_committed_entries_are_delivered_in_log_order() -> None:
 
 
 async def test_no_proposal_is_accepted_before_earlier_commits_are_delivered() -> None:
-    """Such a proposal would be evaluated ahead of the committed entries, and the nodes would diverge."""
+    """A proposal accepted too early would be applied before the committed entries, and nodes would diverge."""
     node = FakeNode(terms=[3, 3])
     index = await node.lead()
     held = Appended(node.driver.term, index, 0, 1_000, incarnation=incarnation("B"))
@@ -238,7 +238,10 @@ async def test_a_write_to_a_full_disk_is_retried_and_not_acknowledged(
 async def test_a_write_is_not_retried_while_the_node_becomes_the_sole_voter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Becoming the sole voter writes new entries. A retry would then write older entries at the same indexes."""
+    """Becoming the sole voter writes new log entries.
+
+    Retrying a failed journal write would put old ones at their indexes.
+    """
     later: list[Callable[[], None]] = []
     node = FakeNode("B")
     node.error = DiskFull("no room")
@@ -304,7 +307,7 @@ async def test_a_cancelled_read_does_not_affect_the_others_in_its_batch() -> Non
 
 
 async def test_no_read_waits_for_a_driver_that_has_stopped() -> None:
-    """This covers reads requested earlier, in the same loop iteration, and after the stop."""
+    """A read fails with NoLeader whether it was requested well before, just before or after the stop."""
     node = FakeNode()
     await node.acknowledge(await node.lead())
     reads = [asyncio.ensure_future(node.driver.read_index(confirmed=True))]

@@ -87,7 +87,7 @@ class VirtualTime:
 
 
 async def settle() -> None:
-    """Let every task run until it waits for time or for a test."""
+    """Let every task run until it is waiting for the clock or for the test's next step."""
     for _ in range(30):
         await asyncio.sleep(0)
 
@@ -137,7 +137,7 @@ class MemoryStream:
             raise EventIdReused(stream_id, str(known[0]))
 
     def numbers(self) -> list[int]:
-        """The sequence numbers of the stored events, which count in order of creation."""
+        """The sequence numbers of the stored events. Events are numbered in the order in which they were created."""
         return [int(str(event.event_id)) for event in self.events]
 
 
@@ -302,7 +302,7 @@ async def test_a_full_buffer_drops_the_oldest_readings_and_reports_how_many() ->
         stream.failures.clear()
         await harness.time.advance(20_000)
         numbers = harness.stream.numbers()
-        assert numbers[0] == 0  # readings are never dropped from a batch that was already sent
+        assert numbers[0] == 0  # the first reading was already in flight, so it is not dropped
         assert numbers == sorted(set(numbers))
         missing = numbers[-1] + 1 - len(numbers)
         reported = [event.data.get("measurements_dropped", {"$sum": 0})["$sum"] for event in stream.events]
@@ -343,7 +343,8 @@ def test_an_event_has_gauges_as_they_are_and_counters_as_sums() -> None:
     assert data["memory_used_percent"] == 75.0
     assert data["disks"] == {"/": {"total_bytes": 220, "used_bytes": 50, "used_percent": 25.0}}
     assert data["network_received_bytes"] == {"$sum": 25}
-    assert data["disk_written_bytes"] == {"$sum": 0}  # The counter was reset, so it has not grown.
+    # The counter fell, which means a reset, so its increase is reported as 0.
+    assert data["disk_written_bytes"] == {"$sum": 0}
 
 
 async def test_this_machine_has_readings() -> None:

@@ -1,4 +1,4 @@
-"""Packing, uploading and unpacking programs, and following their logs."""
+"""Tests for installing a user's program on a board: packing, uploading, unpacking, and following its log."""
 
 from contextlib import suppress
 from hashlib import sha256

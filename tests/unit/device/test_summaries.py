@@ -22,7 +22,7 @@ STREAM, MINUTES = "board-n1", "board-n1-minutes"
 
 
 def reading(second: int, **more: Any) -> NewEvent:
-    """The event that the agent stores at that second."""
+    """Build the reading that the board agent would store `second` seconds after the start."""
     data = {
         "measured_epoch_us": START_US + second * 1_000_000,
         "measurements": {"$sum": 1},
@@ -42,7 +42,7 @@ async def store(tmp_path: Path) -> AsyncIterator[Store]:
 
 
 class Asleep(Exception):
-    """Raised by the fake `sleep` to end `run` where it would wait for the next poll."""
+    """Raised by the fake `sleep`, so that `Summaries.run` ends instead of waiting for the next poll."""
 
 
 def summaries_of(store: Store, reports: list[str] | None = None) -> Summaries:
@@ -94,7 +94,7 @@ def test_invalid_values_are_skipped(temperatures: object) -> None:
 
 async def test_each_minute_is_summarised_when_the_next_begins(store: Store) -> None:
     summaries = summaries_of(store)
-    assert await summaries.poll()  # True requests another poll soon, because the first reading is due.
+    assert await summaries.poll()  # True means "poll again soon": no reading has arrived yet.
     with pytest.raises(StreamNotFound):
         await minutes(store)
     await store.streams.append(STREAM, -2, [NewEvent("board_agent_started", {}), *map(reading, range(150))])
@@ -174,7 +174,7 @@ async def test_a_lost_response_causes_no_duplicate_summary(
         patched.setattr(store, "streams", _LosingResponses(store))
         with pytest.raises(Asleep):
             await summaries.run()
-    assert reports == []  # The monitor already logs that the store does not respond.
+    assert reports == []  # No report is needed: the board monitor logs store outages.
     await poll_until_idle(summaries)
     assert [event.data["through_version"] for event in await minutes(store)] == [59, 119]
 

@@ -1,4 +1,4 @@
-"""Records and the boot environment are read back as written, and damage is detected."""
+"""Tests that a card's settings records and boot environment round-trip, and that damage is detected."""
 
 from __future__ import annotations
 

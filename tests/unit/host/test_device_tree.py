@@ -1,4 +1,4 @@
-"""Flattened device trees, and the option that changes them."""
+"""Tests for reading, writing and editing flattened device trees (`.dtb` files)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ages, relative times and shifts accept the same durations."""
+"""Tests that a duration such as `1h30m` means the same in every kind of command-line argument."""
 
 from __future__ import annotations
 

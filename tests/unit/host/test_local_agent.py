@@ -1,4 +1,4 @@
-"""The agent of `shoal up` gets its retention policy on a node with tokens, and keeps its narrow token."""
+"""Tests that the agent of `shoal up` gets its retention policy, although its token has limited permissions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The processes of `shoal up --nodes N`, run here as standalone nodes, and their ports and directories."""
+"""Tests for how `shoal up --nodes N` starts node processes and assigns their ports and directories."""
 
 from __future__ import annotations
 

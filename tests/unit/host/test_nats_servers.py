@@ -18,7 +18,7 @@ from tests.support.servers.nats import nats_servers
 
 @pytest.fixture
 def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Search for the server only in the folders `path` and `venv` of the test's directory."""
+    """Restrict the search for the NATS server program to two folders in `tmp_path`."""
     monkeypatch.setenv("PATH", str(tmp_path / "path"))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "venv" / "python"))
     find_server.cache_clear()

@@ -1,4 +1,4 @@
-"""An update does not turn off an interface of the pin header in silence."""
+"""Tests that a firmware update never silently disables a hardware interface on the board's GPIO header."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `shoal ota` does about the user's program: warnings about compiled packages, and --ignore-app."""
+"""Tests how `shoal ota` treats the user's program: warnings about compiled packages, and --ignore-app."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_nothing_is_said_if_no_package_is_affected(status, capsys) -> None:
 
 
 class FakeDevice:
-    """A board whose trial takes five polls."""
+    """A fake board that reports its new firmware as still on trial until the fifth status poll."""
 
     def __init__(self, *, app_required: bool) -> None:
         self.requests, self.polls, self.app_required = [], 0, app_required

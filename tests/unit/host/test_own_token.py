@@ -1,4 +1,4 @@
-"""The token of `shoal up` is created only if the node requires one, has few rights, and is revoked after use."""
+"""Tests the access token that `shoal up` creates for itself: only when needed, with few rights, and revoked later."""
 
 from __future__ import annotations
 

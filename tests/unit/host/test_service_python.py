@@ -17,7 +17,10 @@ from shoal_host.terminal.exits import Failure
 
 @pytest.fixture
 def top(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A directory that all users can read, unlike `tmp_path`. Only its `home` is hidden from services."""
+    """A directory that all users can read, unlike `tmp_path`.
+
+    Its `home` subdirectory counts as hidden from services.
+    """
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         monkeypatch.setattr(service_python, "_HIDDEN", (f"{name}/home",))
         yield Path(name)

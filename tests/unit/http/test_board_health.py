@@ -1,4 +1,4 @@
-"""The figures of a board's disk follow the definition of `df`."""
+"""Tests that a board's disk usage is calculated in the same way as by `df`."""
 
 from __future__ import annotations
 

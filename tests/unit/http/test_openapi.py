@@ -97,7 +97,7 @@ def test_limits_are_those_of_the_configuration() -> None:
 
 
 def test_pull_and_replay_limits_follow_the_configuration() -> None:
-    """A pull defaults to the page size. A replay has no default limit, and replays all events."""
+    """A pull's default count is the configured page size. A replay of parked events has no default limit."""
     document = json.loads(openapi.document(ROUTES, Limits(page_events=77)))
     count = document["components"]["schemas"]["SentPull"]["properties"]["count"]
     assert count["default"] == 77  # a larger count is accepted, but the page is capped

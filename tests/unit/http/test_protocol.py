@@ -1,4 +1,4 @@
-"""The parts of HTTP that need no socket: problems, parameters, media types, routes and health levels."""
+"""Tests for HTTP code that needs no socket, such as error documents, query parameters and routing."""
 
 from __future__ import annotations
 

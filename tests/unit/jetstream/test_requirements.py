@@ -36,7 +36,7 @@ def test_later_versions_are_accepted(version: str) -> None:
         (ANONYMOUS, "127.0.0.1", {"host": "0.0.0.0"}, "nats.allow_anonymous"),
         (ANONYMOUS, "a", {"host": "127.0.0.1"}, "nats.allow_anonymous"),  # through a proxy
         (ANONYMOUS, "a", {"tls_required": True}, "nats.allow_anonymous"),
-        (KEY, "a", {}, "nats.allow_anonymous"),  # the server ignores the key
+        (KEY, "a", {}, "nats.allow_anonymous"),  # the server requires no login, so the key is unused
         (ANONYMOUS, "a", {"auth_required": True}, "nats.credentials_file"),  # only a system account
         (KEY, "a", {"auth_required": True}, None),
         (PASSWORD, "a", {"auth_required": True}, None),

@@ -1,4 +1,4 @@
-"""Tunnels deliver bytes in order or break, and never hold more than their window for a slow reader."""
+"""Tests that a tunnel either delivers bytes in order or breaks, and that it limits its buffering."""
 
 from __future__ import annotations
 

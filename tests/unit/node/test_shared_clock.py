@@ -45,7 +45,7 @@ class Nodes:
             machine.advance(ms)
 
     def restart(self, name: str, epoch_us: int = 0) -> None:
-        """Restart a node, which loses both the machine's time and the state of the process."""
+        """Restart a node. Its wall clock is reset, and its in-memory state is lost."""
         self.machines[name] = FakeClock(epoch_us, "unknown")
         self.clocks[name] = SharedClock(self.machines[name], name)
 
@@ -86,7 +86,8 @@ def test_the_time_source_stays_the_same_while_the_others_agree() -> None:
     taken: list[KnownTime] = []
     nodes.clocks["d"].on_new = taken.append
     for second in range(30):
-        for number, name in enumerate("abc"):  # Each clock is the median in turn.
+        # Rotate the offsets, so that the median clock changes every second.
+        for number, name in enumerate("abc"):
             error_us = 3_000 * ((second + number) % 3)
             nodes.machines[name].set_wall(START_US + second * 1_000_000 + error_us)
         nodes.run_s(1)
@@ -155,7 +156,7 @@ def test_forwarded_time_ages_after_the_synchronised_node_is_gone() -> None:
     nodes.up.remove("a")
     nodes.run_s(10 * LIVE_MS // 1000)
     assert all(nodes.clocks[name].time_message().age_s * 1000 > LIVE_MS for name in "bcd")
-    nodes.clocks["d"].set_time(START_US + DAY_US)  # A time that is set now takes precedence.
+    nodes.clocks["d"].set_time(START_US + DAY_US)  # A newly set time overrides the old shared time.
     nodes.run_s(5)
     assert nodes.error_us("b", START_US + DAY_US + 5_000_000) < NEAR_US
 

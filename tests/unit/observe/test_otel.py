@@ -104,7 +104,7 @@ def test_every_declared_event_can_be_exported(collected: Collected) -> None:
         telemetry.emit(
             event, dict.fromkeys(declared.measurements, 1), dict.fromkeys(declared.metadata, ("x",))
         )
-    assert "test-otel" in telemetry._ids()  # a handler that fails is detached
+    assert "test-otel" in telemetry._ids()  # the handler would have been detached if it had failed
     starts = [event for event in telemetry.EVENTS if event[-1] == "start"]
     assert len(collected.exporter.get_finished_spans()) == len(telemetry.EVENTS) - len(starts)
 

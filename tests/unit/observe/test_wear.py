@@ -1,4 +1,4 @@
-"""The wear of the disk is extrapolated from what a node writes after its start."""
+"""Tests that disk wear is estimated from the bytes that a node writes once it has finished starting."""
 
 from __future__ import annotations
 

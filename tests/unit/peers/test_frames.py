@@ -1,4 +1,4 @@
-"""A value that is too large for one frame continues in the next, but only after the handshake."""
+"""Tests that a large value is split across frames, and that this is allowed only after the handshake."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The files with peer addresses and boot counts, and discovery through Kubernetes DNS."""
+"""Tests for the files that store peer addresses and boot counts, and for discovery through Kubernetes DNS."""
 
 from __future__ import annotations
 
@@ -93,7 +93,8 @@ class TestMemory:
         assert peers.receive(Beacon("reef", "a", (), 4, 99), 0) is None
         assert peers.boot_of("a") == 5
         assert peers.receive(Beacon("reef", "a", (), 5, 1), 0) is not None
-        assert peers.receive(Beacon("reef", "a", (), 6, 1), 0) is None  # Accepted, but the peer is not new.
+        # The beacon is accepted. The result is None because the peer is already known.
+        assert peers.receive(Beacon("reef", "a", (), 6, 1), 0) is None
         assert (peers.boot_of("a"), peers.boot_of("b")) == (6, 0)
 
 

@@ -1,4 +1,4 @@
-"""Durability before acknowledgement, stalled disks, and election timeouts. Each test covers one rule."""
+"""Tests for how Raft handles slow or stalled disks: when it acknowledges, and which election timeout it uses."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ def test_entries_replaced_while_they_were_written_do_not_become_durable() -> Non
 
 
 def test_entries_that_replace_durable_ones_need_their_own_write() -> None:
-    """Paper, figure 2: the index was durable before, but the disk still holds the replaced entry."""
+    """A log index that was already durable must be synced again after its entry is replaced.
+
+    Until then, the disk still holds the old entry. See figure 2 of the Raft paper.
+    """
     cluster = Cluster(logs={"A": [3], "B": [2, 2]}, terms={"B": 3})
     cluster.slow.add("B")
     cluster.inject("B", "A", Append(3, 1, 1, cluster.boards["A"].journal.entries[1:], 2, 0, 1_000))
@@ -67,7 +70,10 @@ def test_a_leader_sends_entries_while_it_writes_them_and_counts_itself_after() -
 
 
 def test_followers_may_commit_before_the_leaders_write_completes() -> None:
-    """Thesis 10.2.1: an entry commits without the leader's disk, but the leader applies it after its write."""
+    """Raft thesis 10.2.1: an entry can commit before the leader has written it to disk.
+
+    The leader still applies the entry only after its own write completes.
+    """
     cluster = led_by_a()
     cluster.slow.add("A")
     index = cluster.propose("A")
@@ -139,7 +145,7 @@ def test_a_leader_whose_disk_hangs_transfers_leadership() -> None:
 
 
 def test_a_leader_whose_disk_hangs_and_who_has_no_successor_steps_down() -> None:
-    """The leader steps down once, and does not retry in a loop until the disk recovers."""
+    """The leader steps down. It must not keep retrying a leadership transfer while its disk hangs."""
     cluster = led_by_a("ABW", members=configuration("AB", witnesses="W"))
     cluster.cut("B")
     cluster.run(900)
@@ -156,7 +162,7 @@ def test_a_leader_whose_disk_hangs_and_who_has_no_successor_steps_down() -> None
 
 
 def test_a_leader_whose_disk_hangs_and_whose_successor_does_not_take_over_steps_down() -> None:
-    """A transfer times out (thesis 3.10). The disk still hangs, so the leader cannot resume."""
+    """The leadership transfer times out (Raft thesis 3.10), but the leader cannot resume with a hung disk."""
     cluster = led_by_a()
     cluster.slow.add("A")
     cluster.propose("A")
@@ -171,7 +177,7 @@ def test_a_leader_whose_disk_hangs_and_whose_successor_does_not_take_over_steps_
 
 
 def test_a_sole_voter_waits_for_its_disk() -> None:
-    """No other member could lead. The node must not busy-wait for the disk."""
+    """A sole voter with a slow disk stays leader, because no other member could lead. It must not busy-wait."""
     cluster = led_by_a("A", members=configuration("A"))
     cluster.slow.add("A")
     index = cluster.propose("A")

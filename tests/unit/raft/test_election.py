@@ -61,7 +61,7 @@ def test_a_member_with_an_active_leader_ignores_a_candidates_term() -> None:
 
 
 def test_a_member_votes_after_a_timeout_without_a_leader() -> None:
-    """Leader stickiness ends with the minimum election timeout (thesis 4.2.3)."""
+    """A member ignores vote requests only for the minimum election timeout after a heartbeat (thesis 4.2.3)."""
     cluster = led_by_a()
     cluster.wait(cluster["B"].timeout_ms)
     cluster.inject("B", "C", vote_request("B", 7))
@@ -86,7 +86,7 @@ def test_a_leader_with_a_quorum_remains_the_leader() -> None:
 
 @pytest.mark.parametrize("pre", [True, False])
 def test_a_vote_counts_once_for_each_member(pre: bool) -> None:
-    """Paper 5.2: a majority of the servers, not of the messages."""
+    """Raft paper 5.2: a candidate needs votes from a majority of servers, so duplicate votes must not count."""
     cluster = Cluster("ABCDE")
     cluster.due("A")
     if not pre:
@@ -103,7 +103,7 @@ def test_a_vote_counts_once_for_each_member(pre: bool) -> None:
 
 
 def test_votes_that_do_not_count() -> None:
-    """Paper 5.2: refusals, votes of other terms, pre-votes, and votes of learners and non-members are ignored."""
+    """Raft paper 5.2: a candidate ignores refusals, pre-votes, votes of other terms and votes of non-voters."""
     cluster = Cluster("ABCD", configuration("ABC", "D"))
     cluster.due("A")
     cluster.inject("A", "B", Vote(3, granted=True, pre=True))
@@ -134,7 +134,7 @@ def test_votes_that_do_not_count() -> None:
 def test_only_a_candidate_with_an_up_to_date_log_gets_a_vote(
     index: int, term: int, granted: bool, pre: bool
 ) -> None:
-    """Paper 5.4.1: the later last term wins, then the longer log."""
+    """Paper 5.4.1: the log whose last entry has the higher term wins. With equal terms, the longer log wins."""
     cluster = Cluster(logs={"A": [1, 2, 3]})
     cluster.inject("A", "B", vote_request("A", 9, index, term, pre=pre))
     assert [vote.granted for vote in votes_from(cluster, "A")] == [granted]
@@ -155,7 +155,7 @@ def test_a_vote_is_sent_only_when_it_is_durable_and_survives_a_restart() -> None
     cluster.slow.add("A")
     cluster.inject("A", "B", vote_request("A", 2))
     assert cluster.waiting(Vote) == []
-    cluster.restart("A")  # The vote is lost in the power cut, but it was never sent.
+    cluster.restart("A")  # The restart loses the unsaved vote, which is safe because it was never sent.
     cluster.inject("A", "C", vote_request("A", 2))
     cluster.persist("A")
     assert votes_from(cluster, "A") == [Vote(2, granted=True)]
@@ -188,7 +188,7 @@ def test_a_leader_that_steps_down_remembers_its_vote() -> None:
 
 
 def test_a_term_is_sent_only_when_it_is_durable() -> None:
-    """Paper, figure 2, for the term in an acknowledgement."""
+    """Raft paper, figure 2: a node must persist a new term before it sends that term in an acknowledgement."""
     cluster = Cluster()
     cluster.slow.add("B")
     cluster.inject("B", "A", Append(4, 1, 1, [], 1, 0, 1_000))
@@ -198,7 +198,7 @@ def test_a_term_is_sent_only_when_it_is_durable() -> None:
 
 
 def test_a_candidate_asks_for_votes_only_when_its_own_is_durable() -> None:
-    """Paper, figure 2: otherwise it could restart, lose its vote, and vote again in the same term."""
+    """Otherwise a candidate could restart, forget its own vote, and vote again in that term (Raft figure 2)."""
     cluster = Cluster()
     cluster.slow.add("A")
     cluster.due("A")
@@ -210,7 +210,7 @@ def test_a_candidate_asks_for_votes_only_when_its_own_is_durable() -> None:
 
 
 def test_a_candidate_counts_its_own_vote_only_when_it_is_durable() -> None:
-    """Paper, figure 2: this holds both in a cluster of three and for a sole voter."""
+    """Raft paper, figure 2. The test covers both a cluster of three and a sole voter."""
     cluster = Cluster()
     cluster.slow.add("A")
     cluster.due("A")
@@ -241,7 +241,7 @@ def test_a_candidate_with_all_other_votes_waits_until_its_own_is_durable() -> No
 
 
 def test_the_write_of_an_older_term_does_not_make_the_own_vote_durable() -> None:
-    """Paper, figure 2: a write was in flight when the campaign began."""
+    """Paper, figure 2: a candidate's vote for itself counts only once it is on disk for the current term."""
     cluster = Cluster()
     cluster.slow.add("A")
     cluster.inject("A", "B", vote_request("A", 2, 0, 0))
@@ -320,7 +320,7 @@ def test_a_new_incarnation_has_no_vote() -> None:
 
 
 def test_a_new_incarnation_confirms_nothing() -> None:
-    """The wiped member has lost its term, so it must not help a deposed leader to commit."""
+    """A member whose disk was wiped has forgotten its term, so its acks must not help a deposed leader to commit."""
     cluster = led_by_a()
     cluster.cut("C")
     cluster.start_empty("B", generation=2)

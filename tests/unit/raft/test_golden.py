@@ -26,7 +26,7 @@ def election_of_three() -> Cluster:
 
 
 def append() -> Cluster:
-    """A command: sent while the leader's own disk writes, committed by a quorum, told with what comes next."""
+    """Replicate one command. The leader sends it to the followers before its own disk write has finished."""
     cluster = fresh(led_by_a())
     cluster.slow.add("A")
     cluster.propose("A")
@@ -38,7 +38,7 @@ def append() -> Cluster:
 
 
 def leader_dies() -> Cluster:
-    """The others wait for a timeout, elect one of them, and the old leader follows when it is back."""
+    """The leader crashes, and the followers elect a new one. The old leader restarts as a follower."""
     cluster = fresh(led_by_a())
     cluster.propose("A")
     cluster.deliver()
@@ -67,7 +67,10 @@ def divergent_log() -> Cluster:
 
 
 def figure_8() -> Cluster:
-    """Paper 5.4.2: a majority holds 2/2, A does not commit it in term 4, and E replaces it in term 5."""
+    """Play figure 8 of the Raft paper (5.4.2): an entry that is stored on a majority is overwritten.
+
+    The entry has index 2 and term 2. Leader A does not commit it in term 4, and leader E replaces it in term 5.
+    """
     cluster = Cluster("ABCDE", logs={"A": [2], "B": [2], "C": [2], "E": [3]}, terms=dict.fromkeys("ABCDE", 3))
     cluster.due("A")
     cluster.deliver(rounds=4)
@@ -87,7 +90,7 @@ def figure_8() -> Cluster:
 
 
 def one_becomes_three() -> Cluster:
-    """Each new board learns first, and then votes."""
+    """Grow a cluster from one node to three. Each new node joins as a learner, and is then promoted to voter."""
     cluster = Cluster("A")
     cluster.elect("A")
     fresh(cluster)
@@ -103,7 +106,7 @@ def one_becomes_three() -> Cluster:
 
 
 def transfer() -> Cluster:
-    """The target is brought up to date, told, and elected though all hear the leader."""
+    """Leader A brings B up to date and tells it to campaign. B wins, although all nodes still hear from A."""
     cluster = fresh(led_by_a())
     cluster.propose("A")
     late = cluster.take(Append, to="B")
@@ -117,12 +120,12 @@ def transfer() -> Cluster:
 
 
 def read_through_a_follower() -> Cluster:
-    """Leader and asker are a quorum: that B still asks A confirms it, and A names the index at once."""
+    """Follower B asks leader A for a read index. A and B already form a quorum, so A responds at once."""
     return reads_of_b("ABC")
 
 
 def read_through_a_follower_of_five() -> Cluster:
-    """The leader has itself confirmed by a quorum, and names the index."""
+    """The leader confirms its leadership with a quorum, then sends the read index to the follower."""
     return reads_of_b("ABCDE")
 
 

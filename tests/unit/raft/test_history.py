@@ -1,4 +1,4 @@
-"""A restored cluster starts a new history (timeline), identified by a random mark. Stores derive ids from it."""
+"""Tests that restoring a cluster gives every store a new history id, which identifies the new timeline."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Membership changes, one voter at a time (thesis 4.1 and 4.2, and the fix of 2015). Each test covers one rule."""
+"""Tests for membership changes of one voter at a time (Raft thesis 4.1 and 4.2, with its 2015 bug fix)."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_removed_member_counts_no_longer_and_gets_nothing() -> None:
 
 
 def test_a_configuration_that_is_truncated_counts_no_longer() -> None:
-    """Thesis 4.1: the previous configuration is in force again, also after a restart."""
+    """After truncation, the previous configuration applies again, even after a restart (Raft thesis, 4.1)."""
     cluster = led_by_a()
     cluster.cut("A")
     cluster.change("A", configuration("ABCD"))
@@ -92,7 +92,7 @@ def test_one_change_at_a_time() -> None:
 
 
 def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
-    """The fix of 2015 to thesis 4.1: otherwise two leaders could commit conflicting changes."""
+    """Otherwise two leaders could commit conflicting changes (the 2015 correction to Raft thesis 4.1)."""
     cluster = led_by_a("ABCD")
     cluster.cut("A")
     cluster.change("A", configuration("ABCDE"))  # Only A has this entry, and A loses leadership.
@@ -101,7 +101,7 @@ def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
     cluster.deliver(rounds=4)
     assert cluster["B"].role == "leader"
     with pytest.raises(ChangeRefused, match="just elected"):
-        # {B, C} could commit this while {A, D, E} commit A's change.
+        # If this were allowed, the quorum {B, C} could commit it while the quorum {A, D, E} commits A's change.
         cluster.change("B", configuration("BCD"))
     cluster.deliver()
     assert cluster.change("B", configuration("BCD")) > 0
@@ -142,7 +142,10 @@ def test_reads_of_a_removed_leader_fail() -> None:
 
 
 def test_a_learner_that_was_promoted_without_knowing_it_votes() -> None:
-    """Thesis 4.2.1: a server votes regardless of its own configuration, or A and C could never elect a leader."""
+    """Node C must vote although it still believes that it is a learner (Raft thesis, 4.2.1).
+
+    Otherwise A and C could never elect a leader after B crashes.
+    """
     cluster = led_by_a("ABC", members=configuration("AB", "C"))
     cluster.change("A", configuration("ABC"))
     cluster.take(Append, to="C")
@@ -180,7 +183,7 @@ def test_only_a_leader_changes_members() -> None:
 
 
 def test_a_wiped_node_rejoins_as_a_learner_after_it_was_removed() -> None:
-    """The leader must discard the replication progress of the previous incarnation."""
+    """The leader must forget how much of the log the node had before its data was erased."""
     cluster = led_by_a("ABCD", members=configuration("ABC", "D"))
     cluster.crash("D")
     before = cluster["A"].configuration

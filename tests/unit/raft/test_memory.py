@@ -8,7 +8,10 @@ from tests.support.raft.cluster import Cluster, configuration, led_by_a, log_of
 
 
 def led_from_the_journal() -> Cluster:
-    """Returns a cluster in which B lacks entries that are only in A's journal. The test serves each fetch."""
+    """Returns a cluster in which B lacks entries that leader A has only on disk.
+
+    The test must answer A's disk reads.
+    """
     cluster = Cluster(logs={"A": [1] * 30, "B": [1] * 3, "C": [1] * 30})
     cluster.crash("A")
     cluster.boards["A"].applied = 31
@@ -19,7 +22,7 @@ def led_from_the_journal() -> Cluster:
 
 
 def test_entries_that_left_memory_come_from_the_journal() -> None:
-    """The journal holds the log, and the core requests the entries that it needs."""
+    """The Raft core asks the driver to fetch old entries from the journal when a follower needs them."""
     cluster = led_from_the_journal()
     assert cluster.boards["A"].fetches == [("B", 5)]
     cluster.propose("A")
@@ -45,7 +48,7 @@ def test_entries_fetched_for_another_index_or_another_log_are_not_sent() -> None
 
 
 def test_a_member_is_behind_when_the_journal_no_longer_has_its_entries() -> None:
-    """The leader sends Behind instead of repeating the fetch indefinitely."""
+    """If the entries are gone, the leader sends `Behind` rather than trying forever to read them from its journal."""
     cluster = led_from_the_journal()
     cluster["A"].fetched("B", [], cluster.now_ms)
     cluster.boards["A"].fetches.clear()

@@ -31,7 +31,7 @@ def test_an_earlier_acknowledgement_confirms_no_read() -> None:
 
 
 def test_reads_share_a_round_and_one_that_comes_later_waits_for_the_next() -> None:
-    """Thesis 6.4: one round serves a batch of reads, but a read cannot join a round that has begun."""
+    """Raft thesis 6.4: one round of heartbeats confirms a batch of reads. A later read waits for the next round."""
     cluster = led_by_a()
     cluster.read("A", 1)
     assert len(cluster.waiting(Append)) == 2
@@ -73,7 +73,7 @@ def test_a_follower_asks_the_leader() -> None:
 
 
 def test_a_read_response_commits_only_entries_known_to_match() -> None:
-    """Paper, figure 2, AppendEntries 5: later entries in the follower's log may come from another leader."""
+    """Paper, figure 2, AppendEntries step 5: the follower's unverified entries may be from another leader."""
     cluster = led_by_a()
     cluster.read("B", 1)
     [asked] = cluster.waiting(AskRead)
@@ -86,7 +86,7 @@ def test_a_read_response_commits_only_entries_known_to_match() -> None:
 
 
 def test_a_read_response_commits_no_entries_matched_with_an_old_leader() -> None:
-    """Paper 5.3: B holds entries from A, which the new leader C may lack."""
+    """Node B holds entries from the old leader A, which the new leader C may lack (Raft paper, 5.3)."""
     cluster = Cluster(logs={"A": [2], "B": [2, 2, 2], "C": [2]}, terms=dict.fromkeys("ABC", 2))
     cluster.inject("B", "A", Append(2, 4, 2, [], 1, 0, 1_000))
     cluster.inject("B", "C", AskVote(3, 9, 9, incarnation("B"), transfer=True))
@@ -110,7 +110,10 @@ def test_the_round_that_a_follower_caused_brings_it_the_commit_index() -> None:
 
 
 def test_a_read_request_confirms_the_leader_if_both_form_a_quorum() -> None:
-    """docs/design/raft.md: neither member had voted in a later term, so no other leader existed."""
+    """The leader and the requesting follower form a quorum, and neither has voted in a later term.
+
+    No newer leader can therefore exist. See docs/design/raft.md.
+    """
     cluster = led_by_a()
     cluster.cut("C")
     index = cluster["A"].log.commit
@@ -132,7 +135,7 @@ def test_a_read_request_does_not_confirm_the_leader_of_a_larger_cluster() -> Non
 
 
 def test_a_read_request_from_a_learner_confirms_nothing() -> None:
-    """Thesis 4.2.1: a learner has no vote, so it cannot prevent the election of another leader."""
+    """Raft thesis 4.2.1: a learner has no vote, so hearing from it does not prove that this node still leads."""
     cluster = led_by_a("ABCD", members=configuration("ABC", "D"))
     cluster.cut("B", "C")
     cluster.read("D", 7)
@@ -141,7 +144,7 @@ def test_a_read_request_from_a_learner_confirms_nothing() -> None:
 
 
 def test_a_read_request_from_a_wiped_member_confirms_nothing() -> None:
-    """The member may have voted in a later term and lost that vote."""
+    """A wiped member may have forgotten a vote in a later term, so it cannot confirm that A is still the leader."""
     cluster = led_by_a()
     for generation, responds in ((2, False), (1, True)):
         cluster.inject("A", "B", AskRead(2, 5, confirmed=True, incarnation=incarnation("B", generation)))
@@ -171,7 +174,10 @@ def test_a_new_leader_serves_no_follower_read_before_its_first_commit() -> None:
 
 
 def test_a_leader_cut_off_serves_no_read() -> None:
-    """Thesis 6.4: another member may be the leader by now. The read fails with -1 when A steps down."""
+    """Another member may be the leader by now (Raft thesis, 6.4).
+
+    When the isolated leader A steps down, its pending read fails with the index -1.
+    """
     cluster = led_by_a()
     cluster.cut("A")
     cluster.read("A", 7)
@@ -213,7 +219,7 @@ def test_learners_confirm_nothing() -> None:
 
 
 def test_a_read_that_trusts_the_leader_needs_no_round() -> None:
-    """With consistency `leader`, a read uses the leader's commit index at once, also through a follower."""
+    """A read with consistency `leader` needs no heartbeat round, even if a follower forwards it."""
     cluster = led_by_a()
     cluster.cut("C")
     cluster.read("A", 1, confirmed=False)
@@ -228,14 +234,14 @@ def test_a_read_that_trusts_the_leader_needs_no_round() -> None:
 
 
 def test_a_follower_refuses_a_read_request() -> None:
-    """The sender has stale information about the leader."""
+    """The request comes from a node that wrongly believes this follower to be the leader."""
     cluster = led_by_a()
     cluster.inject("B", "C", AskRead(2, 5, confirmed=True))
     assert cluster.waiting(ReadAt) == [ReadAt(2, 5, -1)]
 
 
 def test_a_read_request_of_an_old_term_gets_a_response() -> None:
-    """Paper 5.1: otherwise the sender would wait indefinitely."""
+    """Paper 5.1: a request with an old term needs a response, or its sender would wait indefinitely."""
     cluster = Cluster(terms={"A": 5})
     cluster.inject("A", "B", AskRead(4, 5, confirmed=True))
     assert cluster.waiting(ReadAt) == [ReadAt(5, 5, -1)]
@@ -274,7 +280,10 @@ def test_a_read_whose_request_is_lost_times_out() -> None:
 
 
 def test_a_learner_whose_leader_is_gone_fails_its_reads_too() -> None:
-    """A learner does not campaign, so no election would fail its reads."""
+    """A voter fails its pending reads when it starts an election.
+
+    A learner never starts one, but must fail them too.
+    """
     cluster = led_by_a("ABC", members=configuration("AB", "C"))
     cluster.crash("A")
     cluster.crash("B")
@@ -285,7 +294,10 @@ def test_a_learner_whose_leader_is_gone_fails_its_reads_too() -> None:
 
 
 def test_a_response_to_a_request_from_before_a_restart_is_ignored() -> None:
-    """Read ids restart with the process, and a response that was in flight carries an older commit index."""
+    """A restarted node reuses read ids.
+
+    It must not take the old commit index from a late response as its read index.
+    """
     cluster = led_by_a()
     cluster.read("B", 1)
     cluster.deliver(AskRead)
@@ -316,7 +328,7 @@ def test_a_response_counts_once_and_only_from_the_leader_that_was_asked() -> Non
 
 
 def test_a_round_completes_when_a_smaller_configuration_has_a_quorum() -> None:
-    """Thesis 4.1: the configuration in force counts, for reads as well."""
+    """Raft thesis 4.1: a read's quorum is counted in the latest configuration, as a write's quorum is."""
     cluster = led_by_a("AB")
     cluster.cut("B")
     cluster.read("A", 1)

@@ -28,7 +28,10 @@ def acks(cluster: Cluster, sender: str) -> list[Appended]:
 
 
 def test_duplicate_entries_do_not_truncate_the_log() -> None:
-    """Paper, figure 2, AppendEntries 3: only a conflict truncates, as later entries may be acknowledged."""
+    """Only a conflicting entry may truncate the log, because later entries may already be acknowledged.
+
+    See the Raft paper, figure 2, AppendEntries rule 3.
+    """
     cluster = Cluster(logs={"B": [2, 2, 2]})
     cluster.inject("B", "A", append(2, (1, 1), (2, 2)))
     cluster.inject("B", "A", append(2, (1, 1)))
@@ -37,7 +40,7 @@ def test_duplicate_entries_do_not_truncate_the_log() -> None:
 
 
 def test_an_entry_of_another_term_replaces_the_log_from_there_on() -> None:
-    """Paper, figure 2, AppendEntries 3 and 4; on disk as in memory."""
+    """Checks AppendEntries steps 3 and 4 in figure 2 of the Raft paper, both in memory and on disk."""
     cluster = Cluster(logs={"B": [2, 2, 2, 2]})
     cluster.inject("B", "A", append(3, (1, 1), (2, 2), (3, 3)))
     assert cluster.terms("B") == [1, 2, 3]
@@ -85,7 +88,7 @@ def test_a_follower_acknowledges_only_entries_known_to_match() -> None:
 
 
 def test_a_match_with_an_old_leader_does_not_count_for_a_new_one() -> None:
-    """Paper 5.3: log matching compares two logs, and the next leader has a different log."""
+    """A follower's match index must be reset for a new leader, whose log may differ (Raft paper, 5.3)."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
     cluster.inject("B", "A", append(2, (4, 2)))
     cluster.inject("B", "C", append(3, (2, 2)))
@@ -157,7 +160,7 @@ def test_figure_8_entries_of_an_old_term_are_not_committed_by_counting() -> None
 
 
 def test_a_quorum_commits_and_less_does_not() -> None:
-    """Paper 5.3, with an odd and an even number of voters."""
+    """Raft paper 5.3, tested with an odd and an even number of voters."""
     for names, needed in (("ABCDE", 2), ("ABCD", 2)):
         cluster = led_by_a(names)
         index = cluster.propose("A")
@@ -211,7 +214,7 @@ def test_a_stale_rejection_does_not_send_again_what_is_acknowledged() -> None:
 
 
 def test_a_stale_rejection_does_not_move_a_probe() -> None:
-    """Only the response to the probe in flight decides which index is probed next."""
+    """A stale rejection must not change the log index at which the leader next probes the follower."""
     cluster = Cluster(logs={"A": [1] * 6}, terms=dict.fromkeys("ABC", 2))
     cluster.due("A")
     cluster.deliver(rounds=4)
@@ -223,7 +226,7 @@ def test_a_stale_rejection_does_not_move_a_probe() -> None:
 
 
 def test_a_member_that_has_lost_entries_is_sent_them_again() -> None:
-    """An old copy of the member's card was restored so quickly that the leader has not changed."""
+    """The member's SD card was restored from an old copy, and the same leader is still in office."""
     cluster = Cluster()
     cluster.due("A")
     cluster.deliver(rounds=4)
@@ -240,7 +243,7 @@ def test_a_member_that_has_lost_entries_is_sent_them_again() -> None:
 
 
 def test_one_message_is_in_flight_until_the_logs_match() -> None:
-    """Probe, then replicate (etcd-raft's progress): a node that is down is not flooded with entries."""
+    """As in etcd-raft, the leader probes a follower first, so that a node that is down is not flooded with entries."""
     cluster = Cluster()
     cluster.due("A")
     cluster.deliver(rounds=4)
@@ -323,7 +326,7 @@ def test_a_conflict_is_skipped_by_terms_not_entry_by_entry(theirs: int) -> None:
 
 
 def test_a_heartbeat_that_overtakes_entries_causes_no_retransmission() -> None:
-    """Heartbeats use a separate connection, so they refer only to an index that the follower is known to have."""
+    """A heartbeat can overtake entries on its own connection, so it cites only an index that the follower has."""
     cluster = led_by_a()
     late = [cluster.propose("A"), *cluster.take(Append, to="B")][1:]
     cluster.due("A")
@@ -370,7 +373,7 @@ def test_lost_entries_are_sent_again_after_a_while() -> None:
 
 
 def test_a_member_behind_the_log_is_notified_and_gets_no_entries() -> None:
-    """Paper 7: the member needs a snapshot, because the entries were compacted."""
+    """Raft paper, section 7: a member needs a snapshot if the leader has compacted the entries that it lacks."""
     cluster = led_by_a(logs={name: [1] * 5 for name in "ABC"})
     cluster.cut("C")
     for _ in range(5):
@@ -389,7 +392,10 @@ def test_a_member_behind_the_log_is_notified_and_gets_no_entries() -> None:
 
 
 def test_a_long_log_that_diverged_before_the_leaders_first_entry_is_behind() -> None:
-    """Paper 7: the old leader needs a snapshot, as the last common entry was compacted (tests/evidence, R1 and R2)."""
+    """The old leader needs a snapshot, because the last entry that both logs share was compacted.
+
+    See section 7 of the Raft paper, and R1 and R2 in tests/evidence.
+    """
     cluster = led_by_a()
     cluster.cut("A")
     for _ in range(50):
@@ -406,7 +412,7 @@ def test_a_long_log_that_diverged_before_the_leaders_first_entry_is_behind() -> 
 
 
 def test_a_member_with_the_entry_before_the_leaders_log_needs_no_snapshot() -> None:
-    """Paper 5.3: two logs with the same entry match up to that entry, even if it is not locally committed."""
+    """Paper 5.3: if two logs share an entry, they match up to that entry, even if it is not committed yet."""
     cluster = Cluster(logs={"B": [2, 2, 2]}, terms={"B": 3})
     cluster.inject("B", "A", Behind(3, 4, 0, 1_000, 2))
     assert [(a.rejected, a.hint_index, a.hint_term) for a in acks(cluster, "B")] == [(4, 3, 2)]
@@ -417,7 +423,7 @@ def test_a_member_with_the_entry_before_the_leaders_log_needs_no_snapshot() -> N
 
 
 def test_replication_continues_after_a_snapshot_is_installed() -> None:
-    """Paper 7, and figure 13, rule 6. The member may or may not have entries after the snapshot."""
+    """Raft paper, section 7 and figure 13, rule 6. Runs with and without log entries after the snapshot."""
     for has in (0, 2):
         cluster = led_by_a(logs={name: [1] * 5 for name in "ABC"})
         cluster.cut("C")

@@ -47,7 +47,7 @@ def test_a_rebuilding_member_votes_and_transfers_leadership_if_elected() -> None
 
 
 def test_a_leader_serves_only_after_all_earlier_entries_are_delivered() -> None:
-    """The new leader's disk is slow, so its no-op commits before it can be applied. New commands must wait."""
+    """New commands must wait while a new leader with a slow disk has committed its no-op but not applied it."""
     cluster = led_by_a("ABC")
     cluster["A"].transfer("B", cluster.now_ms)
     cluster.work("A")

@@ -41,7 +41,7 @@ def test_timeout_now_is_sent_only_when_the_target_has_all_entries() -> None:
 
 
 def test_proposals_are_refused_during_a_transfer() -> None:
-    """Thesis 3.10, step 1: otherwise the target might never catch up."""
+    """Raft thesis 3.10, step 1: with new entries arriving, the intended next leader might never catch up."""
     cluster = led_by_a()
     transfer(cluster, "A", "B")
     assert not cluster["A"].serves
@@ -73,7 +73,7 @@ def test_a_transfer_is_aborted_if_the_target_does_not_take_over() -> None:
 
 
 def test_timeout_now_is_sent_once() -> None:
-    """Each further TimeoutNow would start another campaign."""
+    """The leader must not repeat TimeoutNow, because each one would start another election."""
     cluster = led_by_a()
     transfer(cluster, "A", "B")
     cluster.take(TimeoutNow)

@@ -1,4 +1,4 @@
-"""A certificate authority on disk, its rotation, and the renewal of node keys, including power cuts."""
+"""Tests for storing and rotating a certificate authority and for renewing node keys, also with power cuts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ OLD, NEW = make_ca("reef"), make_ca("reef")
 
 
 class TestBundle:
-    """`ca_pem` with more than one authority."""
+    """Tests for a `ca_pem` bundle that contains more than one certificate authority."""
 
     both = OLD.certificate + NEW.certificate
 
@@ -64,7 +64,7 @@ class TestBundle:
 
 
 class TestVouching:
-    """A statement signed with the authority's key."""
+    """Tests for statements that are signed with the certificate authority's key."""
 
     def test_a_signature_is_valid_only_for_its_statement_and_authority(self) -> None:
         signature = sign_statement(OLD, b"statement")
@@ -180,7 +180,7 @@ class TestRenewal:
     def test_power_may_be_cut_at_any_step(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, writes: int
     ) -> None:
-        """The node can start after each step (key, authorities, certificate, rename), with the old or the new key."""
+        """After a power cut at any step of certificate renewal, the node can load either its old key or its new key."""
         issue(OLD, "board", tmp_path)
         first = load_identity(tmp_path).key_hash
         left = [writes]

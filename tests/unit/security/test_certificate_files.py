@@ -1,4 +1,4 @@
-"""Certificate files saved by any system's editor are accepted, or refused with the cause."""
+"""Tests that certificate files saved by various editors are either accepted or refused with a reason."""
 
 from __future__ import annotations
 

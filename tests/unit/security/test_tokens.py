@@ -65,7 +65,7 @@ def test_each_role_includes_the_ones_before_it(own: str) -> None:
 
 
 def test_a_change_by_another_process_is_seen(tmp_path: Path) -> None:
-    """The server holds one TokenFile, `shoal tokens` another."""
+    """The two `TokenFile` objects stand for the server and the `shoal tokens` command."""
     server, cli = TokenFile(tmp_path), TokenFile(tmp_path)
     assert server.tokens() == ()
     text = cli.add("read")
@@ -120,7 +120,7 @@ def test_a_failed_write_leaves_the_old_file(tmp_path: Path) -> None:
     file = TokenFile(tmp_path)
     file.add("read")
     before = file.path.read_bytes()
-    (tmp_path / "tokens.json.new").mkdir()  # where the new content is written first
+    (tmp_path / "tokens.json.new").mkdir()  # a directory blocks the path of the temporary file
     with pytest.raises(ConfigError, match="not changed"):
         file.add("read")
     assert file.path.read_bytes() == before
@@ -146,7 +146,7 @@ def test_a_file_that_cannot_be_read_is_not_written_over(tmp_path: Path) -> None:
 
 
 def test_changes_at_the_same_time_lose_no_token(tmp_path: Path) -> None:
-    """Each thread opens the file itself, as each `shoal tokens` does."""
+    """Each thread opens the token file separately, like concurrent `shoal tokens` commands."""
     left = [TokenFile(tmp_path).add("read") for _ in range(8)]
 
     def change(number: int) -> str:

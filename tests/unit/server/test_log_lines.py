@@ -1,4 +1,4 @@
-"""A thread writes the log lines, and dropped lines are reported."""
+"""Tests that log lines are written by a background thread, and that any dropped lines are reported."""
 
 from __future__ import annotations
 

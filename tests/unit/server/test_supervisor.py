@@ -16,7 +16,7 @@ from shoal.testing.clock import FakeClock
 
 
 class Sleeper:
-    """A fake sleep that advances a clock and records each delay. Call number `limit` never returns."""
+    """A fake sleep that advances a clock and records each delay. The `limit`-th call blocks forever."""
 
     def __init__(self, clock: FakeClock, limit: int = 1000) -> None:
         self.clock, self.limit = clock, limit

@@ -32,7 +32,7 @@ from tests.support.fixtures.nodes import (
 
 @pytest.fixture(autouse=True)
 def blocking_is_fine(nothing_blocks_the_loop):
-    """These tests run each node in a single thread, so its I/O blocks the event loop."""
+    """Turns off the check for blocking I/O on the event loop, because these tests run nodes without worker threads."""
     nothing_blocks_the_loop.deactivate()
     yield
     nothing_blocks_the_loop.activate()

@@ -1,4 +1,4 @@
-"""Verification of a running node and of a data directory: what it counts, and how it locates problems."""
+"""Tests for verifying a running node or a data directory: the counts, and the problems that are reported."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ async def test_a_store_dropped_during_verification_is_not_reported_as_damaged(tm
 
 
 async def test_a_verification_concurrent_with_appends_and_deletes_finds_nothing(tmp_path, monkeypatch):
-    """Each slice is read from its own snapshot, so changes between slices must not be reported as damage."""
+    """Verification reads each batch of rows in a new SQLite snapshot. Changes between batches are not damage."""
     monkeypatch.setattr("shoal.storage.tables.verify_store.SLICE_ROWS", 7)
     monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 3)
     async with opened(small(tmp_path)) as node:

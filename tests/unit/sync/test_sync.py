@@ -137,7 +137,7 @@ def test_a_remote_store_raises_the_errors_of_the_async_client():
 
 
 class Endless:
-    """Streams whose calls never return. `waiting` is set once a call has started."""
+    """A fake `streams` API whose calls never return. `waiting` is set once a call has started."""
 
     def __init__(self) -> None:
         self.waiting = threading.Event()

@@ -1,4 +1,4 @@
-"""TLS client contexts, in handshakes with a server whose private CA does not follow RFC 5280 strictly."""
+"""Tests that TLS clients can connect to a server whose private CA does not strictly follow RFC 5280."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from shoal.system.tls import client_context
 
 
 def make_server(directory: Path) -> tuple[ssl.SSLContext, str]:
-    """Return a server and its CA. Their certificates have neither a key usage nor key identifiers."""
+    """Return a server's TLS context and its CA certificate. The certificates lack key usage and key identifiers."""
     ca_key, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 
     def certificate(name: str, public: ec.EllipticCurvePublicKey, extension: x509.ExtensionType) -> bytes:

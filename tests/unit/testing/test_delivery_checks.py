@@ -1,4 +1,4 @@
-"""The checker of subscription deliveries reports every violation, and nothing else."""
+"""Tests that the checker of subscription deliveries reports every violation, with no false positives."""
 
 from __future__ import annotations
 

@@ -219,7 +219,7 @@ def test_reads_are_monotonic() -> None:
 
 
 def test_reads_of_two_streams_agree_on_one_order() -> None:
-    """Once a read has seen position 2 in stream `t`, a later read of stream `s` must see position 1."""
+    """Positions are global: once a read has seen position 2 in stream `t`, a later read of `s` must see position 1."""
     unknown = [
         append(1, 0, None, ("a",), outcome="unknown", stream_id="s"),
         append(2, 0, None, ("b",), outcome="unknown", stream_id="t"),

@@ -1,4 +1,4 @@
-"""The checkers accept a correct store's histories, however slow its calls are, and reject corrupted histories."""
+"""Tests that the consistency checkers accept the histories of a correct store, and reject corrupted ones."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def lose(history, rng):
 
 
 def double(history, rng):
-    """An event is stored again at the end."""
+    """Corrupts the history by appending a duplicate of a random event."""
     twin = rng.choice(history.final)
     version = max(history.streams[twin.stream_id]) + 1
     again = replace(twin, version=version, position=len(history.final) + 1)
@@ -42,7 +42,7 @@ def alter(history, rng):
 
 
 def apply_refused(history, rng):
-    """An append that was reported as not applied is stored."""
+    """Corrupts the history by storing an event whose append was reported as not applied."""
     refused = rng.choice([op for op in history.appends if op.outcome == "not-applied"])
     event = refused.events[0]
     version = max(history.streams.get(event.stream_id, {-1: None})) + 1
@@ -51,7 +51,7 @@ def apply_refused(history, rng):
 
 
 def swap_places(history, rng):
-    """Two events that were acknowledged, one before the other, change places."""
+    """Swap the versions and positions of two acknowledged events of one stream."""
     one, other = rng.sample([op for op in history.appends if op.applied and len(op.events) == 1], 2)
     first, second = one.events[0], other.events[0]
     places = {
@@ -64,7 +64,7 @@ def swap_places(history, rng):
 
 
 def reordered_acks(history, rng):
-    """Makes an append begin only after an append at a higher position was acknowledged."""
+    """Corrupts the history, so that an append gets a lower position than one acknowledged before it began."""
     acked = [op for op in history.operations if op.kind == "append" and op.applied]
     one, other = sorted(rng.sample(acked, 2), key=lambda op: op.position)
     late = replace(one, invoked_us=other.completed_us + 1, completed_us=other.completed_us + 9)
@@ -91,7 +91,7 @@ def early_read(history, rng):
 
 
 def holed_read(history, rng):
-    """A read left an event out."""
+    """Corrupts the history by removing one event from the result of a read."""
     seen = rng.choice([op for op in history.operations if op.kind != "append" and len(op.events) > 1])
     gone = rng.randrange(len(seen.events) - 1)
     holed = replace(seen, events=seen.events[:gone] + seen.events[gone + 1 :])
@@ -99,7 +99,7 @@ def holed_read(history, rng):
 
 
 def unjustified_conflict(history, rng):
-    """A conflict reported a version that the stream never had during the call."""
+    """Corrupts the history so that a version conflict reports a version that the stream never had."""
     refused = rng.choice([op for op in history.operations if op.conflict])
     wrong = replace(refused, version=refused.version + 1_000)
     return History([wrong if op is refused else op for op in history.operations], history.final)
@@ -143,6 +143,6 @@ def test_damage_is_found(mutate, seed) -> None:
     history = TrueStore(rng).run(80)
     try:
         damaged = mutate(history, rng)
-    except (IndexError, ValueError):  # This run has no operation of that kind.
+    except (IndexError, ValueError):  # The generated history has no operation that `mutate` can damage.
         assume(False)
     assert check(damaged) != []

@@ -44,7 +44,7 @@ def final_images(disk: PowerCutDisk, count: int = 60) -> Iterator[Image]:
 
 
 def contents(disk: PowerCutDisk, name: str, count: int = 60) -> set[bytes | None]:
-    """The contents of a file in the images at the end of the log, with None for a missing file."""
+    """The set of contents that a file could have after a power cut now. None stands for a missing file."""
     found = set()
     for image in final_images(disk, count):
         path = image.path / name
@@ -53,7 +53,7 @@ def contents(disk: PowerCutDisk, name: str, count: int = 60) -> set[bytes | None
 
 
 def names(disk: PowerCutDisk) -> set[tuple[str, ...]]:
-    """The sets of file names in the images at the end of the log."""
+    """Each combination of file names that a power cut now could leave on the disk."""
     return {
         tuple(sorted(str(path.relative_to(image.path)) for path in image.path.rglob("*") if path.is_file()))
         for image in final_images(disk)
@@ -350,7 +350,7 @@ OPS = st.lists(
 def test_every_sector_found_is_one_that_was_there_since_the_last_sync(
     ops: list[tuple[str, int, int]], scratch: Path
 ) -> None:
-    """Compares the images with a simple model, which keeps each whole content since the last sync."""
+    """Checks the simulated disk after a power cut against a list of every file version since the last sync."""
     shutil.rmtree(scratch / "live", ignore_errors=True)
     disk = PowerCutDisk(scratch / "live")
     fd = settled_file(disk, "f", b"")
@@ -383,7 +383,10 @@ def test_every_sector_found_is_one_that_was_there_since_the_last_sync(
 
 
 def check_against(history: list[bytes], found: bytes, *, bytewise: bool) -> None:
-    """Check that the size and each sector (each byte, after a truncation) come from an earlier content."""
+    """Check that the size and each sector of `found` match some earlier version of the file in `history`.
+
+    With `bytewise`, compare single bytes instead of sectors.
+    """
     assert len(found) in {len(past) for past in history}
     step = 1 if bytewise else SECTOR
     padded = [past.ljust(len(found), b"\0") for past in history]
@@ -396,7 +399,7 @@ def check_against(history: list[bytes], found: bytes, *, bytewise: bool) -> None
 def test_no_single_fate_shows_every_fault(
     fate: fates.Fate, monkeypatch: pytest.MonkeyPatch, disk: PowerCutDisk
 ) -> None:
-    """A fate is what a power cut does to unsynced writes. No single fate produces every state of two sectors."""
+    """A fate is one way in which a power cut treats unsynced writes. No single fate produces every possible result."""
     monkeypatch.setattr("shoal.testing.power_cut_images.FATES", (fate,))
     fd = settled_file(disk, "f", A * 2)
     disk.files.write(fd, B * 2, 0)

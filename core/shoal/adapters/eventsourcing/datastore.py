@@ -29,7 +29,7 @@ class SettingsError(persistence.InfrastructureFactoryError, OSError):
 
 @contextmanager
 def _library_errors() -> Iterator[None]:
-    """Raise shoal's errors as the exceptions of the library, with the original as `__cause__`."""
+    """Convert shoal's errors to the `eventsourcing` library's exceptions, with the original as `__cause__`."""
     try:
         yield
     except (errors.WrongExpectedVersion, errors.ConditionFailed, errors.StreamTombstoned) as error:
@@ -99,7 +99,7 @@ class Datastore:
 
     @contextmanager
     def use(self) -> Iterator[sync.Store]:
-        """Provide the store, and raise its errors as the exceptions of the library."""
+        """Yield the store. Errors from shoal are re-raised as exceptions of the `eventsourcing` library."""
         if not self._release.alive:
             raise persistence.InterfaceError("the application is closed; construct it again")
         with _library_errors():
@@ -136,7 +136,8 @@ class Datastore:
     def subscribe(self, selection: EventFilter, after: int | None) -> sync.Tail:
         """Start to follow the selected events after position `after`. Pass the result to `receive`."""
         sent, selects = _split(selection)
-        # Unlike a read, a tail always accepts a stream pattern. The node then sends no events of other applications.
+        # Restore the stream pattern that `_split` may have removed: unlike a read, `tail` always accepts one. The node
+        # then sends only this application's events.
         sent = replace(sent, stream_pattern=selection.stream_pattern)
         with self.use() as store:
             tail = store.streams.tail(sent, max(after or 0, 0))

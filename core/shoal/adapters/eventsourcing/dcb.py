@@ -1,4 +1,4 @@
-"""The library's recorder for dynamic consistency boundaries (DCB), built on shoal's queries and conditions."""
+"""Implements the `eventsourcing` library's recorder for dynamic consistency boundaries (DCB) on shoal."""
 
 from __future__ import annotations
 

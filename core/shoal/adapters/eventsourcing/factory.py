@@ -1,4 +1,4 @@
-"""The factory that the library finds in this persistence module, and asks for recorders."""
+"""The factory that the `eventsourcing` library uses to create recorders backed by shoal."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _Recorder = TypeVar("_Recorder", bound=ShoalRecorder)
 
 
 class Factory(InfrastructureFactory[ShoalTrackingRecorder], DCBInfrastructureFactory[ShoalTrackingRecorder]):
-    """Constructs the recorders of one application, for the store that SHOAL_URL or SHOAL_DATA_DIR names."""
+    """Creates the `eventsourcing` recorders of one application. SHOAL_URL or SHOAL_DATA_DIR selects the store."""
 
     def __init__(self, env: Environment | EnvType | None) -> None:
         super().__init__(env)
@@ -73,9 +73,9 @@ class Factory(InfrastructureFactory[ShoalTrackingRecorder], DCBInfrastructureFac
 
 
 class _OrderedEventStore(EventStore[TAggregateID]):
-    """Returns recordings in the order of their notification ids, which the library's runners rely on.
+    """Sorts the results of `put` by notification id, as the `eventsourcing` library's runners expect.
 
-    An append stores the events of each stream together, so it reorders events that alternate between aggregates.
+    Sorting is needed because shoal groups the events of an append by stream, which can change their order.
     """
 
     def put(

@@ -1,4 +1,4 @@
-"""How the library's records are stored: the names of streams, the tag of an application, payloads and metadata."""
+"""How `eventsourcing` records are stored in shoal: stream names, application tags, payloads and metadata."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from shoal.model.encoding.strict_json import check_json
 from shoal.types import Event, EventFilter, Limits, NewEvent
 
 VERSION: Final = "originator_version"
-"""The metadata key of the library's version. It differs from the stream's version, which always starts at 0."""
+"""The metadata key for the aggregate's version in `eventsourcing`, which can differ from the stream version."""
 _TEXT_ID: Final = "originator_id_is_text"
 _LIMITS: Final = Limits()
 
@@ -29,7 +29,7 @@ class Layout:
         if purpose != "events":
             self.name += "@" + quote(purpose, safe="")
         self.tag = f"application:{self.name}"
-        """Marks the application's events, so that an index finds them among those of other applications."""
+        """The tag on each of this application's events, which lets a read select them through the tag index."""
 
     def stream(self, key: UUID | str) -> str:
         """Return the stream id for an aggregate's id, or for the name of an upstream application."""
@@ -40,7 +40,7 @@ class Layout:
         return EventFilter(types=tuple(topics), tags=(self.tag,), stream_pattern=self.stream("*"))
 
     def new_event(self, stored: StoredEvent) -> NewEvent:
-        """Convert one of the library's events for an append."""
+        """Convert an `eventsourcing` `StoredEvent` to a shoal `NewEvent`."""
         return NewEvent(stored.topic, payload(stored.state), metadata(stored), [self.tag])
 
     def stored_event(self, event: Event) -> StoredEvent:
@@ -58,9 +58,9 @@ class Layout:
 
 
 def payload(state: bytes) -> msgspec.Raw | bytes:
-    """Return `state` marked as JSON if it is single-line JSON without outer whitespace, or else as bytes.
+    """Return `state` as raw JSON if the store would return that JSON unchanged, or else as bytes.
 
-    Only such JSON is returned byte for byte by every kind of read.
+    Reads preserve JSON byte for byte only if it is a single line with no leading or trailing whitespace.
     """
     state = bytes(state)
     if state != state.strip() or b"\n" in state or b"\r" in state:
@@ -73,14 +73,17 @@ def payload(state: bytes) -> msgspec.Raw | bytes:
 
 
 def metadata(stored: StoredEvent) -> dict[str, Any]:
-    """Return the metadata from which the version and the type of the aggregate's id are restored."""
+    """Return the event metadata that records the aggregate's version, and whether its id is a UUID or text."""
     if isinstance(stored.originator_id, UUID):
         return {VERSION: stored.originator_version}
     return {VERSION: stored.originator_version, _TEXT_ID: True}
 
 
 def version_of(event: Event) -> int:
-    """Return the library's version of an event. Raises DataError if another program appended the event."""
+    """Return the version number that the `eventsourcing` library gave the event.
+
+    Raises DataError if another program appended the event.
+    """
     version = event.metadata.get(VERSION)
     if not isinstance(version, int):
         raise DataError(

@@ -1,4 +1,4 @@
-"""The library's recorders for events, snapshots and tracking."""
+"""Implements the `eventsourcing` library's recorders, which store events, snapshots and tracking records."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from shoal.types import NO_STREAM, Event, NewEvent, Snapshot, StreamWrite
 
 
 class ShoalRecorder:
-    """The base of the recorders. `with self.datastore.use() as store` provides the store."""
+    """The base class of the recorders. They access the store inside `with self.datastore.use() as store`."""
 
     def __init__(self, datastore: Datastore, application: str, purpose: str = "events") -> None:
         self.datastore = datastore
@@ -169,7 +169,7 @@ class ShoalTrackingRecorder(ShoalRecorder, TrackingRecorder):
     """Records which notifications were processed, in one stream for each upstream application."""
 
     def insert_tracking(self, tracking: Tracking, *writes: StreamWrite) -> None:
-        """Store `tracking`. A view passes its own `writes`, which are stored in the same atomic append."""
+        """Store `tracking` and any additional `writes`, such as a view's updates, in one atomic append."""
         self._insert((), tracking, writes)
 
     def max_tracking_id(self, application_name: str) -> int | None:
@@ -179,14 +179,14 @@ class ShoalTrackingRecorder(ShoalRecorder, TrackingRecorder):
 
 
 class ShoalProcessRecorder(ShoalTrackingRecorder, ShoalApplicationRecorder, ProcessRecorder):
-    """Stores new events atomically with the tracking of the notification that caused them."""
+    """Stores new events in the same atomic write as the record of which notification has been processed."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int]:
         return self._insert(stored_events, kwargs.get("tracking"))
 
 
 class ShoalSnapshotRecorder(ShoalRecorder, AggregateRecorder):
-    """Saves the library's snapshots as snapshots of the aggregate's stream, so that they are deleted with it."""
+    """Saves `eventsourcing` snapshots as shoal snapshots, so that deleting the aggregate's stream deletes them too."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> None:
         new: dict[tuple[str, int], StoredEvent] = {}
@@ -242,7 +242,10 @@ def _last_event(store: Store, stream: str) -> Event | None:
 
 
 def _has_snapshot(store: Store, stream: str, version: int) -> bool:
-    """Return whether the library saved a snapshot of this version. A snapshot saved by retention does not count."""
+    """Return whether the `eventsourcing` library saved a snapshot of this version.
+
+    A snapshot that a shoal retention policy saved does not count.
+    """
     try:
         return VERSION in store.snapshots.load_at(stream, version).metadata
     except NotFound:
@@ -252,7 +255,10 @@ def _has_snapshot(store: Store, stream: str, version: int) -> bool:
 def _read(
     store: Store, stream: str, gt: int | None, lte: int | None, limit: int | None, *, desc: bool
 ) -> list[Event]:
-    """Read the events whose versions in the library are above `gt` and at most `lte`. Raises BeginningRemoved."""
+    """Read the events with `gt` < version <= `lte`, in the eventsourcing library's numbering.
+
+    Raises BeginningRemoved.
+    """
     low, start = 0, None
     if gt is not None or lte is not None:
         last = _last_event(store, stream)

@@ -1,7 +1,7 @@
 """Shares open stores among the applications of a process, because a data directory can be opened only once.
 
-The library closes an application in its finalizer, which can run on any thread, including a store's event loop.
-`release` therefore never waits for the lock. If another call holds the lock, that call completes the release.
+The `eventsourcing` library closes an application from a finalizer, which can run on any thread, even a store's event
+loop. `release` therefore never waits for the lock. If another call holds the lock, that call completes the release.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class SharedStores:
         own(self)
 
     def inherited(self) -> None:
-        """Start without stores, because a forked child cannot use those of its parent."""
+        """Forget all open stores after a fork, because the child process cannot use its parent's stores."""
         self._lock = threading.Lock()
         self._stores: dict[Hashable, Store] = {}
         self._users: Counter[Store] = Counter()
@@ -42,7 +42,7 @@ class SharedStores:
             self._close_released()
 
     def release(self, store: Store) -> None:
-        """Give up one use of `store`."""
+        """Release one reference to `store`. The store is closed once it has no references."""
         self._released.append(store)
         self._close_released()
 

@@ -72,19 +72,20 @@ class Attempt:
         def run() -> None:
             try:
                 future.set_result(exchange())
-            except Exception as error:  # noqa: BLE001 - raised in the caller
+            except Exception as error:  # noqa: BLE001 - re-raised on the calling thread
                 future.set_result(error)
 
         def discard_unused(done: Future[T | Exception]) -> None:
             if discard is not None and not isinstance(result := done.result(), Exception):
                 discard(result)
 
-        # In a shared thread pool, an unresponsive server or name server would delay unrelated work and process exit.
+        # Use a dedicated thread. In a shared pool, a hanging server or DNS lookup would delay other work and process
+        # exit.
         threading.Thread(target=run, name="shoal-outbound", daemon=True).start()
         try:
             outcome = await asyncio.wrap_future(future)
         except asyncio.CancelledError:
-            self._end_s = 0.0  # otherwise a cancelled mail could arrive minutes later
+            self._end_s = 0.0  # Expire the deadline, or the thread might still send minutes later.
             future.add_done_callback(discard_unused)
             raise
         if isinstance(outcome, Exception):

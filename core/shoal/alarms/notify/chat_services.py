@@ -17,7 +17,7 @@ import msgspec
 from shoal.alarms.views import Notification
 
 MAX_CHARACTERS: Final = 990
-"""The maximum length of a chat message. Escaping or UTF-16 can double it, and Discord allows 2,000 characters."""
+"""The maximum length of a chat message. Escaping or UTF-16 can double the length, and Discord's limit is 2,000."""
 
 _DISCORD_HOST: Final = re.compile(r"(\w+\.)?discord(app)?\.com")
 _DISCORD_PATH: Final = re.compile(r"(/api(/v\d+)?/webhooks/\d+/[\w.-]+)(/slack)?/?")
@@ -58,14 +58,14 @@ def compose(url: str, notification: Notification) -> Post:
     query = parse_qs(parts.query)
     if host.startswith("ntfy.") and not _NTFY_OWN_FORMAT & query.keys():
         return Post(url, fields | {"text": text}, {"X-Template": "yes", "X-Message": "{{.text}}"})
-    # An ntfy template: send the shortened text, as ntfy allows 4,096 bytes.
+    # The URL uses an ntfy template. Shorten the text, because ntfy allows only 4,096 bytes.
     if query.get("m") == ["{{.text}}"]:
         fields["text"] = text
     return Post(url, fields)
 
 
 def _shorten(text: str) -> str:
-    """Shorten a long text by removing its middle, which keeps the alarm's name and the observed value."""
+    """Shorten a long notification by removing its middle, so that the alarm's name and the observed value remain."""
     half = (MAX_CHARACTERS - 1) // 2
     return text if len(text) <= MAX_CHARACTERS else f"{text[:half]}…{text[-half:]}"
 

@@ -1,4 +1,4 @@
-"""The MQTT client of alarms and connectors, and the publishing of notifications. It uses MQTT 5, or else 3.1.1."""
+"""An MQTT client, used by connectors and to publish alarm notifications. It prefers MQTT 5 to 3.1.1."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ from shoal.alarms.notify.targets import Server, Topic
 from shoal.alarms.views import Notification
 
 RECEIVE_MAXIMUM: Final = 1_000
-"""How many unacknowledged messages a broker may send. The default of most brokers is too low for group commit."""
+"""How many unacknowledged messages a broker may send.
+
+Most brokers default to a lower limit, which would let too few messages share one disk sync.
+"""
 
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
 _UNSUPPORTED_VERSION: Final = 0x84
@@ -39,7 +42,10 @@ class ConnectionEnded(NotDelivered):
 
 
 class Session(NamedTuple):
-    """A session at the broker. A connection resumes it if it is `persistent`, and otherwise discards it."""
+    """An MQTT session.
+
+    If `persistent` is true, connecting resumes the broker's saved session instead of discarding it.
+    """
 
     client_id: str
     persistent: bool
@@ -62,7 +68,7 @@ class Connection(Client):
             reconnect_on_failure=False,
             manual_ack=True,
         )
-        self.max_inflight_messages = 0  # callers limit this themselves, once they know the broker's limit
+        self.max_inflight_messages = 0  # No limit here: callers enforce the broker's limit themselves.
         self.session_present = False
         self.broker_limits: Properties | None = None
         self.outgoing: bytearray | None = None
@@ -94,9 +100,9 @@ class Connection(Client):
             connection.close()
 
     def handle(self, packet: bytes, hint: str) -> None:
-        """Process a whole packet that the caller has read. Raises NotDelivered as `read_until` does.
+        """Process one complete MQTT packet that the caller has read. Raises NotDelivered.
 
-        A caller that does the I/O itself first sets `outgoing`, where paho then puts the bytes to send.
+        A caller that does its own I/O must set `outgoing` first. The paho library then writes the bytes to send there.
         """
         self._incoming[:] = packet
         self.read_until(lambda: not self._incoming, hint)
@@ -106,7 +112,7 @@ class Connection(Client):
             raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
 
     def _handle_pubackcomp(self, cmd: Literal["PUBACK", "PUBCOMP"]) -> MQTTErrorCode:
-        # Mosquitto refuses a message above `message_size_limit` with a reason that paho does not allow in a PUBACK.
+        # Mosquitto rejects an oversized message with a PUBACK reason code that paho cannot parse, so handle it here.
         body = self._in_packet["packet"]
         if body[2:3] != bytes([_TOO_LARGE]):
             return super()._handle_pubackcomp(cmd)

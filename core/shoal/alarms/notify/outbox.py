@@ -82,7 +82,7 @@ class _TargetQueue:
         self.shown = hide_secrets(self.url)
         self.error = NOT_RESTORED if lacks_secrets(self.url) else None
         self.woken = asyncio.Event()
-        # The last outcome of each notice that was tried and is still queued, by notice id.
+        # The result of the last send attempt for each notification that is still queued, by its id.
         self._outcomes: dict[str, Outcome] = {}
         self._failures = 0
 
@@ -109,7 +109,7 @@ class _TargetQueue:
         pause_s = backoff(self._failures, RETRY_FIRST_S, RETRY_MAX_S)
         if outcome.status == "failed":
             await sleep(max(pause_s, outcome.retry_after_s))
-        else:  # the target is reachable, so a newly queued notice ends the pause early
+        else:  # The receiver is reachable, so a new notification may end the pause early.
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.woken.wait(), pause_s)
 

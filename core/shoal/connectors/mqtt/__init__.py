@@ -1,4 +1,4 @@
-"""The MQTT input, and the parts that it shares with the MQTT target of outputs.
+"""Receives MQTT messages and stores them as events. The MQTT output shares some of this code.
 
 `link` is the connection, `mapping` turns messages into events, and `recorder` stores them.
 """

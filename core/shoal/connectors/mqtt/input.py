@@ -31,7 +31,7 @@ STABLE_MS: Final = 10_000
 
 _MESSAGE_OVERHEAD: Final = 200
 _TAKEOVER_CONNECTIONS: Final = 3
-"""After this many short connections in a row, another client probably uses the same id."""
+"""After this many short-lived connections in a row, assume that another MQTT client uses the same client id."""
 _TAKEN_OVER: Final = 0x8E
 _HINT: Final = "check that the broker is running"
 
@@ -82,9 +82,12 @@ class MqttInput:
         return reason_for(error) + remedy_for(error)
 
     async def _transfer(self, link: Link, former_filters: list[str]) -> None:
-        """Read and store at the same time, until the connection fails. Raises NotDelivered, OSError."""
+        """Receive MQTT messages and store them concurrently, until the connection fails.
+
+        Raises NotDelivered, OSError.
+        """
         await self._recorder.connected(resumed=link.client.session_present)
-        # One batch is stored while the next ones fill. When the queue is full, the rest waits at the broker.
+        # Reading continues while a batch is being stored. When the queue is full, further messages wait at the broker.
         queue: asyncio.Queue[list[Message] | None] = asyncio.Queue(maxsize=16)
         reading = asyncio.create_task(self._read(link, former_filters, queue))
         try:
@@ -180,7 +183,7 @@ class MqttInput:
 
 
 def _subscribe(link: Link, filters: Sequence[str]) -> list[list[ReasonCode]]:
-    """Subscribe at QoS 1, and return a list to which the broker's response will be added."""
+    """Subscribe at QoS 1. Returns an empty list, which receives the broker's response when it arrives."""
     responses: list[list[ReasonCode]] = []
     link.client.on_subscribe = lambda _client, _data, _id, reasons, _properties: responses.append(reasons)
     link.client.subscribe([(text, 1) for text in filters])

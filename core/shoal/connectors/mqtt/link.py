@@ -86,7 +86,8 @@ class Link:
         except _WOULD_BLOCK:
             self._loop.add_writer(self._socket.fileno(), self.flush)
             return
-        except OSError:  # `receive` reports the lost connection, after the bytes that may give the reason
+        except OSError:
+            # Leave the error to `receive`, which first reads any reason that the broker sent for closing.
             self._outgoing.clear()
         self._stop_writing()
 
@@ -118,7 +119,7 @@ async def open_link(server: Server, session: Session | None = None, max_payload_
 
 
 def remedy_for(error: Exception) -> str:
-    """Return the remedy to append to the error's message if the broker refused the login, and otherwise nothing."""
+    """Return advice to append to the error message if the broker refused the login, and otherwise ""."""
     refused = isinstance(error, ConnectionEnded) and str(error.reason) in {
         "Not authorized",
         "Bad user name or password",

@@ -39,8 +39,7 @@ def origin_of(store: str, history: str) -> str:
 
 def is_own(payload: bytes, store: str, history: str, origin: bytes) -> bool:
     """Return whether this store published the payload. `origin` is the store's hash from `origin_of`."""
-    # Search the whole payload, because the field is nested if another store has received the message and published it
-    # again.
+    # Search the whole payload, because `origin` is nested deeper if another store has republished the message.
     if b'"origin":"%s"' % origin in payload:
         return True
     found = _NOTIFICATION.match(payload)
@@ -48,7 +47,7 @@ def is_own(payload: bytes, store: str, history: str, origin: bytes) -> bool:
 
 
 class Mapping:
-    """The rules of one input. The constructor raises InvalidRequest if they are not valid."""
+    """Converts the MQTT messages of one input to events. An invalid definition raises InvalidRequest."""
 
     def __init__(self, name: str, definition: InputDefinition, limits: Limits) -> None:
         for field, filters in (("topics", definition.topics), ("exclude", definition.exclude)):
@@ -68,7 +67,9 @@ class Mapping:
                 raise InvalidRequest(str(error), pointer=pointer) from None
             check(self._fill(template, "/".join("x" * 9)), limits, pointer)
         if definition.time_zone and not definition.time_field:
-            raise InvalidRequest("a time zone applies only to a time field: name one", pointer="/time_zone")
+            raise InvalidRequest(
+                "a time zone applies only to a time field: set a time field too", pointer="/time_zone"
+            )
         self._time_path = field_path(definition.time_field, "/time_field") if definition.time_field else None
         self._zone = parse_zone(definition.time_zone) if definition.time_zone else None
         self.max_bytes = min(definition.max_message_bytes, limits.event_bytes)

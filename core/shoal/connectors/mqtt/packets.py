@@ -37,7 +37,10 @@ class PacketReader:
         self._discard = 0
 
     def feed(self, received: bytes) -> list[Message | bytes]:
-        """Return the messages and the other packets that `received` completes. Raises NotDelivered."""
+        """Buffer `received`, and return all packets that are now complete. Raises NotDelivered.
+
+        A PUBLISH packet is returned as a `Message`, and any other packet as bytes.
+        """
         buffer, at = self._buffer, min(self._discard, len(received))
         buffer += received
         self._discard -= at

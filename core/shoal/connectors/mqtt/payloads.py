@@ -20,7 +20,7 @@ from shoal.types import BINARY, Limits
 _STRING_OR_NAN: Final = re.compile(rb'("(?:[^"\\]|\\.)*+"?)|[-+]?\b(?:nan|inf|infinity)\b', re.IGNORECASE)
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 _PLAUSIBLE_S: Final = (946_684_800, 7_258_118_400)
-"""The years 2000 to 2199. A sensor whose clock is not set yet reports 1970."""
+"""The range of plausible Unix times, the years 2000 to 2199. It excludes the 1970 that an unset clock reports."""
 
 
 def data_of(payload: bytes, limits: Limits) -> tuple[bytes, str | None, Any]:
@@ -82,7 +82,7 @@ def time_of(value: Any, zone: tzinfo | None, now_us: int) -> int:
             raise ValueError(f"{value!r:.60} has no zone: set the input's time zone")
         moment = moment.replace(tzinfo=moment.tzinfo or zone)
         if first <= moment.timestamp() < last:
-            # A local time occurs twice when summer time ends. The one that is nearer to now is meant.
+            # A local time occurs twice when summer time ends. Choose the occurrence that is nearer to now.
             both = (parse_timestamp(moment.replace(fold=fold), "time") for fold in (0, 1))
             return min(both, key=lambda time_us: abs(time_us - now_us))
     raise ValueError(f"{value!r:.60} is not a time between the years 2000 and 2199")

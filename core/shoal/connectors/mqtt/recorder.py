@@ -1,4 +1,4 @@
-"""Stores the messages of an MQTT input, together with the state from which the next leader continues."""
+"""Stores the messages of an MQTT input as events, with the state that a new leader needs to resume."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ _SEARCHED_EVENTS: Final = 200
 
 
 class SavedSession(msgspec.Struct):
-    """The state of the session. `filters` has the current and former subscriptions.
+    """The saved state of an MQTT session. `filters` lists the current and former topic filters.
 
-    `retained` has the digest of each topic's last retained message. `client_id` is saved as a secret, which backups
-    leave out, so that a restored copy of the store cannot take messages away from the original.
+    `retained` has the digest of each topic's last retained message. `client_id` is left out of backups. Otherwise a
+    restored copy of the store could take over the original's session at the broker.
     """
 
     input_id: str = ""
@@ -43,7 +43,10 @@ class SavedSession(msgspec.Struct):
 
 
 class _LastBatch(msgspec.Struct):
-    """Saved atomically with each batch of events. `id` tells whether a write with an unknown outcome was stored."""
+    """A record that is saved atomically with each batch of events.
+
+    After a write with an unknown outcome, the stored `id` shows whether that batch was saved.
+    """
 
     id: bytes = b""
     recent: dict[int, str] = {}
@@ -73,11 +76,14 @@ class Recorder:
 
     @property
     def counts(self) -> Counts:
-        """The messages that were not stored."""
+        """The counts of skipped and lost messages, and the reasons for the latest refusals."""
         return Counts(skipped=self._skipped, lost=self._lost, refusals=self._refusals)
 
     async def session(self) -> Revision[SavedSession]:
-        """Load the state of the session, which may be that of a former input with this name. Raises Unavailable."""
+        """Load the saved MQTT session state, which an earlier input with the same name may have left.
+
+        Raises Unavailable.
+        """
         return await self._store.documents.load(f"inputs/{self._context.name}/session", _decode_session)
 
     async def prepare(self, filters: Sequence[str]) -> SavedSession:

@@ -37,7 +37,8 @@ class Redeliveries:
         if not packet_id:
             return False
         content = digest(message.topic, message.payload)
-        # Some brokers always take the lowest free id. With them, id 1 may belong to a new message with equal content.
+        # Never treat id 1 as a repeat. Some brokers always pick the lowest free id, so it may be a new, identical
+        # message.
         if self._only_repeats and message.dup and packet_id != 1 and self.recent.get(packet_id) == content:
             return True
         if packet_id <= self._last_id:  # the broker has begun to reuse ids
@@ -48,7 +49,7 @@ class Redeliveries:
         return False
 
     def end_batch(self) -> None:
-        """Forget the messages of older batches, whose acknowledgements were sent long ago."""
+        """End the current batch. Forget all but the most recent batches, as older ones were acknowledged long ago."""
         if self._batch_sizes[-1]:
             self.recent = dict([*self.recent.items()][-sum(self._batch_sizes) :])
             self._batch_sizes.append(0)

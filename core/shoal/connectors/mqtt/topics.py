@@ -20,7 +20,10 @@ def check_filter(text: str, pointer: str) -> None:
             pointer=pointer,
         )
     if text.startswith("$share/"):
-        raise InvalidRequest("only the leader subscribes, so leave out $share/GROUP/", pointer=pointer)
+        raise InvalidRequest(
+            "shared subscriptions are not supported: only the leader subscribes, so leave out $share/GROUP/",
+            pointer=pointer,
+        )
 
 
 def check_template(template: str, names: Collection[str]) -> None:

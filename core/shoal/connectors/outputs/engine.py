@@ -1,4 +1,7 @@
-"""Runs one output: sends the store's events in batches, waits out outages, and parks what the target refuses."""
+"""Runs one output connector, which sends the store's events to another system in batches.
+
+It retries during outages, and parks the events that the other system refuses.
+"""
 
 from __future__ import annotations
 
@@ -48,10 +51,10 @@ _log = logging.getLogger("shoal.connectors")
 
 
 class _Saved(msgspec.Struct, frozen=True):
-    """The replicated state of an output.
+    """The replicated state of an output, which sends events to an external system.
 
-    The output sends the events after position `after`. `created` is the store's head position when the output was
-    created. `target_id` identifies the target that received the events.
+    The output sends the events after position `after`. `created` is the store's last position when the output was
+    created. `target_id` identifies the system that received the events.
     """
 
     after: int
@@ -78,7 +81,7 @@ class Output:
         self._lost = self._lost_version = 0
 
     async def run(self) -> None:
-        """Send until cancelled. Raises the errors of this node's store, but none of the target."""
+        """Send events until cancelled. Errors of the local store are raised; errors of the destination are retried."""
         self._failures = 1
         while True:
             await self._prepare()
@@ -98,7 +101,7 @@ class Output:
                 await asyncio.sleep(backoff(self._failures, FIRST_RETRY_S, longest_s, jitter))
 
     async def test(self) -> None:
-        """Test the target on a separate connection. Raises ConnectorError, OSError."""
+        """Check that a new connection to the output's destination can be opened. Raises ConnectorError, OSError."""
         try:
             async with self._connected():
                 return
@@ -109,8 +112,8 @@ class Output:
         """Count the events that are unsent, parked (refused by the target) or lost (removed before being sent)."""
         subscriptions, name = self._store.subscriptions, OUTPUT_PREFIX + self._context.name
         if self._saved is None or not await subscriptions.exists(name):
-            # Wait until the output's subscription exists. The request that creates the output waits here too, so once
-            # that request returns, retention keeps the unsent events.
+            # Wait until the output's subscription exists, because it stops retention from removing unsent events. The
+            # request that creates the output therefore waits here too.
             await self._prepared.wait()
         stats = await subscriptions.stats(name)
         parked = await subscriptions.parked(name, count=REFUSALS_SHOWN) if stats.parked else []
@@ -127,13 +130,15 @@ class Output:
     async def _prepare(self, target_id: str | None = None) -> None:
         """Create the subscription that tracks the output's progress, if it is missing.
 
-        If `target_id` shows that the target was replaced or restored, reset the progress to send all events again.
+        If `target_id` shows that the destination system was replaced or restored, start over and send all events again.
         """
         context, definition, progress = self._context, self._definition, self._store.output_progress
         saved = self._saved or self._initial
         replaced = None not in (target_id, saved.target_id) and target_id != saved.target_id
         if replaced:
-            _log.warning("output %r sends all again: its target was restored or replaced", context.name)
+            _log.warning(
+                "output %r sends all events again: its target was restored or replaced", context.name
+            )
         if replaced or self._saved is None:
             await progress.remove(context.name)
         if (saved := replace(saved, target_id=target_id or saved.target_id)) != self._saved:
@@ -205,7 +210,11 @@ class Output:
         if refused and (now_ms := self._context.clock.monotonic_ms()) >= self._warn_after_ms:
             self._warn_after_ms = now_ms + WARN_EVERY_MS
             name, reason = self._context.name, next(iter(refused.values()))
-            _log.warning("output %r parks refused events (see `shoal output parked`): %s", name, reason)
+            _log.warning(
+                "output %r is parking events that its destination refused (see `shoal output parked`): %s",
+                name,
+                reason,
+            )
 
     async def _count_lost(self, subscription: str) -> int:
         """Return how many events were removed before this output sent them. Reads only the new records in `LOSSES`."""
@@ -252,7 +261,7 @@ def _origin(context: ConnectorContext) -> Origin:
 
 
 def _checked_url(definition: OutputDefinition, context: ConnectorContext) -> str:
-    """Check the definition, and return the URL with all options of the target. Raises InvalidRequest."""
+    """Validate an output's definition, and return its URL with the `table` option added. Raises InvalidRequest."""
     url, limits = definition.url, context.store.limits
     if definition.stream_pattern is not None:
         check_text(definition.stream_pattern, limits.stream_id_bytes, "/stream_pattern")
@@ -260,7 +269,7 @@ def _checked_url(definition: OutputDefinition, context: ConnectorContext) -> str
         check_writable_stream_id(definition.prefix, limits, "/prefix")
     if definition.table is not None:
         if not url.startswith("postgres"):
-            raise InvalidRequest("only an output to PostgreSQL has a table", pointer="/table")
+            raise InvalidRequest("a table can be set only for an output to PostgreSQL", pointer="/table")
         url += f"{'&' if '?' in url else '?'}table={quote(definition.table, safe='')}"
     try:
         create_target(url, _origin(context))

@@ -1,4 +1,4 @@
-"""The target InfluxDB, in versions 1 and 2. A repeated point overwrites itself."""
+"""Sends events to InfluxDB 1 or 2. Sending a point twice is harmless, because InfluxDB overwrites it."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Influxdb:
         if query.keys() == {"org", "bucket"}:
             route, authorization = "/api/v2/write", f"Token {server.password or server.user}"
         elif query.keys() - {"rp"} == {"db"}:
-            # Servers that take a token on this route expect it as the password.
+            # The v1 API takes a token as the password. A URL with only a token has it in `server.user`.
             login = f"{server.user}:{server.password or server.user}"
             route, authorization = "/write", f"Basic {b64encode(login.encode()).decode()}"
         else:
@@ -75,7 +75,7 @@ class Influxdb:
         self._url = URL.build(scheme=scheme, host=server.host, port=server.port, path=route, query=query)
 
     async def connect(self) -> str:
-        """Check the credentials and the database with an empty write. Return the database's address as its id."""
+        """Check the credentials and the database with an empty write. Return the URL, which identifies the target."""
         tls = await asyncio.to_thread(verifying_context) if self._url.scheme == "https" else True
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls), headers=self._headers)
         status, message = await self._post(_compress(()))

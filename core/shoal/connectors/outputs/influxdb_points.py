@@ -21,7 +21,10 @@ their times are whole milliseconds.
 MAX_NS: Final = 2**63 - 2
 MAX_FIELDS: Final = 10_000
 MAX_NAME_LENGTH: Final = 1024
-"""This limit and `MAX_FIELDS` bound a point's size. Flattening could otherwise grow an event thousands of times."""
+"""This limit and `MAX_FIELDS` bound the size of an InfluxDB point.
+
+Without them, flattening nested data could make a point thousands of times larger than its event.
+"""
 
 _RESERVED: Final = frozenset({"time", "stream", "_field", "_measurement"})
 _UNWRITABLE: Final = re.compile(r'[\x00-\x1f]|\\(?![^\x00-\x1f\\,=" ])')
@@ -31,9 +34,11 @@ _UNWRITABLE: Final = re.compile(r'[\x00-\x1f]|\\(?![^\x00-\x1f\\,=" ])')
 def to_lines(
     events: Sequence[Event], conflicts: set[tuple[str, ...]]
 ) -> tuple[dict[int, str], dict[int, str]]:
-    """Return two maps by event position: the lines that InfluxDB can store, and why the other events are refused.
+    """Convert events to InfluxDB line protocol.
 
-    Each item of `conflicts` is a (field, measurement, type) that InfluxDB has refused, with backslashes removed.
+    Return two maps keyed by event position: the lines, and the reason for each event that cannot be converted.
+    `conflicts` holds the (field, measurement, type) combinations that InfluxDB has already refused, without backslash
+    escapes.
     """
     lines, refused = {}, {}
     for event in events:
@@ -78,7 +83,7 @@ def _rename_conflicting(fields: dict[str, str], measurement: str, conflicts: set
 
 
 def _series_tags(event: Event) -> str:
-    """Return the original tags of an event that was written in line protocol.
+    """Return the InfluxDB tags that an event had when it was received in line protocol.
 
     A metadata entry counts as a tag if the stream id also contains it as `,name=value`.
     """

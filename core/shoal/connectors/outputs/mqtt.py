@@ -24,9 +24,9 @@ from shoal.model import event_json
 from shoal.types import JSON, Event
 
 _WINDOW: Final = 20
-"""The number of unacknowledged messages for a broker that announces no limit."""
+"""The maximum number of unacknowledged messages in flight, if the broker announces no limit of its own."""
 _MAX_TOPIC_LEVELS: Final = 200
-"""Mosquitto disconnects a client that publishes to a topic with more levels."""
+"""The maximum number of levels in a topic. Mosquitto disconnects a client that exceeds it."""
 _NONCHARACTERS: Final = "".join(chr(plane << 16 | low) for plane in range(17) for low in (0xFFFE, 0xFFFF))
 _NOT_IN_TOPICS: Final = re.compile(f"[+#\0-\x1f\x7f-\x9f\ufdd0-\ufdef{_NONCHARACTERS}]")
 
@@ -86,7 +86,7 @@ class MqttBroker:
     def _topic(self, event: Event) -> str:
         values = {"store": self._store, "stream_id": event.stream_id, "event_type": event.event_type}
         topic = PLACEHOLDER.sub(lambda found: values[found[1]], self._template)
-        if topic[0] == "$" != self._template[0]:  # such topics belong to the broker
+        if topic[0] == "$" != self._template[0]:  # topics that begin with "$" are reserved for the broker
             topic = f"%24{topic[1:]}"
         return _NOT_IN_TOPICS.sub(lambda found: quote(found[0]), topic)
 
@@ -111,7 +111,10 @@ def _problem(topic: str, payload: bytes, link: Link) -> str | None:
 
 
 def _refusal(reason: ReasonCode, topic: str) -> str:
-    """Return the text of a refusal that the message itself caused. Other refusals raise Outage or WrongSetup."""
+    """Describe the broker's refusal, if the message itself caused it.
+
+    For any other refusal, raise Outage or WrongSetup.
+    """
     text = f"the broker refused a message for the topic {topic}: {str(reason).lower()}"
     if str(reason) == "Not authorized":
         raise WrongSetup(f"{text}; allow this user to publish there")

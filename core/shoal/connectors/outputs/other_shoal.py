@@ -1,4 +1,4 @@
-"""The target `shoal+http(s)://TOKEN@HOST:PORT/STORE?ca=FILE`: a store of another shoal."""
+"""An output that sends events to another shoal store, at `shoal+http(s)://TOKEN@HOST:PORT/STORE?ca=FILE`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _NOT_SHOAL: Final = "the server does not respond like a shoal node: check the sc
 
 
 class OtherShoal:
-    """Posts compressed batches to the route `/copies`, which stores each event id once."""
+    """An output that sends compressed batches to another shoal node, whose `/copies` route skips duplicate ids."""
 
     def __init__(self, url: str, origin: Origin) -> None:
         server, parts = server_of(url, "output"), urlsplit(url)
@@ -38,7 +38,9 @@ class OtherShoal:
         self._ca_file = options.pop("ca", None)
         store, token = unquote(parts.path).strip("/") or "main", server.password or server.user
         if options or not re.fullmatch(r"[\w-][\w.-]*", store):
-            raise ValueError("write shoal+https://TOKEN@HOST:PORT, and optionally /STORE and ?ca=FILE")
+            raise ValueError(
+                "the URL must have the form shoal+https://TOKEN@HOST:PORT, and optionally /STORE and ?ca=FILE"
+            )
         if self._ca_file is not None and not (self._ca_file and server.tls):
             raise ValueError("ca= needs shoal+https:// and the path of a certificate file on the node")
         if not re.fullmatch(r"[!-~]*", token):
@@ -63,7 +65,8 @@ class OtherShoal:
             raise WrongSetup(f"{_NOT_SHOAL} ({error})") from None
         if history == self._origin.history:
             raise WrongSetup("the target is the output's own store: name another node or store")
-        # With this header, the target store refuses our batches once it has been restored from a backup.
+        # If the target store is later restored from a backup, this header no longer matches and our batches are
+        # refused.
         self._headers[HISTORY] = history
         return history
 
@@ -140,4 +143,4 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
         return WrongSetup(
             "the target's release cannot receive outputs: update it, and run `shoal cluster confirm` there"
         )
-    return WrongSetup(f"change this at the target: {detail}")
+    return WrongSetup(f"the receiving shoal node must be reconfigured: {detail}")

@@ -1,4 +1,4 @@
-"""The target PostgreSQL. The table's primary key recognises repeated events, so each event is stored once."""
+"""Sends events to a PostgreSQL table. The primary key prevents a resent event from being stored twice."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ class Postgresql:
                 await connection.execute(self._table.insert, *[[]] * len(COLUMNS))
                 table_id: str = await connection.fetchval(FIND_ID, self._table.name)
                 await connection.execute("COMMIT")
-        except Refused as error:  # No event was sent, so none can be the cause.
+        except Refused as error:  # No event was sent yet, so the setup must be at fault.
             raise WrongSetup(f"{error}; check the database and the table") from None
         return table_id
 
@@ -223,13 +223,13 @@ def failure_of(error: Mapping[str, Any]) -> Outage | Refused | WrongSetup:
     if remedy := _REMEDIES.get(state):
         return WrongSetup(f"{message}; {remedy}")
     if state == "42P01" and not error.get("internal_query"):
-        return Outage(f"{message}; the table is created and filled again")
+        return Outage(f"{message}; the output will recreate the table, which is then filled again")
     if state == "08P01":  # PgBouncer uses this code for most errors, including a failed login.
         return Outage(f"{message}; if this repeats, check the user, the password and the database")
     if state.startswith(_TEMPORARY):
         return Outage(message)
-    # Class 23 also covers a missing partition, and a NOT NULL column that the user added. Those errors would affect
-    # every event, so they count as a wrong setup.
+    # SQLSTATE class 23 (integrity violations) also includes a missing partition, and a NOT NULL column that the user
+    # added. Those would fail every event, so they count as WrongSetup instead of Refused.
     violates_constraint = error.get("constraint_name") or error.get("column_name") in COLUMNS
     if state.startswith(("22", "54")) or (state.startswith("23") and violates_constraint):
         return Refused(message)

@@ -47,7 +47,10 @@ FIND_ID: Final = (
     "SELECT concat_ws('/', system_identifier, current_database(), to_regclass($1)::oid) "
     "FROM pg_control_system()"
 )
-"""The id changes if the table or the server is replaced, but not if a standby takes over."""
+"""The query for an id of the destination table.
+
+The id changes if the table or the PostgreSQL server is replaced, but not if a standby takes over.
+"""
 
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 
@@ -64,7 +67,7 @@ class Table:
 
     @property
     def create(self) -> str:
-        """Create the table with an index for the events of one stream in a range of time."""
+        """Return the SQL that creates the table, with an index on stream id and time."""
         # With the collation C, the index also serves `LIKE 'prefix%'`.
         types = COLUMNS | {"stream_id": 'text COLLATE "C"'}
         columns = ", ".join(f'"{name}" {kind}' for name, kind in types.items())
@@ -75,7 +78,7 @@ class Table:
 
     @property
     def insert(self) -> str:
-        """Insert the rows that the table lacks. The statement takes an array for each column."""
+        """The SQL statement that inserts the rows that the table lacks. It takes one array for each column."""
         names = ", ".join(f'"{name}"' for name in COLUMNS)
         arrays = ", ".join(f"${number}::{kind}[]" for number, kind in enumerate(COLUMNS.values(), 1))
         return (
@@ -89,7 +92,7 @@ def missing_columns(found: Mapping[str, str]) -> list[str]:
 
 
 def to_rows(events: Sequence[Event]) -> tuple[list[Row], dict[int, str]]:
-    """Return the rows of the events that PostgreSQL can store, and the reason for each other event by position."""
+    """Convert events to table rows. Also return, by position, why PostgreSQL cannot store the remaining events."""
     rows, refused = [], {}
     for event in events:
         try:
@@ -121,7 +124,7 @@ def _row(event: Event) -> Row:
 
 
 def _json(raw: bytes | None, content_type: str) -> str | None:
-    """Return a payload as JSON text, or None if it is binary. Bytes within CBOR become Base64."""
+    """Return a payload as JSON text, or None if it is binary. CBOR byte strings are encoded as Base64."""
     if raw is None or content_type not in (JSON, CBOR):
         return None
     text = (raw if content_type == JSON else _encode(decode_payload(raw, CBOR))).decode()

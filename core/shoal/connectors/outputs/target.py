@@ -13,17 +13,18 @@ from shoal.types import Event
 
 
 class Outage(Exception):
-    """The target accepts nothing now, but is expected to recover by itself."""
+    """The output's destination is temporarily unavailable, and is expected to recover by itself."""
 
 
 class WrongSetup(Exception):
-    """The target accepts nothing until a person changes something. The message names the remedy."""
+    """The output's destination accepts no events until an operator fixes its setup. The message says how."""
 
 
 class Refused(Exception):
-    """The target refused a batch for its size, or for the content of an event that it did not name.
+    """The destination refused a batch because of its size, or because of an unidentified event in it.
 
-    The output sends each half of the batch again. A single event that is refused is parked with this message.
+    The output splits the batch in half and sends each half again. If a single event is refused, it is parked with this
+    message.
     """
 
 
@@ -45,15 +46,17 @@ class Target(Protocol):
     """
 
     async def connect(self) -> str | None:
-        """Connect, and check the credentials and the setup without storing an event. Raises Outage, WrongSetup.
+        """Connect to the external system, and check the credentials and setup without storing an event.
 
-        May return an id that changes whenever the target may have lost events. The output then sends everything again.
+        May return an id that changes whenever that system may have lost events. When the id changes, the output sends
+        all events again. Raises Outage, WrongSetup.
         """
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
-        """Deliver events in position order. Some may have been sent before. Raises Outage, WrongSetup, Refused.
+        """Deliver events in position order. Some may be repeats. Raises Outage, WrongSetup, Refused.
 
-        Returns the reason for each event that was refused for its content, by position. All others are delivered.
+        Return a map from position to reason for the events whose content the external system refused. All other events
+        were delivered.
         """
 
     async def close(self) -> None:

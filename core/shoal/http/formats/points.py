@@ -1,4 +1,4 @@
-"""Turns a body in line protocol into appends that are within the limits, and records the lines that are refused."""
+"""Converts an InfluxDB line protocol body into size-limited appends, and records the refused lines."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Points:
         """The stream of a point whose time is in 1970. Such a time usually means a wrong `precision`."""
 
     def parts(self) -> Iterator[dict[str, Lines]]:
-        """Yield the valid points by stream id. A part has no more events and bytes than one append takes."""
+        """Yield the valid points in batches, grouped by stream id. Each batch fits the limits of one append."""
         limits, most_bytes = self._limits, min(_PART_BYTES, self._limits.body_bytes)
         part: dict[str, Lines] = {}
         known: dict[str, _Series] = {}
@@ -124,9 +124,10 @@ class Points:
         del self._shown[_SHOWN:]
 
     def refusal(self) -> InvalidRequest | Forbidden | None:
-        """Return an error that names the first refused lines, or None if no line was refused.
+        """Return an error that lists the first few refused lines, or None if no line was refused.
 
-        Some clients resend a batch after a 403, so the error is Forbidden only if the token forbids every line.
+        The error is Forbidden only if the token forbids every line, because some clients resend the whole batch after a
+        403.
         """
         if not self._refused:
             return None

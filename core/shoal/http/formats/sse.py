@@ -47,7 +47,8 @@ async def tail_stream(
 ) -> web.StreamResponse:
     """Send a stream's events live, beginning at version `start`. The stream need not exist yet.
 
-    A client that reconnects gives `resumed`, and receives the events after that position instead.
+    For a client that reconnects, `resumed` is the last position that it received. Sending then continues after that
+    position, and not from `start`.
     """
     after = await _position_before(call, start) if resumed is None else resumed
     return await _serve(call, _Tail(call, selection, after, call.stream_id, start).send)
@@ -198,9 +199,9 @@ class _Tail:
                 await writer.send([b'event: caught-up\nid: %d\ndata: {"position":%d}\n\n' % (head, head)])
 
     def _encoded(self, events: list[Event]) -> tuple[list[int], list[bytes]]:
-        """Return the positions and SSE blocks to send.
+        """Return the positions and encoded server-sent events for the events that this client should get.
 
-        Clears the list `events` to free memory, because the store still has a reference to that list.
+        Also empties `events`. The store keeps a reference to the list, which would keep the events in memory.
         """
         allows = self._call.access.allows
         own = [event for event in events if event.version >= self._start and allows(event.stream_id)]
@@ -218,7 +219,7 @@ async def _push(call: Call, batches: AsyncGenerator[list[Delivered], None], writ
         async for batch in batches:
             leased = [(event.stream_id, event.version, event.lease, event.attempt) for event in batch]
             blocks = [_block(event.position, delivered(event, JSON)) for event in batch]
-            batch.clear()  # Free the events. The subscription still has a reference to this list.
+            batch.clear()  # Free the events, since the generator keeps this list alive.
             sent = await writer.send(blocks)
             while sent < len(leased):
                 blocks = await _read_again(call, *leased[sent])
@@ -228,7 +229,10 @@ async def _push(call: Call, batches: AsyncGenerator[list[Delivered], None], writ
 
 
 async def _read_again(call: Call, stream_id: str, version: int, lease: str, attempt: int) -> list[bytes]:
-    """Reread a leased event and return its SSE block in a list, which is empty if the event has been deleted."""
+    """Reread a leased event, and return a list that holds its server-sent event.
+
+    The list is empty if the event has been deleted.
+    """
     try:
         async with call.context.live_budget.catching_up:
             event = await call.store.streams.read_event(stream_id, version, consistency="local")

@@ -25,7 +25,7 @@ WATCH_S: Final = 1.0
 FRESH_S: Final = 0.25
 """How long the tokens are cached. A revoked token may be accepted for this long."""
 NEW_S: Final = 0.02
-"""The shorter cache lifetime that applies when a request's token is unknown, since the token may be brand new."""
+"""If a request's token is not in the cache, reload a cache older than this. The token may be newly created."""
 
 
 class Tokens(Protocol):
@@ -98,7 +98,10 @@ class Access:
         )
 
     def names_system(self, pattern: str | None) -> bool:
-        """Return whether `pattern` selects system streams (`$...`). Without `pattern`, check the token's patterns."""
+        """Return whether `pattern` selects system streams (`$...`).
+
+        If `pattern` is None, return whether any stream pattern of the access token does.
+        """
         return any(each.startswith("$") for each in (self.patterns if pattern is None else (pattern,)))
 
     def covering(self, prefix: str) -> str | None:
@@ -129,7 +132,10 @@ class Authenticator:
         self._loading: asyncio.Future[None] | None = None
         self._refusal: ShoalError | None = None
         self.why_unavailable: Callable[[], ShoalError | None] = lambda: None
-        """Returns the error with which to refuse all requests until the node has received its cluster's tokens."""
+        """A callback that returns an error until the node has received its cluster's access tokens, and then None.
+
+        While it returns an error, all requests are refused with that error.
+        """
 
     async def allows_anyone(self) -> bool:
         """Whether requests need no token now."""
@@ -182,7 +188,7 @@ class Authenticator:
     async def refresh(self) -> None:
         """Reload the tokens. Concurrent callers share a single read."""
         if (obstacle := self.why_unavailable()) is not None:
-            self._refusal = obstacle  # the cache stays stale, so the next request asks again
+            self._refusal = obstacle  # the cached tokens stay expired, so the next request retries
             return
         if self._loading is None:
             self._loading = asyncio.ensure_future(self._load())
@@ -205,7 +211,8 @@ class Authenticator:
     def _read(self) -> tuple[Sequence[Token], bool]:
         """Return the tokens, and whether requests need a token.
 
-        The order of the two reads matters: if the first token is created between them, requests are refused.
+        The tokens must be read first. If the first token is created between the two reads, requests are then refused
+        rather than wrongly allowed.
         """
         return self._source.tokens(), self._source.requires_token()
 
@@ -217,7 +224,7 @@ class Authenticator:
     async def still_valid(self, access: Access) -> bool:
         """Return whether `access` is still valid.
 
-        Always true for a forwarded request, because the forwarding node watches the token.
+        Always true for a forwarded request, because the node that forwarded it checks whether the token is revoked.
         """
         if access.forwarded:
             return True

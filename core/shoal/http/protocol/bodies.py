@@ -56,7 +56,7 @@ class BodyReader:
     async def parse(
         self, work: Callable[Concatenate[bytes, P], T], raw: bytes, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Return the result of `work` for a body, which runs in a thread if the body is large. Raises TooBusy."""
+        """Call `work` on the body `raw`, in a thread if the body is large. Raises TooBusy."""
         if len(raw) <= LARGE_BYTES:
             return work(raw, *args, **kwargs)
         return await self.in_thread(partial(work, raw, *args, **kwargs), len(raw))
@@ -78,7 +78,7 @@ class BodyReader:
             self._budget += size
 
     async def off_loop(self, work: Callable[[], T]) -> T:
-        """Return the result of running `work` in a thread, after the work on other bodies."""
+        """Run `work` in a thread and return its result. Only one request body is processed at a time."""
         async with self._decoding:
             return await asyncio.to_thread(work)
 

@@ -62,7 +62,8 @@ _log = logging.getLogger(__name__)
 class Connections(web.Server):
     """aiohttp's server with a connection limit. Connections beyond the limit get a 503 response and are closed.
 
-    After each request, `served` is called with the larger of the bytes received in its body and the bytes sent so far.
+    After each request, `served` is called with a byte count: the request body's size or the bytes sent so far,
+    whichever is larger.
     """
 
     def __init__(
@@ -104,7 +105,7 @@ class Connections(web.Server):
     async def try_shortcut(
         self, connection: Connection, message: RawRequestMessage, body: StreamReader
     ) -> Handler | None:
-        """Respond by the shortcut and return None, or return the handler that must create the response."""
+        """Try the fast path for a request. Returns None if it sent the response, or else the handler to call."""
         if self._shortcut is None:
             return self.request_handler
         self._in_flight += 1
@@ -371,7 +372,10 @@ class Connection(web.RequestHandler):
             self._head_timer = self._loop.call_later(self._server.header_timeout_s, self._check_head)
 
     def _check_head(self) -> None:
-        """Close the connection if a request's head is overdue. For speed, successive requests share one timer."""
+        """Close the connection if the request headers have not arrived in time.
+
+        To save work, all requests on a connection share one timer.
+        """
         self._head_timer = None
         if not self._head_since:
             return

@@ -242,15 +242,15 @@ class Context:
         """Generates the OpenAPI document, on first use only, because that takes half a second on a small board."""
         self.requests: Counter[int] = Counter()
         self.leader_proxy: LeaderForwarder | None = None
-        """Set if the node is in a cluster."""
+        """Forwards requests to the leader. None if the node is not in a cluster."""
         self.backups: BackupSource | None = None
-        """Set if the node keeps its stores in files."""
+        """The source of backups, or None if the node does not keep its stores in files."""
         self.alarms: AlarmRunner | None = None
         self.connectors: ConnectorRunner | None = None
         self.fleet: Fleet | None = None
         self.peers: Callable[[], list[dict[str, Any]]] = list
         self.problems: Callable[[], Sequence[str]] = tuple
-        """Returns the problems of the log's storage, for `GET /v1/health`."""
+        """Returns the current problems with the storage of the replicated log, for `GET /v1/health`."""
         self.diagnostics = Diagnostics()
         self.metrics = Metrics(handler_id=f"{HANDLER_ID}-{id(self)}")
 

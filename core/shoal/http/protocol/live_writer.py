@@ -18,12 +18,15 @@ from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.pacing import LARGE_BYTES, LiveBudget
 
 HOLD_S: Final = 1.0
-"""How long unsent events are kept while the socket is full. This also limits how often they are reread."""
+"""How long unsent events stay in memory while the client's socket is full.
+
+After that they are dropped and read again later, so this also limits how often they are reread.
+"""
 _JOINED_BYTES: Final = 32 * 1024
 
 
 class LiveWriter:
-    """Writes blocks, each of which is one encoded event, in parts of at most `LARGE_BYTES`."""
+    """Writes encoded events (blocks) to a streaming HTTP response, at most `LARGE_BYTES` at a time."""
 
     def __init__(self, request: web.BaseRequest, response: web.StreamResponse, budget: LiveBudget) -> None:
         self._request = request
@@ -31,9 +34,9 @@ class LiveWriter:
         self._budget = budget
         self._connection = cast("Connection", request.protocol)
         self._offset = 0
-        """How many bytes of a partly written large block have been sent, or 0 between blocks."""
+        """How many bytes of the current chunk of data have been sent, or 0 if no chunk is partly sent."""
         self._checksum: int | None = None
-        """The CRC of a block that was partly written and then discarded.
+        """The CRC of a block that was dropped from memory after being partly sent.
 
         When the caller supplies the block again, the CRC shows whether the bytes are the same.
         """
@@ -64,14 +67,17 @@ class LiveWriter:
         return sent
 
     async def write_between_blocks(self, text: bytes) -> None:
-        """Write a short `text` between blocks. Does nothing if the socket is full or a block is partly written."""
+        """Write a short `text` between server-sent events.
+
+        Does nothing if the socket is full, or if a block of events is only partly written.
+        """
         if not (self._offset or self._connection.writing_paused):
             await self._write(text)
 
     def abort_if_partial(self) -> None:
-        """Abort the connection and raise ConnectionError if a block has been written only in part.
+        """Abort the connection and raise ConnectionError if a server-sent event has been written only in part.
 
-        Aborting makes the client discard the incomplete block.
+        Aborting makes the client discard the incomplete event.
         """
         if self._offset:
             if self._request.transport is not None:

@@ -22,7 +22,7 @@ _CATCHING_UP: Final = 3
 
 
 class Reservation:
-    """The part of the budget that one response uses."""
+    """The bytes that one response has reserved from the server's memory budget for large responses."""
 
     __slots__ = ("_budget", "size")
 
@@ -49,7 +49,7 @@ class ByteBudget:
 
     @contextmanager
     def take(self, size: int) -> Iterator[None]:
-        """Reserve memory for a response that has not begun. Raises TooBusy if too little is free."""
+        """Reserve `size` bytes of memory before a response starts. Raises TooBusy if the budget has too little left."""
         if not self._fits(size):
             raise TooBusy(
                 "too many large responses are being read at once: try again, or use a smaller limit"
@@ -81,7 +81,10 @@ class ByteBudget:
 
 
 class LiveBudget:
-    """The memory budget for live responses. It is separate from `ByteBudget`, so neither kind can starve the other."""
+    """The memory budget for live (streaming) responses.
+
+    It is separate from `ByteBudget`, so that live responses and ordinary responses cannot starve each other.
+    """
 
     def __init__(self) -> None:
         self.free = _LIVE_BYTES
@@ -89,7 +92,7 @@ class LiveBudget:
         self.reserved = _LIVE_BYTES // 2
         """The bytes that only actively reading clients may use, so that stalled clients cannot take them all."""
         self.catching_up = asyncio.Semaphore(_CATCHING_UP)
-        """Limits how many live responses read old events at once, to keep reader threads free for other requests."""
+        """Limits how many live event streams read old events at once, to keep reader threads free for other reads."""
 
 
 class LargeResponse(web.StreamResponse):

@@ -91,7 +91,7 @@ Pattern = Annotated[Text, Meta(description="`*` matches any characters, `?` exac
 Texts = Annotated[tuple[Text, ...], Meta(min_length=1, description="Separated by commas.")]
 
 NO_EXACT_VERSION: Final = -3
-"""A number that is refused as an expected version. The valid special values are -1, -2 and -4."""
+"""-3 is not a valid expected version, although it lies between the special values -1, -2 and -4."""
 
 
 class NoQuery(msgspec.Struct, frozen=True):

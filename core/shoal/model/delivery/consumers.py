@@ -76,7 +76,7 @@ class Consumers:
             consumer.seen_ms = now_ms
 
     def record_activity(self, grant: Grant, now_ms: int) -> None:
-        """Record activity: the consumer has acked, nacked or extended an event of `grant`."""
+        """Record that a consumer acked, nacked or extended an event from the call that `grant` tracks."""
         grant.last_seen_ms = now_ms
         consumer = self._known.get(grant.consumer)
         if consumer is not None:
@@ -99,7 +99,10 @@ class Consumers:
         grant.late = True
 
     def is_latest_call(self, grant: Grant) -> bool:
-        """Return whether `grant` is its consumer's latest pull or push connection. False if the consumer has left."""
+        """Return whether `grant` comes from the consumer's latest pull request or push connection.
+
+        Returns False if the consumer has left.
+        """
         consumer = self._known.get(grant.consumer)
         return consumer is not None and consumer.grant is grant
 
@@ -122,7 +125,7 @@ class Consumers:
         return grant.pushed and grant.late
 
     def may_lease(self, name: str, options: SubscriptionOptions) -> bool:
-        """Return whether the consumer is active and not late."""
+        """Return whether the consumer may receive events: it is active, and is not marked as late with its acks."""
         return self.is_active(name, options) and not self.is_late(name)
 
     def unreported_active(self, name: str) -> str | None:

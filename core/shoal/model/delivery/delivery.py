@@ -1,6 +1,6 @@
 """Delivers the events of one subscription to its consumers, and handles acks, timeouts and retries. Does no I/O.
 
-An event is *settled* once it is acknowledged, skipped or parked (dead-lettered). `take_settlement` returns a batch of
+An event is *settled* once it is acknowledged, skipped or parked (set aside). `take_settlement` returns a batch of
 changes to replicate. The caller then calls `confirm` if the batch was applied, and `revert` otherwise.
 
 - Consumers process events in order, so `ack_timeout_ms` starts only when a consumer reaches an event.
@@ -91,17 +91,17 @@ class Delivery:
         return new
 
     def block(self, blocked: Mapping[str, int]) -> None:
-        """Set the number of parked events of each stream. All changes must have been replicated."""
+        """Set the number of parked events in each stream. Call this only when no changes await replication."""
         self._parked = ParkedStreams(blocked, self._window)
 
     def park_blocked(self) -> None:
-        """Park the waiting events that were read before `block` made their streams blocked."""
+        """Park the already loaded events that await delivery in streams that `block` has since blocked."""
         for item in list(self._window):
             if item.state in (READY, WAITING) and not item.replay and self._parked.blocks(item.stream_id):
                 self._park(item, BEHIND_PARKED, joins=self._parked.joins(item.stream_id))
 
     def change(self, options: SubscriptionOptions) -> None:
-        """Switch to new options. Existing deadlines are kept. Call `block` after switching `ordered` on."""
+        """Switch to new options, keeping existing deadlines. If this turns `ordered` on, call `block` next."""
         self._split_ranges()
         before, self.options = self.options, options
         if before.ordered != options.ordered:
@@ -113,7 +113,7 @@ class Delivery:
     # -- the state as a whole --------------------------------------------------------------------
 
     def capacity(self) -> int:
-        """Return how many more events can be added to the window."""
+        """Return how many more events this subscription can hold in memory for delivery."""
         known = len(self._window) + self._ranges.size + len(self._changes.settled) + len(self._changes.early)
         return max(0, self.options.max_in_flight + AHEAD_ITEMS - known)
 
@@ -158,7 +158,7 @@ class Delivery:
         return self._window.find(events)
 
     def positions(self) -> set[int]:
-        """The positions of the events in the window."""
+        """The positions of the events that the subscription currently holds in memory for delivery."""
         self._split_ranges()
         return {item.position for item in self._window}
 
@@ -207,7 +207,7 @@ class Delivery:
             self._honour_extension(item)
 
     def _honour_extension(self, item: Item) -> None:
-        """Postpone the event's delivery while a lease that was extended under an earlier leader is still valid."""
+        """Postpone the event's delivery if it still has a valid lease that a previous leader extended."""
         due_ms = self._extended.get(item.position, 0)
         if item.state == READY and due_ms > self._now_ms:
             self._pause(item, due_ms)
@@ -241,7 +241,7 @@ class Delivery:
         self._parked.resume()
 
     def free_rows(self) -> None:
-        """Free the stored rows of events that are not leased. A row is read again when its event is delivered."""
+        """Drop the cached rows of events that are not leased. A row is read again when its event is delivered."""
         for item in self._with_rows:
             if item.state != LEASED:
                 item.row = None
@@ -269,7 +269,8 @@ class Delivery:
                 continue
             if item.maybe_poison and self.in_flight and self._needs_isolation(item):
                 self.blocked_by_isolation = not taken
-                break  # this event may have crashed a node, and later events must not overtake it
+                # A possible poison event must be delivered alone, and later events must not overtake it.
+                break
             self._take(item, grant)
             taken.append(item)
             if self._isolated is item:
@@ -277,9 +278,10 @@ class Delivery:
         return taken
 
     def lease_range(self, consumer: str, rows: Sequence[Row], now_ms: int) -> list[str]:
-        """Offer, lease and hand out `rows` in one step, and return their lease tokens.
+        """Lease all of `rows` to the consumer as one range, and return their lease tokens.
 
-        Returns [] and changes nothing if one of the events may need more than a plain first delivery.
+        This is a fast path for first deliveries. If any event may need individual tracking, return [] and change
+        nothing.
         """
         options = self.options
         if (
@@ -303,7 +305,7 @@ class Delivery:
         return tokens
 
     def _split_ranges(self) -> None:
-        """Give each event an item. This must precede every lookup and change of a single event."""
+        """Expand the leased ranges into one `Item` per event. Call this before reading or changing a single event."""
         if not self._ranges.size:
             return
         proposed, acked, leased = self._ranges.split()
@@ -319,11 +321,11 @@ class Delivery:
             self._window.set_deadline(first, LEASED, first.due_ms)
 
     def _needs_isolation(self, item: Item) -> bool:
-        """Whether to send the event alone because it may crash the node. A crash then counts against no other event."""
+        """Whether to deliver a possible poison event alone, so that a crash is not blamed on other events."""
         return item.maybe_poison and (item.failures > 0 or not self.options.max_retries)
 
     def _count_failure(self, item: Item) -> bool:
-        """Count the failure noted in `item.pending_failure`. Return whether that used up the retries and parked it."""
+        """Count the failure in `item.pending_failure`. If no retries are left, park the event and return True."""
         reason, item.pending_failure = item.pending_failure, ""
         item.failures += 1
         if item.failures > self.options.max_retries:
@@ -354,7 +356,7 @@ class Delivery:
             item.sent = True
 
     def must_record(self, items: Iterable[Item]) -> bool:
-        """Whether the delivery attempt must be stored before sending, because one of the events may crash the node."""
+        """Whether the attempt must be stored before sending, because one of `items` is a possible poison event."""
         return any(item.maybe_poison for item in items)
 
     def lease_of(self, item: Item) -> Lease:
@@ -431,7 +433,7 @@ class Delivery:
         self._release_later_events(item)
 
     def _note_activity(self, item: Item) -> None:
-        """Record that the consumer is working on `item`, and renew its expired leases that nobody else took."""
+        """Record that a consumer is working on `item`. Renew its expired leases on events that are still unassigned."""
         grant = item.grant
         if grant is NO_GRANT:
             return
@@ -460,7 +462,10 @@ class Delivery:
         self._settle_all(items)
 
     def ack_range(self, tokens: Sequence[str], now_ms: int) -> bool:
-        """Acknowledge the first events of the leased range. Returns False if `tokens` need `ack` instead."""
+        """Fast path of `ack`, for `tokens` that cover the first events of the leased range.
+
+        Returns False for any other tokens. The caller must then use `ack`.
+        """
         acked = self._ranges.ack(tokens, now_ms + self.options.ack_timeout_ms)
         if acked is None:
             return False
@@ -521,7 +526,7 @@ class Delivery:
             if action == "skip":
                 self._settle(item)
             elif item.state != state or (item.nacked and action == "retry"):
-                # The event was nacked before, or has failed together with an earlier event of its stream.
+                # Skip an event that was already nacked, or that failed along with an earlier event of its stream.
                 continue
             elif action == "park":
                 item.failures += 1
@@ -532,7 +537,7 @@ class Delivery:
                 self._fail(item, reason or "nacked by its consumer", pause_ms)
 
     def ack_through(self, position: int) -> None:
-        """Acknowledge all delivered events up to `position`. Raises InvalidRequest if delivery has not reached it."""
+        """Acknowledge all delivered events up to `position`. Raises InvalidRequest if it is beyond the last one."""
         if position > max(self.checkpoint, self._highest):
             raise InvalidRequest(
                 f"position {position} is beyond the last delivered position ({self._highest or 'none'})",
@@ -543,7 +548,7 @@ class Delivery:
         self._settle_all(item for item in [*aside, *self._window.through(position)] if item.taken)
 
     def ack_items(self, items: Sequence[Item]) -> None:
-        """Acknowledge delivered events, whichever consumer has them, all or none. Raises LeaseExpired."""
+        """Acknowledge delivered events atomically, regardless of which consumer holds them. Raises LeaseExpired."""
         if not all(item.taken and self._checks.contains(item) for item in items):
             raise LeaseExpired("one of the events is not currently delivered, so none was acknowledged")
         self._settle_all(items)
@@ -557,7 +562,7 @@ class Delivery:
     def _fail(self, item: Item, reason: str, pause_ms: int) -> None:
         item.failures += 1
         item.pending_failure = ""
-        item.taken = True  # not set yet if an earlier leader issued the lease
+        item.taken = True  # may still be False if a previous leader issued the lease
         if item.failures > self.options.max_retries:
             self._park_stream_from(item, reason)
             return
@@ -602,7 +607,7 @@ class Delivery:
             self._start_timeout(item)
 
     def _start_timeout(self, item: Item) -> None:
-        """Start or restart the ack timeout of an event that the consumer has reached."""
+        """Start or restart the ack timeout of a leased event, now that it is the consumer's turn to handle it."""
         item.reached = True
         self._window.set_deadline(item, LEASED, self._now_ms + self.options.ack_timeout_ms)
 
@@ -666,13 +671,13 @@ class Delivery:
                 self._park(behind, f"behind the parked event at position {item.position}")
 
     def _park(self, item: Item, reason: str, *, joins: bool = False) -> None:
-        """Park one event. If `joins` is true, also add it to the replay that is in progress for its stream."""
+        """Park one event. If `joins` is true, add it to the parked events of its stream that are being replayed."""
         self._withdraw(item)
         item.state = SETTLING
         self._ready_queues.drop(item, ready=False)
         self._changes.settle(item, READY, 0)
-        # A replay continues the attempt numbers from this count. The numbers must not repeat, because they are part of
-        # lease tokens.
+        # A later replay of the parked event numbers its attempts from this count. Lease tokens contain the attempt
+        # number, so it must not repeat.
         attempts = max(item.failures, item.attempt)
         self._changes.park[item.position] = parked(item, reason, failures=attempts, replaying=joins)
         if self.options.ordered:

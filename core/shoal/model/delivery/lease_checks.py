@@ -11,7 +11,7 @@ from shoal.model.delivery.window import NO_GRANT, SETTLING, Item, Window
 
 
 class LeaseChecks:
-    """Checks leases against the window of the leader of `term`. Changes nothing."""
+    """Validates consumers' leases against the events that the leader of `term` is delivering. Read-only."""
 
     def __init__(self, term: int, generation: int, window: Window, changes: UnreplicatedChanges) -> None:
         self._term = term
@@ -20,12 +20,12 @@ class LeaseChecks:
         self._changes = changes
 
     def is_settled(self, position: int) -> bool:
-        """Whether the event at `position` is acknowledged, skipped or parked, even if not yet durably."""
+        """Whether the event at `position` is acknowledged, skipped or parked. That change may not be durable yet."""
         item = self._window.get(position)
         return self._changes.is_settled(position) if item is None else item.state == SETTLING
 
     def contains(self, item: Item) -> bool:
-        """Return True if the item is in the window. Also return True if it was acknowledged, skipped or parked."""
+        """Return whether the item is still held for delivery, or was just acknowledged, skipped or parked."""
         return self._window.get(item.position) is item or item.state == SETTLING
 
     def look_up(

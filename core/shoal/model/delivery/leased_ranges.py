@@ -1,7 +1,7 @@
-"""Leases for whole ranges of events, which spare a consumer that keeps up the cost of an `Item` for each event.
+"""Leases a whole range of events at once. This fast path avoids creating an `Item` for each event.
 
-Ranges exist only while the window is empty. They cover one case: a consumer gets a batch of new events, and
-acknowledges them in order before it gets the next batch. For anything else, `split` first turns the ranges into items.
+It applies only while the delivery window holds no items, and the consumer acknowledges each batch in order before it
+gets the next. In any other case, `split` first converts the ranges to items.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 
 
 class _Range(NamedTuple):
-    """Events that follow each other in a subscription, and the time at which the lease of the first one ends."""
+    """Consecutive events of a subscription that were leased together. The first event's lease ends at `due_ms`."""
 
     positions: list[int]
     stream_ids: list[str]
@@ -23,7 +23,7 @@ class _Range(NamedTuple):
     due_ms: int
 
     def cut(self, count: int, due_ms: int) -> _Range:
-        """Remove the first `count` events, and return them as a range that ends at `due_ms`."""
+        """Remove the first `count` events, and return them as a new range whose first lease expires at `due_ms`."""
         first = _Range(
             self.positions[:count], self.stream_ids[:count], self.versions[:count], self.grant, due_ms
         )
@@ -31,7 +31,7 @@ class _Range(NamedTuple):
         return first
 
     def items(self, state: int) -> list[Item]:
-        """Return an item in `state` for each event, as it is after its first delivery."""
+        """Create an `Item` with the given `state` for each event in the range, marked as delivered once."""
         items = list(map(Item, self.positions, self.stream_ids, self.versions))
         for item in items:
             item.state, item.grant, item.due_ms, item.attempt = state, self.grant, self.due_ms, 1
@@ -40,7 +40,11 @@ class _Range(NamedTuple):
 
 
 class LeasedRanges:
-    """The ranges of one consumer. In order of position: acks in replication, newer acks, and one leased range."""
+    """Tracks the ranges of events that were delivered to one consumer.
+
+    The oldest ranges have acks that are being replicated. The next have acks that are not proposed yet. The newest
+    range is still leased.
+    """
 
     def __init__(self) -> None:
         self._proposed: list[_Range] = []
@@ -49,9 +53,9 @@ class LeasedRanges:
         self._tokens: list[str] = []
         self._consumer = ""
         self.size = 0
-        """The number of events in all ranges."""
+        """The total number of events in the leased, acked and proposed ranges."""
         self.unreplicated = 0
-        """The number of acks that are not part of a settlement yet."""
+        """The number of acks that have not yet been proposed to the log."""
 
     @property
     def leased(self) -> int:
@@ -73,7 +77,7 @@ class LeasedRanges:
         return None if self._leased is None else self._leased.positions[0]
 
     def is_open_to(self, consumer: str) -> bool:
-        """Whether the consumer may lease a new range: none is leased, and none belongs to another consumer."""
+        """Whether `consumer` may lease a new range. No range may be leased now, or belong to another consumer."""
         return self._leased is None and (not self.size or consumer == self._consumer)
 
     def lease(self, rows: Sequence[Row], tokens: list[str], grant: Grant, due_ms: int) -> list[int]:
@@ -86,16 +90,18 @@ class LeasedRanges:
         return positions
 
     def ack(self, tokens: Sequence[str], due_ms: int) -> tuple[Grant, list[int]] | None:
-        """Acknowledge the first leased events, and return their grant and positions. The next lease ends at `due_ms`.
+        """Acknowledge the oldest leased events, and return their `Grant` and their positions.
 
-        Returns None and changes nothing if `tokens` are not exactly the tokens of the first events.
+        The lease of the next event then expires at `due_ms`. If `tokens` are not exactly the lease tokens of the oldest
+        events, return None and change nothing.
         """
         leased, count = self._leased, len(tokens)
         if leased is None or not count or self._tokens[:count] != list(tokens):
             return None
         del self._tokens[:count]
         positions = leased.positions[:count]
-        # The leases continue if the acks cannot be stored. Only the first event's timeout had started before now.
+        # Keep the lease deadlines, in case the acks cannot be stored. The first event keeps its running deadline, and
+        # the others get `due_ms`.
         self._acked.append(leased.cut(1, leased.due_ms))
         if count > 1:
             self._acked.append(leased.cut(count - 1, due_ms))
@@ -104,16 +110,20 @@ class LeasedRanges:
         return leased.grant, positions
 
     def propose(self) -> None:
-        """Record that a new settlement moves the checkpoint past all acknowledged ranges."""
+        """Mark all acknowledged ranges as proposed: a new `Settle` command moves the checkpoint past them."""
         self._proposed, self._acked, self.unreplicated = self._acked, [], 0
 
     def confirm(self) -> None:
-        """Forget the ranges of the settlement that was applied."""
+        """Forget the ranges in the proposed `Settle` command, once that command has been applied."""
         self.size -= sum(len(each.positions) for each in self._proposed)
         self._proposed = []
 
     def split(self) -> tuple[list[Item], list[Item], list[Item]]:
-        """Remove all ranges, and return their events as items: (acks in replication, newer acks, leased events)."""
+        """Remove all ranges, and return their events as individual items, in three lists.
+
+        The lists hold the events whose acks are being replicated, those whose acks are not proposed yet, and those
+        still leased.
+        """
         proposed, acked = (
             [item for each in ranges for item in each.items(SETTLING)]
             for ranges in (self._proposed, self._acked)

@@ -34,11 +34,14 @@ class ParkedStreams:
         return stream_id in self._stopped
 
     def resume(self) -> None:
-        """Allow all stopped replays to continue."""
+        """Let all paused replays of parked events continue."""
         self._stopped.clear()
 
     def joins(self, stream_id: str) -> bool:
-        """Return whether all parked events of the stream are being replayed, so that a new event joins the replay."""
+        """Return whether a new event of this stream must join the replay of parked events.
+
+        This is the case while all of the stream's parked events are being replayed.
+        """
         total, replaying = self._counts.get(stream_id, (0, 0))
         return 0 < total == replaying
 
@@ -91,5 +94,5 @@ class ParkedStreams:
         total += more
         if total > 0:
             self._counts[stream_id] = (total, replaying + more_replaying)
-        else:  # the count can be negative, until the counts are loaded after `ordered` is switched on
+        else:  # can be negative if `ordered` was just enabled and the counts are not loaded yet
             self._counts.pop(stream_id, None)

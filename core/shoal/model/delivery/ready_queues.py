@@ -77,7 +77,10 @@ class _Lane:
 
 
 class ReadyQueues:
-    """The ready items of a window. The caller must report each change of an item's state."""
+    """Queues of a subscription's events that are ready for delivery.
+
+    The caller must report each change of an item's state.
+    """
 
     def __init__(self, options: SubscriptionOptions) -> None:
         self._ordered = options.ordered
@@ -93,7 +96,7 @@ class ReadyQueues:
         queues = cls(options)
         for item in window:
             again, item.queued = item.queued or item.replay, False
-            item.call = 0  # the new queues number their batches from 1 again
+            item.call = 0  # clear the old batch number, because the new queues count from 1 again
             queues.add(item)
             if item.state == READY and again:
                 queues.add_redelivery(item)
@@ -116,7 +119,7 @@ class ReadyQueues:
         return self._ready.get(consumer, 0), self._ready.get(ANY_CONSUMER, 0)
 
     def share(self, consumer: str, consumers: int) -> int:
-        """Return how many items the consumer may take, so that all `consumers` competing ones get equal shares."""
+        """Return how many items `consumer` may take: its own, plus an equal share of the unassigned ones."""
         own, shared = self.ready(consumer)
         return own - (-shared // consumers)
 
@@ -144,7 +147,7 @@ class ReadyQueues:
             self._enqueue(lane, None, None)  # skip the lane while earlier events of its stream are in flight
 
     def may_lease_again(self, item: Item) -> bool:
-        """Return whether a ready item can go back to its previous consumer without violating its stream's order."""
+        """Whether `item` can be leased to its previous consumer again without breaking its stream's order."""
         if not self._by_stream:
             return True
         before = item.unsettled_before()
@@ -154,7 +157,7 @@ class ReadyQueues:
     # -- changes of items ------------------------------------------------------------------------
 
     def add(self, item: Item) -> None:
-        """Count an item that was added to the window."""
+        """Count an item that was added to the delivery window (the events held in memory)."""
         self._lane(item).size += 1
 
     def remove(self, item: Item) -> None:
@@ -187,7 +190,7 @@ class ReadyQueues:
         """Dequeue an item that has just been leased, and reserve its stream for its consumer."""
         self._count(self._lane(item), -1)
         item.call = self._call
-        if self._by_stream:  # saves a call in the usual case
+        if self._by_stream:  # checked here to avoid calling `hold` in the usual case
             self.hold(item)
 
     def drop(self, item: Item, *, ready: bool) -> None:
@@ -236,7 +239,7 @@ class ReadyQueues:
             self._ready[lane.queue_name] = self._ready.get(lane.queue_name, 0) + more
 
     def _reposition(self, item: Item, lane: _Lane) -> None:
-        """Move the lane to the queue of the consumer that may take its events, sorted by the lane's first event."""
+        """Requeue a stream's pending events (`lane`) for the consumer that may take them, sorted by the first event."""
         if not self._by_stream:
             return
         first = lane.first(in_order=self._ordered)
@@ -270,7 +273,7 @@ class ReadyQueues:
             self._ready[queue_name] = self._ready.get(queue_name, 0) + lane.ready
 
     def _head(self, queue_name: str) -> SortKey | None:
-        """Return the sort key of the first lane in a consumer's queue. Outdated heap entries are dropped."""
+        """Return the lowest valid sort key in a consumer's queue, or None. Outdated heap entries are dropped."""
         queue = self._queues.get(queue_name)
         while queue:
             if self._is_current(queue_name, queue[0]):
@@ -289,9 +292,9 @@ class ReadyQueues:
         return lane is not None and lane.queue_name == queue_name and lane.sort_key == sort_key
 
     def _is_next(self, item: Item) -> bool:
-        """Whether the item is next in its stream.
+        """Whether the event may be delivered without breaking the order of its stream.
 
-        That is so if it has no predecessor, or if the predecessor is settled or was leased in the current batch.
+        The previous event of the stream, if any, must be settled or leased in the current batch.
         """
         before = item.before
         return before is None or before.state == SETTLING or self._is_leased_in_this_call(before)

@@ -121,7 +121,7 @@ def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selecto
     def residual(row: Row) -> bool:
         try:
             data = decode(row[DATA], row[CONTENT_TYPE])
-        except MemoryError:  # says nothing about the payload, so it must not count as "no match"
+        except MemoryError:  # running out of memory must not be treated as "no match"
             raise
         except Exception:  # noqa: BLE001 - a payload that cannot be decoded is not an object that matches
             return False
@@ -134,7 +134,7 @@ def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selecto
 
 
 def _all_members(wanted: dict[str, Any]) -> _Test:
-    """Return a test for an object that has all `wanted` members. Other members are ignored."""
+    """Return a predicate that matches a JSON object against each key in `wanted`. Other keys are ignored."""
     tests = [test for key, value in wanted.items() for test in _member_tests(key, value)]
 
     def test(value: Any) -> bool:

@@ -35,7 +35,7 @@ class Settlement(msgspec.Struct, frozen=True):
 
 
 class UnreplicatedChanges:
-    """The changes that are not replicated yet, and the events that are acknowledged beyond the checkpoint.
+    """A subscription's unreplicated changes, and the events that are acknowledged beyond its checkpoint.
 
     A consumer can acknowledge an event that this node has not read yet, using a lease from an earlier leader. `early`
     contains the positions of such events.
@@ -80,23 +80,29 @@ class UnreplicatedChanges:
             self._unpark.add(item.position)
 
     def add_acks(self, proposed: Iterable[Item], newer: Iterable[Item]) -> None:
-        """Record the acks of leased events. The checkpoint of the batch in flight covers the `proposed` ones."""
+        """Record acks of leased events.
+
+        The `proposed` acks are part of the batch that is being replicated. The `newer` acks wait for the next batch.
+        """
         in_flight = self._in_flight.before if self._in_flight else self._pending
         in_flight.update((item.position, (LEASED, item.due_ms)) for item in proposed)
         self._pending.update((item.position, (LEASED, item.due_ms)) for item in newer)
 
     def is_settled(self, position: int) -> bool:
-        """Return whether an event outside the window is acknowledged, skipped or parked, even if not yet durably."""
+        """Whether an event that is not held for delivery is acknowledged, skipped or parked, even if not durably."""
         return position <= self.checkpoint or position in self.settled or position in self.early
 
     def overflow_position(self) -> int | None:
-        """Return the position to which the checkpoint must advance because too many acks lie beyond it, or None."""
+        """Return the position to which the checkpoint must jump, or None if no jump is needed.
+
+        A jump is needed when more than `SETTLED_AHEAD` settled events lie beyond the checkpoint.
+        """
         return sorted(self.settled)[len(self.settled) // 2] if len(self.settled) > SETTLED_AHEAD else None
 
     # -- one settlement at a time ----------------------------------------------------------------
 
     def begin(self, checkpoint: int) -> Settlement:
-        """Return all pending changes as the batch in flight. The previous batch must have ended."""
+        """Move all pending changes into a batch for replication, and return it. Only one batch may be in flight."""
         if self._in_flight is not None:
             raise RuntimeError("the previous settlement is still in flight")
         self._in_flight = Settlement(
@@ -111,7 +117,10 @@ class UnreplicatedChanges:
         return self._in_flight
 
     def end(self, *, decided: bool) -> Settlement:
-        """End and return the batch in flight. Advance the checkpoint if the batch was applied (`decided`)."""
+        """Finish and return the in-flight batch of settlements.
+
+        If it was applied (`decided`), advance the checkpoint.
+        """
         settlement, self._in_flight = self._in_flight, None
         if settlement is None:
             raise RuntimeError("no settlement is in flight")

@@ -183,7 +183,7 @@ class Window:
     # -- adding and removing ---------------------------------------------------------------------
 
     def add(self, item: Item, *, chained: bool) -> None:
-        """Add an item. Items that are not replays must be added in ascending order."""
+        """Add an item. Items must be added in ascending order of position, unless `item.replay` is set."""
         self._items[item.position] = item
         if not item.replay:
             self._order.append(item.position)

@@ -1,1 +1,4 @@
-"""Strict codecs for payloads, so that every node reads them as the same values, and checks of names."""
+"""Encodes and decodes event payloads, and validates names.
+
+The codecs are strict, so that every node reads the same values from a payload.
+"""

@@ -63,7 +63,7 @@ def decode_cbor(raw: bytes, limits: Limits, pointer: str = "") -> Any:
 
 
 class _Reader:
-    """Reads one item after the other. `at` is the index of the next byte."""
+    """Decodes CBOR items in sequence. `at` is the index of the next byte to read."""
 
     __slots__ = ("at", "containers", "raw")
 
@@ -170,7 +170,7 @@ class _Reader:
         return items
 
     def _run(self, items: list[Any], size: int) -> None:
-        """Read consecutive small integers into `items` in bulk. Each step examines twice as many bytes as the last."""
+        """Read consecutive small integers into `items` in bulk, doubling the look-ahead at each step."""
         ahead = _MANY
         while True:
             part = self.raw[self.at : self.at + min(size - len(items), ahead)]

@@ -54,7 +54,7 @@ def content_digest(
     return blake2b(_encode(content), digest_size=DIGEST_BYTES).digest()
 
 
-def _canonical(raw: bytes, content_type: str | None, exact: bool) -> _Canonical:  # noqa: FBT001 - as above
+def _canonical(raw: bytes, content_type: str | None, exact: bool) -> _Canonical:  # noqa: FBT001 - private helper
     """Return (None, canonical value) for a decodable payload, and (media type, raw bytes) for any other."""
     try:
         if content_type is None or content_type == JSON:
@@ -66,7 +66,7 @@ def _canonical(raw: bytes, content_type: str | None, exact: bool) -> _Canonical:
     return content_type, raw
 
 
-def _plain(value: Any, exact: bool) -> Any:  # noqa: FBT001 - as above
+def _plain(value: Any, exact: bool) -> Any:  # noqa: FBT001 - an internal helper
     if type(value) is Decimal:
         if not exact:
             raise ValueError(

@@ -1,4 +1,7 @@
-"""Checks of stream ids, event types, tags and event ids. Each raises InvalidRequest, and counts UTF-8 bytes."""
+"""Validates stream ids, event types, tags and event ids.
+
+Each check raises InvalidRequest on failure. Lengths are measured in UTF-8 bytes.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ def check_stream_id(value: Any, limits: Limits, pointer: str = "stream_id") -> N
 
 
 def check_writable_stream_id(value: Any, limits: Limits, pointer: str = "stream_id") -> None:
-    """Do what `check_stream_id` does, and refuse the streams that only the store may write."""
+    """Validate like `check_stream_id`, and also refuse system streams, which only the store may write to."""
     check_stream_id(value, limits, pointer)
     if value.startswith(SYSTEM_PREFIX):
         raise InvalidRequest(
@@ -52,7 +55,7 @@ def check_tags(value: Any, limits: Limits, pointer: str = "tags") -> None:
             pointer=pointer,
         )
     for index, tag in enumerate(value):
-        # A quick check first, so that valid tags need no error pointer.
+        # Do a quick check first, to avoid building the error's JSON pointer for each valid tag.
         if not is_ascii_name(tag, limits.tag_bytes):
             check_text(tag, limits.tag_bytes, f"{pointer}/{index}")
 
@@ -75,7 +78,7 @@ def check_text(value: Any, max_bytes: int, pointer: str) -> None:
 
 
 def is_ascii_name(value: Any, max_bytes: int) -> bool:
-    """Whether `value` is a valid name in ASCII. This is quicker than `check_text`, which accepts other names too."""
+    """Whether `value` is a valid ASCII name. A fast path for `check_text`, which also accepts non-ASCII names."""
     return type(value) is str and value.isascii() and 0 < len(value) <= max_bytes and "\0" not in value
 
 

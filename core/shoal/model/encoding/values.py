@@ -13,7 +13,7 @@ import msgspec
 
 from shoal.base.decimals import as_double
 from shoal.base.decimals import exact_value as exact_value  # noqa: PLC0414 - the counterpart of encode_value
-from shoal.base.decimals import read_number as read_number  # noqa: PLC0414 - as above
+from shoal.base.decimals import read_number as read_number  # noqa: PLC0414 - a deliberate re-export
 from shoal.base.tagged import Overwrite, Sum
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.cbor import GREATEST_INTEGER, LEAST_INTEGER, MAX_CONTAINERS, MAX_DIGITS
@@ -80,7 +80,10 @@ def plain_number(written: Decimal) -> float | Decimal:
 
 
 def encode_flat(values: list[Any], max_bytes: int) -> list[bytes] | None:
-    """Encode dicts of scalars as JSON, faster than `encode_value`. Return None for other or larger values."""
+    """Encode dicts of scalars as JSON, faster than `encode_value`.
+
+    Return None if any value is not such a dict, or exceeds `max_bytes`.
+    """
     keys: Iterable[Any]
     members: Iterable[Any]
     if len(values) == 1 and type(values[0]) is dict:
@@ -128,7 +131,8 @@ def _encode_json(value: Any, pointer: str) -> bytes:
     try:
         raw = _encode(value)
         if len(raw) > MAX_DIGITS and _unreadable(raw):
-            msgspec.json.decode(raw)  # raises for an overlong number, but not for digits inside a string
+            # Raises if a JSON number has too many digits; digits in a string are fine.
+            msgspec.json.decode(raw)
     except UnicodeEncodeError:
         reason = _SURROGATE
     except ValueError:

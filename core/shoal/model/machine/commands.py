@@ -72,7 +72,7 @@ class Write(_Logged, frozen=True):
 
 
 class TimedWrite(Write, frozen=True):
-    """One stream's part of an `AppendExtended`."""
+    """A `Write` to one stream whose events may carry timestamps from their sender. Used in `AppendExtended`."""
 
     events: list[TimedEvent]  # type: ignore[assignment]
 
@@ -183,7 +183,7 @@ class DropStore(_Logged, frozen=True, tag=6):
 
 
 class Definition(_Logged, frozen=True):
-    """What a subscription selects, after validation. `selector` is JSON; `start_from` is as the caller gave it."""
+    """The validated definition of a subscription. `selector` is JSON, and `start_from` is the caller's value."""
 
     type: SubscriptionType
     selector: bytes
@@ -335,7 +335,7 @@ class SetArchivingRetention(SetRetention, frozen=True, tag=24):
 
 
 def retention_command(store: str, policy: RetentionPolicy) -> SetRetention:
-    """Return the simplest command that sets the policy."""
+    """Return the command that sets the policy: `SetArchivingRetention` if it archives, else `SetRetention`."""
     if isinstance(policy, ArchivingPolicy):
         return SetArchivingRetention(store, policy)
     return SetRetention(store, policy)

@@ -43,7 +43,7 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
         return min(visible_from, self.known_from + forgotten * ids // (self.total - before))
 
     def before_known(self, visible_from: int) -> int:
-        """Return what the store's count of removed ids was just before this stream's oldest retained id was removed."""
+        """Return how many event ids the whole store had deleted before this stream's oldest remembered id."""
         return self.total - (visible_from - self.known_from) if self.uncounted is None else self.uncounted
 
 

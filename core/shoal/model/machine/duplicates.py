@@ -1,4 +1,4 @@
-"""Detects events of an append that are already stored, either because of a retry or for `skip_known`."""
+"""Detects which events of an append are already stored. This recognises retries, and implements `skip_known`."""
 
 from __future__ import annotations
 
@@ -61,7 +61,8 @@ def _original_result(write: Write, found: StoredIds, level: int) -> Appended:
             or (stored.exact if exact else stored.rounded) != digest_of(event, exact=exact)
         ):
             there = event
-            if stored is None and level >= DELETED_IDS_REFUSED:  # the error must name an id that is stored
+            # Report the id of an event that is actually stored.
+            if stored is None and level >= DELETED_IDS_REFUSED:
                 there = next(each for each, known in zip(write.events, found, strict=True) if known)
             raise EventIdReused(write.stream_id, unpack(there.event_id))
     last = found[-1]
@@ -71,7 +72,10 @@ def _original_result(write: Write, found: StoredIds, level: int) -> Appended:
 
 
 def without_known(writes: list[Write], stored: list[StoredIds]) -> list[Write]:
-    """Return the writes without their already stored events. Raises EventIdReused if stored content differs."""
+    """Return the writes, leaving out each event that is already stored.
+
+    Raises EventIdReused if a stored event has the same id but different content.
+    """
     remaining: list[Write] = []
     for write, found in zip(writes, stored, strict=True):
         new: list[ProposedEvent] = []
@@ -87,8 +91,8 @@ def without_known(writes: list[Write], stored: list[StoredIds]) -> list[Write]:
 def all_skipped(writes: list[Write], stored: list[StoredIds], versions: Sequence[int]) -> AppendedMany | None:
     """Return the append's result if every event is already stored, otherwise None.
 
-    The result has the versions of those events, not the streams' current `versions`. The caller uses the result as its
-    next expected version, and so gets a conflict if another writer has appended in the meantime.
+    The result has the versions of the stored events, which may be lower than the streams' current `versions`. The
+    caller's next append then gets a conflict if another writer has appended in the meantime.
     """
     if not all(map(all, stored)):
         return None

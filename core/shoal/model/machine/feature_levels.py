@@ -65,7 +65,7 @@ TIMES_CORRECTED: Final = 2
 """From this level on, the times of events can be corrected."""
 
 OWN_TIMES: Final = 2
-"""From this level on, an event can have an `occurred_at`."""
+"""From this feature level on, the sender of an event can supply its time (`occurred_at`)."""
 
 EXTENSIONS_SHARED: Final = 2
 """From this level on, the leader replicates lease extensions to the other nodes."""

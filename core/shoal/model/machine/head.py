@@ -15,8 +15,8 @@ from shoal.types import NO_STREAM
 class Head(msgspec.Struct, frozen=True, gc=False):
     """The replicated state of a stream: its last version, its first readable version, and its tombstone flag.
 
-    The ids of removed events are retained for a while, to detect late retries. `deletion` determines for how long. If
-    `deletion` is None, they are retained forever.
+    The ids of removed events are remembered, so that a late retry of an append is detected. They expire as `deletion`
+    determines, or never if `deletion` is None.
     """
 
     version: int
@@ -36,9 +36,9 @@ class Head(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def recreated_from(self) -> int:
-        """The version at which the stream began again after its latest delete.
+        """The first version that was appended after the stream was last deleted.
 
-        That event may since have been removed.
+        The event at that version may since have been removed.
         """
         removed = None if self.deletion is None else self.deletion.recreated_from
         return self.visible_from if removed is None else removed
@@ -59,7 +59,7 @@ def require_live(stream_id: str, head: Head | None) -> Head:
 
 
 def successive_heads(writes: Iterable[Write], heads: Iterable[Head | None]) -> Iterator[Head]:
-    """For each write, yield the head that its stream has after the preceding writes in `writes` are applied."""
+    """For each write, yield the head (latest version) of its stream, counting the earlier writes in `writes`."""
     moved: dict[str, Head] = {}
     for write, before in zip(writes, heads, strict=True):
         head = moved.get(write.stream_id) or before or Head(NO_STREAM)

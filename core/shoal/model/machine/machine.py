@@ -120,7 +120,11 @@ class StreamDeleted(msgspec.Struct, frozen=True, gc=False):
 
 
 class StreamCut(msgspec.Struct, frozen=True, gc=False):
-    """A stream's head after its oldest events were removed, and a summary of those events for append conditions."""
+    """The effect of removing a stream's oldest events.
+
+    `head` is the stream's new state. `removed` summarises the removed events, so that append conditions can still be
+    checked.
+    """
 
     stream_id: str
     head: Head
@@ -283,7 +287,7 @@ def _append(
             _check_version(write, head)
     if command.condition is not None:
         _check_condition(view, command.condition)
-    if isinstance(command, AppendSkipping):  # the copies from another store may alternate between streams
+    if isinstance(command, AppendSkipping):  # AppendSkipping may have several writes to the same stream
         heads = [*successive_heads(writes, heads)]
     decision = _record(state, writes, heads, next_epoch_us(state, clock_us), reading_us)
     if writes is not command.writes and isinstance(decision.result, AppendedMany):
@@ -296,7 +300,7 @@ def _append(
 def _append_and_save(
     state: StoreState, view: View, command: AppendAndSave, clock_us: int, reading_us: int
 ) -> Decision:
-    """Decide an `AppendAndSave`, which stores its events and its internal snapshot together or not at all.
+    """Apply an `AppendAndSave`, which stores events and an internal document atomically.
 
     An event id that is already stored is an error, and is never treated as a retry.
     """
@@ -479,8 +483,8 @@ def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> De
 def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_us: int) -> Decision:
     """Return the change that stores a snapshot.
 
-    A snapshot is allowed for a stream or version that does not exist yet, but not for a deleted one. All later events
-    get a greater timestamp than the snapshot, so a reader can tell which came first.
+    The stream or version need not exist yet, but must not be deleted. Events appended afterwards get a later timestamp
+    than the snapshot, so readers can tell whether a snapshot predates its event.
     """
     head = view.head(command.stream_id)
     if head is not None and command.version < require_live(command.stream_id, head).recreated_from:

@@ -116,9 +116,9 @@ def _from_fields(event: Any) -> NewEvent:
 def _prepare_simple(
     events: Sequence[NewEventLike], limits: Limits, ids: EventIds
 ) -> list[ProposedEvent] | None:
-    """A fast path for the usual events, which have only a type and flat dict data. Return None for others."""
+    """A fast path for events that have only a type and flat dict data. Returns None if any event has more."""
     values: list[Any] = []
-    checked_type: object = values  # the type checked last; the initial value matches no event type
+    checked_type: object = values  # the last event type that was validated; `values` is only a sentinel
     for event in events:
         if (
             type(event) is not NewEvent

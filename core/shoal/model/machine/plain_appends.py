@@ -1,7 +1,7 @@
-"""Decides consecutive plain appends in one loop, which takes far less time than calling `decide` for each.
+"""A fast path that evaluates consecutive plain appends in one loop, instead of calling `decide` for each.
 
-An append is *plain* if it adds new events to one stream, has no condition, and is accepted. The loop refuses nothing:
-it stops before any other command, and leaves that command to `shoal.model.machine.machine.decide`.
+An append is *plain* if it adds new events to one stream, has no condition, and succeeds. The loop stops at the first
+command that is not a plain append, and leaves it to `shoal.model.machine.machine.decide`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ _NEW = Head(NO_STREAM)
 def decide_plain(
     state: StoreState, view: View, proposal: Proposal, start: int
 ) -> tuple[RowsAppended, Sequence[Placed]]:
-    """Decide the plain appends to one store that begin at command `start`, and update `state`.
+    """Run the consecutive plain appends to one store, starting at command `start`, and update `state`.
 
-    Return their combined change, and one item for each append. Apply the change before deciding the next command.
+    A plain append writes new events to one stream and has no append condition. Return one combined change, and one
+    result for each append. The caller must apply the change before it runs the next command.
     """
     commands, reading_us = proposal.commands, proposal.reading_us
     store = commands[start].store
@@ -35,7 +36,7 @@ def decide_plain(
     rows: list[Row] = []
     own: list[bool] = []
     heads: dict[str, Head] = {}
-    ids: set[bytes | str] = set()  # `view` does not see the events of this loop yet
+    ids: set[bytes | str] = set()  # ids added by this loop, which `view` does not have yet
     placed: list[Placed] = []
     for place in range(start, len(commands)):
         command = commands[place]
@@ -82,7 +83,7 @@ def decide_plain(
 
 
 def _all_new(view: View, write: Write, ids: set[bytes | str]) -> bool:
-    """Whether the write has events, and none has a caller's id that is stored or in `ids`."""
+    """Whether the write has events, and no client-supplied event id is already stored or in `ids`."""
     for event in write.events:
         if event.own_id and (event.event_id in ids or view.stored_id(write.stream_id, event.event_id)):
             return False

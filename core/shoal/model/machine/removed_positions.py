@@ -26,7 +26,10 @@ class Removed(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     tags: dict[str, int] = {}
 
     def last_of(self, kind: Kind, name: str) -> int:
-        """Return the last removed position for an event type, a tag or any event, or 0."""
+        """Return the highest position of a removed event with this type or tag, or 0 if there is none.
+
+        If `kind` is "any", all removed events count.
+        """
         if kind == "any":
             return self.position
         return (self.types if kind == "type" else self.tags).get(name, 0)

@@ -57,7 +57,7 @@ def check_archive(name: object) -> None:
 
 
 def with_archive(policy: RetentionPolicy, archive: str | None) -> RetentionPolicy:
-    """Return the policy with this archive. Without one, the result has the form that earlier releases can read."""
+    """Return `policy` with the given archive. If `archive` is None, earlier releases can still read the result."""
     fields = (policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes)
     return RetentionPolicy(*fields) if archive is None else ArchivingPolicy(*fields, archive)
 
@@ -111,7 +111,7 @@ def end_limited_by_snapshot(latest: Snapshot | None, first: int, end: int, last:
     """Return the first version that retention must keep in a stream with the versions `first` to `last`.
 
     This is normally `end`. It is lowered to keep the events after the snapshot `latest`, because aggregation needs
-    them. A snapshot that is too far behind is ignored.
+    them. A snapshot is ignored if it is more than `KEPT_AFTER_SNAPSHOT` events behind `last`.
     """
     if latest is None or latest.version + 1 < first or last - latest.version > KEPT_AFTER_SNAPSHOT:
         return end

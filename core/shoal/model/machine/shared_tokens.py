@@ -69,12 +69,13 @@ def merge(
 ) -> Shared:
     """Merge the tokens in a node's token file (`held`) with the tokens that the cluster shares.
 
-    A token that was removed from the file since the previous merge (`before`) is revoked. `held` is None if the file is
-    missing. So that a lost file does not revoke every token, only the ids in `before.unshared` are revoked in that
-    case.
+    A token that was removed from the file since the previous merge (`before`) is revoked. If the whole file is missing,
+    `held` is None. Then only the ids in `before.unshared` are revoked, so that losing the file does not revoke every
+    token.
 
-    Once the list of revoked ids is full, an unknown token may be one whose revocation was forgotten. It then counts as
-    new only if it was created on this node while the node shared its tokens.
+    The cluster remembers a limited number of revoked ids. Once that list is full, a token that the cluster does not
+    know may have been revoked long ago. Such a token is kept only if this node created it after it began sharing
+    tokens.
     """
     here = {token.id for token in held or ()}
     known = {token.id for token in shared.tokens} | set(shared.revoked)

@@ -89,10 +89,10 @@ def stored_id_of(row: Sequence[Any]) -> StoredId:
 
 
 def removed_duplicate(event: ProposedEvent, removed: StoredId) -> StoredId:
-    """Return a copy of `removed` that can be compared with `event` by its `exact` digest.
+    """Return a copy of `removed` whose `exact` digest shows whether `event` is a duplicate of it.
 
-    A removed event keeps only a digest of its raw bytes. If `event` has the same bytes, the copy gets the `exact`
-    digest of `event`. Otherwise the copy gets an empty digest.
+    For a removed event, only a digest of its raw bytes is kept. If `event` has the same bytes, the copy gets the
+    `exact` digest of `event`. Otherwise the copy gets an empty digest, which matches nothing.
     """
     tags = encode_tags(event.tags) if event.tags else None
     payload = (event.data, event.content_type, event.metadata, event.metadata_type)

@@ -26,9 +26,9 @@ from shoal.types import Beginning, Subscription, SubscriptionOptions
 HOLD_MS: Final = 30 * 86_400_000
 """The default time for which a subscription protects its unacknowledged events from removal."""
 OUTPUT_PREFIX: Final = "$output:"
-"""The progress of an output is a subscription whose name is this prefix and the output's name."""
+"""An output connector stores its progress in a subscription, named with this prefix plus the output's name."""
 OUTPUT_OPTIONS: Final = SubscriptionOptions(max_in_flight=0)
-"""Marks the subscription of an output. Clients can use any name, but cannot set this value."""
+"""The options that mark a subscription as an output's. A name could not do that, since clients may use any name."""
 
 
 class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -66,7 +66,7 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def output_of(state: SubscriptionState) -> str | None:
-    """Return the name of the output whose progress this subscription is, or None for a client's subscription."""
+    """Return the name of the output connector that owns this subscription, or None if a client created it."""
     return None if state.options.max_in_flight else state.name.removeprefix(OUTPUT_PREFIX)
 
 
@@ -105,7 +105,7 @@ class SubscriptionResult(msgspec.Struct, frozen=True, gc=False):
 
 
 Outcome = tuple[SubscriptionChange | None, SubscriptionResult]
-"""A pair of the command's change (None if nothing changes) and its result."""
+"""The change that a command makes to a subscription (None if there is none), and the command's result."""
 
 
 class Clocked(Protocol):
@@ -116,7 +116,7 @@ class Clocked(Protocol):
 
 
 class SubscriptionView(Protocol):
-    """Read access to the subscriptions, in their state just before the command that is being decided."""
+    """Read access to the subscriptions as they are just before the current command is applied."""
 
     def subscription(self, name: str) -> SubscriptionState | None:
         """Return the subscription with this name, or None."""
@@ -185,7 +185,10 @@ def _start(state: Clocked, start_from: Beginning | int, pointer: str) -> int:
 
 
 def _new_generation(state: Clocked, clock_us: int) -> int:
-    """Return a unique id for the creation or reset of a subscription. The id is a new timestamp of the store."""
+    """Return a unique id for the creation or reset of a subscription.
+
+    The id is the store's latest timestamp, which this call advances.
+    """
     state.epoch_us = max(state.epoch_us + 1, clock_us)
     return state.epoch_us
 

@@ -1,7 +1,7 @@
-"""Summaries of blocks of values, from which a series is computed exactly without reading its events.
+"""Precomputed summaries of blocks of values, which give an exact time series without reading the events.
 
-A block that lies within one interval of a series contributes its summary. A block that crosses the edge of an interval
-is split, for which its values are needed.
+If a block lies within one interval of the series, its summary is enough. If a block spans several intervals, its
+individual values are needed.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from shoal.model.reads.series import Intervals, Summary, Value, number_in, state
 
 
 class Values(NamedTuple):
-    """The values of events as columns, sorted by time and then by position.
+    """The values of one event field, stored column by column and sorted by time, then by position.
 
-    `minima` and `maxima` are empty if the events have no fields for them.
+    `minima` and `maxima` are empty unless the events have separate minimum and maximum fields.
     """
 
     times_us: Sequence[int]
@@ -54,7 +54,10 @@ class Values(NamedTuple):
 
 
 class Blocks(NamedTuple):
-    """The summaries of blocks as columns. The blocks are sorted by time and do not overlap."""
+    """Summaries of blocks of values, stored by column: item i of each field describes block i.
+
+    The blocks are sorted by time and do not overlap.
+    """
 
     first_us: Sequence[int] = ()
     minima: Sequence[Any] = ()
@@ -73,7 +76,7 @@ class Blocks(NamedTuple):
         return cls(*zip(*rows, strict=True))
 
     def summaries(self, intervals: Intervals, load: Callable[[int], Values]) -> Iterator[Summary]:
-        """Yield summaries that each lie within one interval. `load` returns the values of a block, given its index."""
+        """Yield summaries of the values, none of which spans two intervals. `load(index)` returns a block's values."""
         since_us, until_us = intervals.span
         start = bisect_left(self.last_us, since_us)
         while start < len(self.first_us) and (first_us := self.first_us[start]) <= until_us:
@@ -100,7 +103,7 @@ def _end_of_interval(intervals: Intervals, time_us: int) -> int:
 
 
 def sorted_values(found: Values, *, states: bool) -> Values:
-    """Convert what was found in the fields of events, in any order. Events without a value are left out."""
+    """Convert raw field values to numbers or states, and sort them by time. Events without a value are left out."""
     values = _converted(found.values, states=states)
     minima, maxima = (
         [value if bound is None else bound for bound, value in zip(_converted(each), values, strict=False)]
@@ -114,8 +117,8 @@ def sorted_values(found: Values, *, states: bool) -> Values:
 
 
 def _converted(found: Sequence[Any], *, states: bool = False) -> Sequence[Any]:
-    """Convert each item to a state or a number, or to None if that is not possible."""
+    """Convert each item to a number, or to a discrete state if `states` is set. Invalid items become None."""
     if not states and {*map(type, found)} == {float} and math.isfinite(sum(found)):
-        return found  # the usual case, without a call for each item
+        return found  # fast path: all items are already finite floats
     convert = state_in if states else number_in
     return [*map(convert, found)]

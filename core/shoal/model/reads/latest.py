@@ -1,4 +1,4 @@
-"""Finds the fields of a stream that are worth a chart, with their latest values, from the stream's recent events."""
+"""Examines a stream's recent events to find the fields that can be charted, and their latest values."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _ID_OR_TIME: Final = re.compile(r"\d\d")
 
 
 class StreamSearch(NamedTuple):
-    """Selects streams by their ids. All conditions must hold. `text` is a part of the id, in either case."""
+    """Selects the streams whose ids meet all conditions. `text` is a case-insensitive substring of the id."""
 
     stream_id: str | None = None
     pattern: str | None = None
@@ -53,8 +53,8 @@ class LatestField(msgspec.Struct, frozen=True):
 class LatestStream(msgspec.Struct, frozen=True):
     """A stream with its latest values.
 
-    `time` and `epoch_us` say when its latest event happened, and `first_epoch_us` when its first event did.
-    `sampled` means that the stream has too many late events to search them all, so it may have newer values.
+    `time` and `epoch_us` say when its latest event happened, and `first_epoch_us` says when its first event happened.
+    `sampled` is true if too many events arrived late for all to be searched. The stream may then have newer values.
     """
 
     stream_id: str
@@ -67,7 +67,10 @@ class LatestStream(msgspec.Struct, frozen=True):
 
 
 def latest_fields(events: Iterable[tuple[int, str, Any]]) -> list[LatestField]:
-    """Return the fields with numbers or states. `events` has the time, type and data of each event, newest first."""
+    """Return the latest values of the data fields that hold a number or a state.
+
+    `events` has the time, type and data of each event, newest first.
+    """
     values: dict[tuple[str, FieldPath], list[tuple[int, Any]]] = defaultdict(list)
     for clock_us, event_type, data in events:
         for steps, value in islice(leaves(data), LEAVES):
@@ -79,11 +82,11 @@ def latest_fields(events: Iterable[tuple[int, str, Any]]) -> list[LatestField]:
 
 
 def _described(event_type: str, steps: FieldPath, values: list[tuple[int, Any]]) -> LatestField | None:
-    """Describe a field by its (time, value) pairs, newest first. Return None if a chart of it would be of no use."""
+    """Describe an event field from its (time, value) pairs, newest first. Return None if it is not worth charting."""
     name = field_name(steps)
     try:
         field_path(name, "field")
-    except InvalidRequest:  # a series could not be asked for this field
+    except InvalidRequest:  # the name is not a valid field path for a series query
         return None
     kind: Literal["number", "boolean", "text"]
     kept: list[tuple[int, Any]]
@@ -98,18 +101,19 @@ def _described(event_type: str, steps: FieldPath, values: list[tuple[int, Any]])
         kind, kept = "text", [(at, value) for at, value in values if state_in(value)]
         if not _are_states([value for _, value in kept]):
             return None
-    # Events less than a millisecond apart were sent together, so their distance says nothing about the pace.
+    # Ignore gaps under a millisecond: those events came in one batch, and would distort the reporting interval.
     distances = [later - earlier for (later, _), (earlier, _) in pairwise(kept) if later - earlier >= 1_000]
     interval_us = median_low(distances) if distances else None
     steady = sum(abs(each - interval_us) <= interval_us / 2 for each in distances) if interval_us else 0
-    # A state that differs in every event is reported on change, even if it changes at a steady pace.
+    # If a boolean or text value never repeats, assume that the sender reports only changes, even if the intervals look
+    # regular.
     repeats = kind == "number" or any(one == other for (_, one), (_, other) in pairwise(kept))
     regular = repeats and steady >= max(2, len(distances) * 3 / 4)
     return LatestField(name, event_type, kind, kept[0][1], kept[0][0], interval_us, regular)
 
 
 def _is_own_time(clock_us: int, number: float) -> bool:
-    """Whether a number is about the time of its event, in seconds, milliseconds, microseconds or nanoseconds."""
+    """Whether `number` looks like the event's own timestamp, in seconds, milliseconds, microseconds or nanoseconds."""
     return number > 1e9 and any(abs(number * unit_us - clock_us) < _DAY_US for unit_us in (1e6, 1e3, 1, 1e-3))
 
 

@@ -41,7 +41,8 @@ def scope_of(selection: EventFilter) -> tuple[str, ...]:
 
 def without_board_readings(selection: EventFilter) -> EventFilter:
     """Leave the board agent's readings out of `selection`."""
-    # With a stream pattern, the work for one page is limited even if nearly all events are readings.
+    # Always set a stream pattern, because reads with a pattern scan a limited number of rows per page. This matters if
+    # nearly all events are readings.
     changes = {"board_readings": False, "stream_pattern": selection.stream_pattern or "*"}
     return ScopedFilter(**msgspec.structs.asdict(selection) | changes)
 
@@ -204,7 +205,7 @@ def tags_filter(tags: Any, match: Any, since: Any = None, until: Any = None) -> 
 
 def query_filter(query: Any, since: Any = None, until: Any = None) -> EventFilter:
     """Return the filter that selects the events matching `query`. Raises InvalidRequest."""
-    if not isinstance(query, Query):  # None would select every event
+    if not isinstance(query, Query):  # reject None too, which `EventFilter` would take to mean all events
         raise InvalidRequest(f"query must be a Query, not {type(query).__name__}", pointer="query")
     return EventFilter(query=query, since=since, until=until)
 

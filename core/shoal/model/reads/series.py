@@ -24,7 +24,7 @@ Each such step doubles the work, because SQLite must try the number both as a ke
 NUMBER_CHARACTERS: Final = 64
 """A string longer than this is not parsed as a number. The limit bounds the work for each event."""
 STATE_CHARACTERS: Final = 32
-"""A string longer than this is not a state."""
+"""The maximum length of a text value (a state, such as `ON`) in a time series."""
 
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 _BAD_ESCAPE: Final = re.compile(r"~(?![01])")
@@ -34,15 +34,16 @@ FieldPath = tuple[str, ...]
 
 
 class DottedPath(FieldPath):
-    """A path written with dots. The whole text may also be a single key, such as the column name `Temp. C`."""
+    """A field path written with dots. The text may instead be one key that contains dots, such as `Temp. C`."""
 
     __slots__ = ()
 
 
 class Fields(NamedTuple):
-    """The path of the value in an event's data. Pre-aggregated events also have paths for a minimum and a maximum.
+    """The paths at which a series finds its values in each event's data.
 
-    With `states`, the values are states (see `state_in`) instead of numbers.
+    `minimum` and `maximum` are for events that already aggregate several readings. If `states` is true, the values are
+    discrete states (see `state_in`) instead of numbers.
     """
 
     value: FieldPath
@@ -84,7 +85,8 @@ class Value(NamedTuple):
 class Summary(NamedTuple):
     """The minimum, maximum, last value, count and sum of one or more events.
 
-    States are compared as text, so `minimum` differs from `maximum` if the state changed. Their `total` is 0.
+    Non-numeric values (states) are compared as text, so `minimum` differs from `maximum` if the state changed. For
+    states, `total` is 0.
     """
 
     minimum: Any
@@ -95,10 +97,10 @@ class Summary(NamedTuple):
 
     @property
     def mean(self) -> float | None:
-        """The mean of the values, or None for states and for numbers whose sum is too large for a float."""
+        """The mean of the values. None if the values are strings, or if their sum overflows a float."""
         if isinstance(self.minimum, str) or not math.isfinite(self.total):
             return None
-        # Rounding in the sum must not change the mean of equal values.
+        # If all values are equal, return that value, to avoid the rounding error of the sum.
         return self.last.number if self.minimum == self.maximum else self.total / self.events
 
     def merged(self, other: Summary) -> Summary:
@@ -138,7 +140,7 @@ class Intervals(NamedTuple):
         return max(1, -((self.span.since_us - self.span.until_us) // self.points))
 
     def group(self, summaries: Iterable[Summary]) -> dict[int, Summary]:
-        """Merge the summaries that lie in the same interval. See `Series.points`."""
+        """Merge the summaries that fall in the same time interval. The result is keyed by each interval's start."""
         since_us, length_us = self.span.since_us, self.length_us
         found: dict[int, Summary] = {}
         for summary in summaries:
@@ -165,12 +167,15 @@ def field_path(text: str, name: str) -> FieldPath:
 
 
 def interpretations(path: FieldPath) -> tuple[FieldPath, ...]:
-    """Return the possible interpretations of `path`. Callers use the first that leads to a non-null value."""
+    """Return the ways to read `path`: as nested fields and, if it is dotted, as one key that contains dots.
+
+    Callers use the first that leads to a non-null value.
+    """
     return (path, (".".join(path),)) if isinstance(path, DottedPath) and len(path) > 1 else (path,)
 
 
 def is_index(step: str) -> bool:
-    """Whether a step of a path can select an item of an array."""
+    """Whether one component of a field path is a valid array index."""
     return _INDEX.fullmatch(step) is not None
 
 
@@ -279,9 +284,9 @@ def spread(ranges: Sequence[range], weights: Sequence[int], count: int) -> list[
 
 
 def spread_over_time(known: Sequence[tuple[int, int]], span: Span, count: int) -> list[int]:
-    """Pick about `count` database keys so that the times of their events probably cover `span` evenly.
+    """Pick about `count` database keys whose events are likely to be evenly spaced over the time range `span`.
 
-    Times are interpolated from `known`, which lists (key, time) for some events, sorted by key.
+    Event times are estimated by interpolating `known`, a list of (key, time) pairs sorted by key.
     """
     gaps, durations = [], []
     for (low, low_us), (high, high_us) in pairwise(known):

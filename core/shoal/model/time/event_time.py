@@ -64,7 +64,7 @@ class ClockHistory(NamedTuple):
 
 
 class Times(NamedTuple):
-    """Two values of the current time: the best estimate (`time_us`), and the one that orders events (`order_us`)."""
+    """The current time as a best estimate (`time_us`), and as the value used to order events (`order_us`)."""
 
     time_us: int
     order_us: int
@@ -89,7 +89,7 @@ def evaluate_reading(
     reached = last_us - now_us
     if known.ceiling is None:
         ceiling = reached + SLACK_US
-    else:  # a node that never had NTP time may advance to the time of the last event
+    else:  # if this node never had NTP time, raise the ceiling to at least the last event's time
         ceiling = known.ceiling if known.synchronised else max(known.ceiling, reached)
     time_us = now_us + min(max(offset, ceiling - SLACK_US), ceiling)
     return time_us, known._replace(ceiling=ceiling), False
@@ -110,8 +110,8 @@ def _is_trusted(known: ClockHistory, reading: WallReading, offset: int, last_us:
 Disagreement = Literal["order-ahead", "clock-not-believed"]
 """A clock problem to report to the operator.
 
-`order-ahead` means that events are ordered by a time in the future, because a clock was once ahead.
-`clock-not-believed` means that the clock is distrusted, so event times differ from what it shows.
+`order-ahead`: new events get timestamps in the future, because a clock was once ahead and timestamps never decrease.
+`clock-not-believed`: the node distrusts its system clock, so event times differ from that clock.
 """
 
 
@@ -128,7 +128,7 @@ class EventTime:
     def __init__(self) -> None:
         self._known = ClockHistory()
         self.trusted = False
-        """Whether the last reading was trusted."""
+        """Whether the last reading of the clock was trusted."""
         self.disagreement: Disagreement | None = None
         """The clock problem, if any, that was found when this node proposed its latest entry."""
 
@@ -144,7 +144,7 @@ class EventTime:
         return Times(time_us, steady_us if jumped else time_us)
 
     def allow(self, reading: WallReading, monotonic_ms: int) -> None:
-        """Trust this reading because an operator confirmed it, and evaluate later readings against it."""
+        """Trust a wall clock reading that an operator has confirmed, and use it as the baseline for later readings."""
         offset = reading.epoch_us - monotonic_ms * 1000
         latest_us = max(self._known.latest_us, reading.epoch_us + LIFETIME_US)
         self._known = ClockHistory(offset, synchronised=True, ceiling=offset + SLACK_US, latest_us=latest_us)

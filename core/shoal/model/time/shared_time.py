@@ -19,16 +19,16 @@ from shoal.base.clock import BUILD_EPOCH_US
 from shoal.model.time.event_time import LAST_US
 
 LIVE_MS: Final = 10_000
-"""A node still counts as synchronised for this long after its last synchronised reading. Polls are 1 s apart."""
+"""How long a node's clock counts as synchronised after the last poll that found it so. Polls are 1 s apart."""
 HOPS_MAX: Final = 8
 TRIP_MS_MAX: Final = 2_000
-"""The maximum round-trip time of a usable response. The time in a slower response is too imprecise."""
+"""The maximum round-trip time when asking a peer for its clock. A slower response is too imprecise to use."""
 READING_US: Final = 10_000
 """The measurement error allowed between two correct clocks, in addition to half the round-trip time."""
 LATER_MS: Final = 5_000
-"""An operator's time replaces the time in use only if it was set at least this long after that time was obtained.
+"""A time set by an operator replaces the node's time only if it is newer by at least this margin.
 
-The margin allows for measurement error.
+"Newer" compares when the two times were obtained. The margin allows for measurement error.
 """
 
 
@@ -113,7 +113,8 @@ def choose(
 ) -> KnownTime | None:
     """Choose the time for a node without a synchronised clock. `known` is the node's previous choice.
 
-    This node's own time, echoed by a peer, is used only if `known` is None, for example after a restart.
+    A peer may report a time that originally came from this node. Such a report is used only if `known` is None, for
+    example after a restart.
     """
     others = [each for each in received if known is None or each.known_by != own_id]
     live = [each for each in others if not each.from_operator and now_ms - each.since_ms < LIVE_MS]
@@ -128,7 +129,7 @@ def choose(
         )
     if latest is not None and latest.from_operator and latest.since_ms > known.since_ms + LATER_MS:
         return latest
-    # Prefer a new report from the same origin, which is more precise than extrapolating with the local clock.
+    # Prefer a fresh report from the source of `known`. It is more precise than advancing `known` by the local clock.
     same = [
         e
         for e in others
@@ -138,9 +139,10 @@ def choose(
 
 
 def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> KnownTime:
-    """Return the lower median of the times, counting each originating node once.
+    """Return the lower median of the times, counting each source node once.
 
-    If the origin of the previous choice `before` agrees with the median, return that origin's time instead.
+    `before` is the time that was chosen last. If its source node still agrees with the median, that node's time is
+    returned instead.
     """
     nearest: dict[str, KnownTime] = {}
     for one in sorted(each, key=lambda one: one.hops):

@@ -1,7 +1,7 @@
-"""Decides whether the time of a board is reliable enough to remove events by their age.
+"""Decides whether a board's clock is reliable enough to remove events by their age.
 
-The clock must have been synchronised for 24 hours without a jump, counted across restarts. The clock may be wrong after
-a restart, so downtime adds to the age of events only after another 24 synchronised hours.
+The clock must have been synchronised for 24 hours without a jump, counted across restarts. After a restart, the clock
+may be wrong. The downtime therefore counts towards the age of events only after another 24 synchronised hours.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _Amount = Annotated[int, Meta(ge=0)]
 class Observed(msgspec.Struct, frozen=True):
     """An observation of the clock: it showed `wall_us` after a total of `steady_ms` of synchronised running time.
 
-    Recent downtime does not yet count towards the age of events, because the clock may be wrong after a restart. Each
-    value in `gaps_us` is such a downtime. Its key is the value of `steady_ms` at which the downtime starts to count.
+    `gaps_us` lists recent downtimes. They do not yet count towards the age of events, because the clock may be wrong
+    after a restart. Each key is the `steady_ms` at which a downtime starts to count, and each value is its length.
     """
 
     wall_us: _Amount
@@ -66,13 +66,16 @@ def waiting_reason(clock: ClockState) -> str | None:
 
 
 class SteadyTime:
-    """Monitors the clock. Call `observe` regularly. `observed` is the state saved by the previous process."""
+    """Tracks how long the wall clock has been synchronised without a jump. Call `observe` regularly.
+
+    `observed` is the state that the previous process saved.
+    """
 
     def __init__(self, observed: Observed | None = None) -> None:
         self.observed = observed
-        """The state to save, so that the next process can continue from it."""
+        """The clock observation to save, so that tracking can resume after a restart."""
         self._first: tuple[Observed, int] | None = None
-        """The first observation of this process since the last jump, and its monotonic time in milliseconds."""
+        """The first clock reading in this process since the clock last jumped, and its monotonic time in ms."""
 
     def observe(self, reading: WallReading, monotonic_ms: int) -> ClockState:
         """Take a reading into account, and return the state of the clock."""
@@ -96,13 +99,14 @@ class SteadyTime:
 
 
 def _resumed(before: Observed | None, now_us: int) -> Observed:
-    """Return the first observation after a restart.
+    """Return the first observation of the clock after a restart.
 
-    The synchronised running time saved in `before` carries over, unless the clock jumped during the downtime.
+    `before` records how long the node has run with a synchronised clock. That duration is kept, unless the clock jumped
+    while the node was down.
     """
     if before is None or not -JUMP_US <= now_us - before.wall_us <= GAP_US:
         return Observed(now_us)
-    # Round up to the hour, so that `gaps_us` stays small however often the board restarts.
+    # Round up to a whole hour, so that frequent restarts add few keys to the `gaps_us` dict.
     due_ms = -(-(before.steady_ms + STEADY_MS) // HOUR_MS) * HOUR_MS
     gap_us = before.gaps_us.get(due_ms, 0) + max(0, now_us - before.wall_us)
     return Observed(now_us, before.steady_ms, before.gaps_us | {due_ms: gap_us})

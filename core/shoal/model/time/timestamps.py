@@ -55,7 +55,7 @@ ALWAYS: Final = Span()
 
 
 def happened(row: Sequence[Any]) -> int:
-    """Return the best estimate of when the event in a row happened. This is the value of `Event.clock_us`."""
+    """Return the best estimate of when the event in `row` happened, as `Event.clock_us` reports it."""
     at: int = row[CLOCK_US] if row[OCCURRED_US] is None else row[OCCURRED_US]
     return at
 

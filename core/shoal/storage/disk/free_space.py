@@ -140,9 +140,10 @@ class Reserve:
         return self._files.free_bytes(self._directory)
 
     def hold(self) -> bool:
-        """Allocate the reserve file if that leaves `floor_bytes` free. Returns whether the file now exists."""
+        """Allocate the file that reserves disk space, if `floor_bytes` stay free. Returns whether the file exists."""
         with self._lock:
-            # The file is too short after a power cut during its allocation, and after its size setting was raised.
+            # Replace a file that is too short. A power cut may have interrupted its allocation, or the configured size
+            # may have been raised.
             if self.held and self._files.size(self._path) < self._size:
                 self._files.unlink(self._path)
             if self._size == 0 or self.held:

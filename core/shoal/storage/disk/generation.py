@@ -50,7 +50,7 @@ class DataLayout(msgspec.Struct, frozen=True):
 
     @property
     def summaries(self) -> Path:
-        """The directory that holds the summaries of series."""
+        """The directory that holds the precomputed summaries for time series queries."""
         return self.data_dir / "summaries"
 
     def directory(self, generation: str) -> Path:
@@ -71,7 +71,7 @@ class DataLayout(msgspec.Struct, frozen=True):
 
 
 def layout_of(config: Config) -> DataLayout:
-    """The database directories according to the configuration."""
+    """Return the layout of the database directories that `config` specifies."""
 
     def directory_of(name: str) -> Path | None:
         own = config.store(name).data_dir
@@ -121,7 +121,7 @@ def next_generation(name: str) -> str:
 
 
 def write_current(files: Files, root: Path, name: str) -> None:
-    """Atomically make `name` the generation in use."""
+    """Atomically record `name` as the current generation (the directory of databases that is in use)."""
     write_atomically(files, root / CURRENT, name.encode())
 
 

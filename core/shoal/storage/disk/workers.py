@@ -43,7 +43,7 @@ class Worker(Protocol):
 
 
 class ThreadWorker:
-    """A worker of `threads` threads, each started when it is first needed."""
+    """Runs jobs on a pool of up to `threads` threads, each started when it is first needed."""
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, *, threads: int = 1) -> None:
         self._name = name

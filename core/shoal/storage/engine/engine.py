@@ -110,7 +110,10 @@ class Engine:
             vfs=settings.vfs,
         )
         self.file_level = level_of_catalog(self.catalog.schema)
-        """The feature level that a release must support to open the files. It is at least the cluster's level."""
+        """The feature level that a release needs to open the database files.
+
+        It is never below the cluster's feature level.
+        """
         self.stores: dict[str, StoreDb] = {}
         self._dropped: list[_Dropped] = []
         self.notes: list[str] = []
@@ -135,9 +138,12 @@ class Engine:
         self.bytes_pending = 0
         self.commits = 0
         self.pinned = False
-        """Whether a copy is reading the files. A commit then does not wait to truncate a WAL, which would fail."""
+        """Whether the databases are being copied.
+
+        The copy's reads prevent WAL truncation, so a SQLite commit does not wait for truncation meanwhile.
+        """
         self.write_ahead: Callable[[], None] = lambda: None
-        """Writes the applied entries that the journal still lacks, if the journal is only a cache."""
+        """If the journal is only a cache, this callback writes the applied entries that are not in the journal yet."""
         self.copied_after = MAX_VERSION
         """While the databases are being copied, the journal must keep the entries after this index.
 
@@ -389,7 +395,7 @@ class Engine:
         return self.report()
 
     def _index_older(self) -> None:
-        """Take one step in one store whose index lacks older events, if its disk has space."""
+        """Add a batch of older events to the causation index of one store, if that store's disk has enough space."""
         lacking = [store.db for store in self.stores.values() if has_backlog(store.db.connection)]
         chosen = next(
             (db for db in lacking if self._files.free_bytes(db.path.parent) >= INDEXING_FREE_BYTES), None

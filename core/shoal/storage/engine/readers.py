@@ -281,7 +281,7 @@ class StoreReaders:
 def _limited(connection: apsw.Connection, running: _Running, budget_ms: int | None = None) -> Iterator[None]:
     """Interrupt the enclosed statements when the caller stops waiting, or after `budget_ms` in total.
 
-    `expire` alone is not enough: SQLite forgets an interrupt that comes while no statement runs.
+    This uses a progress handler, because SQLite ignores an interrupt that arrives between two statements.
     """
     end = math.inf if budget_ms is None else time.monotonic() + budget_ms / 1_000
     connection.set_progress_handler(

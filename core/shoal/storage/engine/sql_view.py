@@ -14,9 +14,9 @@ from shoal.types import MAX_VERSION, Query
 
 
 class SqlView:
-    """A store's state as of the last applied entry, read directly from the writer's connection.
+    """A store's state as of the last applied entry, read through the writer's SQLite connection.
 
-    Methods answer from memory when they can, because using the connection forces buffered rows to be written.
+    Using that connection flushes the buffered rows, so methods answer from memory when they can.
     """
 
     def __init__(self, store: StoreDb) -> None:

@@ -157,7 +157,7 @@ class StoreDb:
         """Apply changes in the open transaction. `state` is the store's state after the changes."""
         self.db.begin()
         self.db.meta |= {"position": state.position, "epoch_us": state.epoch_us}
-        if state.deleted_ids:  # this counter is always 0 at feature level 1
+        if state.deleted_ids:  # never true at feature level 1, so files of that level do not get this key
             self.db.meta["deleted_ids"] = state.deleted_ids
         appended: list[RowsAppended] = []
         for change in simple_changes(changes):
@@ -289,7 +289,10 @@ class StoreDb:
         return columns | {name: column for name, column in others if column.count(None) < len(rows)}
 
     def _extend_streams(self, changes: list[RowsAppended]) -> tuple[list[int], list[int | None], list[bytes]]:
-        """Advance the streams' heads, hash chains and sizes. Return each row's stream, `reading_us` and chain value."""
+        """Update each stream's head, hash chain and size for the appended rows.
+
+        Return three lists with one item per row: the stream's number, the `reading_us` column and the chain hash.
+        """
         heads = dict(flatten.from_iterable(change.heads for change in changes))
         known = {stream_id: self._stream(stream_id, head) for stream_id, head in heads.items()}
         sizes = self._sizes
@@ -362,8 +365,8 @@ class StoreDb:
             if head.deletion is not None:
                 save_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)
             self._subscriptions.forget_stream(change.stream_id, position)
-        # A snapshot that was saved before the event with the same version does not include that event. Delete such
-        # snapshots of the removed versions now, while the events' timestamps can still identify them.
+        # A snapshot at version N does not include event N if it was saved before that event was appended. Delete such
+        # snapshots of the removed versions now, because the check needs the timestamps of the removed events.
         execute(
             "DELETE FROM snapshot WHERE stream=?1 AND version < ?2 AND EXISTS (SELECT 1 FROM event e "
             "WHERE e.stream=?3 AND e.version=snapshot.version AND e.epoch_us > snapshot.epoch_us)",

@@ -1,7 +1,7 @@
-"""Computes large series from summaries, which are built when a series is requested.
+"""Computes large series from cached summaries of the events. The summaries are built on demand.
 
-Appends never touch the summaries. Instead, each use first removes the chunks that the store's changes have made
-obsolete, and then reads the events that no chunk covers. All work runs in short steps on one thread of its own.
+Appends never update the summaries. Instead, each request first removes the outdated ones, and then reads the events
+that no summary covers. All work runs in short steps on a dedicated thread.
 """
 
 from __future__ import annotations
@@ -32,27 +32,30 @@ from shoal.store.common.ports import ScanView, Scope
 from shoal.types import decode_payload
 
 STORED_EVENTS: Final = 256
-"""The newest events are read again for each request until there are this many, so that a refresh rarely writes."""
+"""The minimum number of new events worth saving in a series summary.
+
+Fewer events are simply reread for each request, so refreshing a chart rarely writes to disk.
+"""
 PARTIAL_CHUNKS: Final = 16
-"""When a series has more partial chunks, they are rebuilt as larger ones."""
+"""If a series has more partly filled summary chunks than this, they are rebuilt as larger chunks."""
 REQUEST_STEPS: Final = 3
-"""How many chunks a request reads itself, before it leaves the rest to the background."""
+"""How many chunks of a series summary a request builds itself. The rest are built in the background."""
 WAITING_SERIES: Final = 256
 BUSY_PAUSE: Final = 4
-"""While events are being appended, building pauses this many times as long as its last step took."""
+"""During appends, the summary builder sleeps after each step for this multiple of the step's duration."""
 
 _log = logging.getLogger(__name__)
 
 
 class _SummariesFullError(Exception):
-    """The summaries have reached their limit, and all of them are in use."""
+    """The cache of time series summaries is full, and nothing can be evicted because all of it is in use."""
 
 
 class StoreSummaries:
-    """The summaries of one store. Implements `shoal.store.streams.scans.Summaries`.
+    """The precomputed summaries that speed up one store's time series queries.
 
-    `worker` has one thread, and is the only user of `db`. `history` returns the id of the store's timeline,
-    and `head` returns the position of its last event.
+    Implements `shoal.store.streams.scans.Summaries`. Only the single thread of `worker` uses `db`. `history` returns
+    the store's history id, which changes on a restore. `head` returns the position of the store's last event.
     """
 
     def __init__(
@@ -76,7 +79,10 @@ class StoreSummaries:
         self._is_closed = self._logged_full = False
 
     async def series(self, view: Callable[[], ScanView], query: SeriesQuery) -> Series | None:
-        """Return the exact series, or None if it is small or its summaries are incomplete."""
+        """Compute the exact series from the cached summaries.
+
+        Returns None if the query is too small to need summaries, or if they are still incomplete.
+        """
         first = view()
         if not first.base or not await self._readers.run(is_large, first, query):
             return None
@@ -97,7 +103,7 @@ class StoreSummaries:
         return None
 
     async def _build(self) -> None:
-        """Take one step for each waiting series in turn, so that a large one does not hold up the others."""
+        """Build the summaries of the waiting series in round-robin steps, so that no series starves the others."""
         while self._waiting:
             key = next(iter(self._waiting))
             view, query = self._waiting.pop(key)
@@ -119,13 +125,19 @@ class StoreSummaries:
             self._building.cancel()
 
     def _key(self, query: SeriesQuery, scope: Scope) -> bytes:
-        """Identify a series. The scope is included, so that no summary mixes in streams that a token may not read."""
+        """Return the cache key of a time series.
+
+        The key includes the token's scope, so that a cached summary never includes streams that the token may not read.
+        """
         fields = [interpretations(each) if isinstance(each, tuple) else each for each in query.fields]
         parts = [self._history(), query.event_type, query.stream_id, fields, scope]
         return sha256(json.dumps(parts).encode()).digest()
 
     async def _step(self, view: ScanView, query: SeriesQuery) -> Series | None:
-        """Take a step on the worker. Steps run in the order of their views, so no chunk is ahead of `view`."""
+        """Run one step of a series query on the worker thread.
+
+        Steps run in the order of their views, so no summary chunk is newer than `view`.
+        """
         arguments = (self._db, self._key(query, view.scope), view, query, self._timeout_ms)
         try:
             return await self._readers.run_briefly(self._worker, None, _step, *arguments)
@@ -146,7 +158,7 @@ def _step(
     query: SeriesQuery,
     timeout_ms: int,
 ) -> Series | None:
-    """Read at most one missing chunk. Returns the series if no other chunk is missing."""
+    """Summarise at most one more chunk of events. Returns the series, or None if chunks are still missing."""
     deadline = time.monotonic() + timeout_ms / 1_000
     db.prepare()
     now, readable_from = changes(connection, view, query.stream_id)
@@ -154,7 +166,7 @@ def _step(
         raise _SummariesFullError
     series, known = found
     chunks = db.chunks(series)
-    # After a power cut, the store's file may have lost commits that the summaries still have.
+    # Drop cached chunks that extend past the store's last position, which can happen after a power cut.
     obsolete = {number for number, chunk in chunks.items() if chunk.stop > view.base + 1}
     if now.removed < known.removed or _is_other_timeline(connection, chunks):
         obsolete.update(chunks)
@@ -182,7 +194,10 @@ def _step(
 
 
 def _is_other_timeline(connection: apsw.Connection, chunks: dict[int, Chunk]) -> bool:
-    """Whether the chunks describe events that the store does not have, as after older files were copied back."""
+    """Whether the chunks summarise events that the store does not have.
+
+    This can happen if someone replaces the database files with older copies.
+    """
     for chunk in reversed(chunks.values()):
         if (found := chain_at(connection, chunk.anchor)) is not None:
             return found != chunk.chain
@@ -192,12 +207,13 @@ def _is_other_timeline(connection: apsw.Connection, chunks: dict[int, Chunk]) ->
 def _obsolete(
     db: SummariesDb, chunks: dict[int, Chunk], known: Changes, now: Changes, readable_from: str
 ) -> set[int]:
-    """Return the ids of the chunks that must be rebuilt: those with changed events, and those worth merging."""
+    """Return the ids of the summary chunks to rebuild, because their events changed or they should be merged."""
     found: set[int] = set()
     for each in {*decode_corrections(known.corrections)} ^ {*decode_corrections(now.corrections)}:
         found.update(n for n, chunk in chunks.items() if chunk.start <= each.last and each.first < chunk.stop)
     if now.removed != known.removed:
-        # A stream always loses its oldest events, so a chunk is intact if each stream's first event in it is.
+        # Streams lose their oldest events first. A chunk is therefore intact if, for each stream, its oldest event in
+        # the chunk still exists.
         firsts = json.loads(readable_from)
         found.update(n for n in chunks if any(firsts.get(name, 0) > v for name, v in db.versions(n).items()))
     if found:
@@ -225,7 +241,7 @@ def _computed(
     query: SeriesQuery,
     deadline: float,
 ) -> Series:
-    """Merge the stored chunks, the newest stored events and the events in memory. Raises Timeout."""
+    """Compute a series from the stored summary chunks and the events not yet summarised. Raises Timeout."""
     asked = query.span(ALWAYS)
     ends = [(each.first_us, each.last_us) for each in (*chunks.values(), *([newest.chunk] if newest else []))]
     times = [

@@ -106,7 +106,7 @@ class Writer:
             self._worker.submit(self._commit)
 
     def make_durable(self, done: Callable[[Report], None]) -> None:
-        """Queue a commit and a checkpoint, so that the journal can be truncated."""
+        """Queue an SQLite commit and a WAL checkpoint, so that the journal can be truncated."""
         self._worker.submit(partial(self._make_durable, done))
 
     async def commit_and(self, job: Callable[[], object]) -> None:
@@ -118,7 +118,7 @@ class Writer:
         await run_job(self._worker, partial(self._raise_file_level, level))
 
     def submit(self, job: Callable[[], object], done: Callable[[Any], None]) -> None:
-        """Run a read on the writer thread, whose connections also see applied but uncommitted entries."""
+        """Run a read on the writer thread, which also sees applied entries not yet committed to SQLite."""
         self._worker.submit(partial(self._read, job), done)
 
     def stop(self) -> None:
@@ -145,7 +145,8 @@ class Writer:
             # Vacuum soon, because the space may be needed now.
             self._call(partial(self._schedule_vacuum, STEP_PAUSE_S, self.commit))
         elif self._engine.indexing and any(entry.configuration is not None for entry in entries):
-            self._continue_vacuum()  # a new feature level has added an index
+            # A new feature level has added an index, which the vacuum steps also build.
+            self._continue_vacuum()
 
     def _commit(self) -> None:
         rows = self._engine.rows_pending
@@ -298,7 +299,7 @@ def needs_more_commits(engine: Engine) -> bool:
 
 
 def vacuum_lags(engine: Engine) -> bool:
-    """Return whether deleted rows await removal while many new rows arrive, so that vacuum must run soon."""
+    """Return whether vacuum is falling behind: deleted rows await removal while many new rows arrive."""
     return engine.rows_pending >= RECLAIM_ROWS // 2 and any(
         store.reclaiming for store in engine.stores.values()
     )

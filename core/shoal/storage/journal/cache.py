@@ -1,7 +1,7 @@
-"""Uses the journal as a cache of a log that is durable elsewhere.
+"""Uses the local journal as a cache of a log that is stored durably elsewhere (in JetStream).
 
-No acknowledgement waits for this journal. Entries are written in batches, shortly after they were committed, and always
-before SQLite commits their effects. Recovery therefore finds the same files as on a standalone node.
+Appends are acknowledged without waiting for this journal. Committed entries are written to it in batches, always before
+their effects are committed to SQLite. Recovery therefore works as on a standalone node.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from shoal.storage.disk.workers import Worker
 from shoal.storage.journal.journal import Journal, NewRecord
 
 DELAY_S: Final = 0.2
-"""How long entries are collected for one write."""
+"""How long log entries are buffered, so that they reach the journal in one write."""
 
 
 class JournalCache:
@@ -50,7 +50,7 @@ class JournalCache:
             self._timer = self._loop.call_later(DELAY_S, self._submit)
 
     def close(self) -> None:
-        """Queue the last write. Even a node that has failed makes it, since the log itself may have been lost."""
+        """Queue the final journal write. This runs even after a failure, because the log in NATS may have been lost."""
         if self._timer is not None:
             self._timer.cancel()
             self._submit()
@@ -66,7 +66,8 @@ class JournalCache:
     def write(self) -> None:
         """Make all queued entries durable. Blocks, and is safe to call from any thread. Raises DiskFull, OSError."""
         with self._lock:
-            if self._error is not None:  # later entries must not follow a gap, or a sync that failed
+            # After a failed write or sync, writing more entries could leave a gap.
+            if self._error is not None:
                 raise self._error
             entries = [self._unwritten.popleft() for _ in range(len(self._unwritten))]
             try:
@@ -76,7 +77,7 @@ class JournalCache:
                 raise
 
     def _write(self, entries: Sequence[Entry]) -> None:
-        """Write one batch per segment, so that segments are filled and keep their size."""
+        """Write `entries` in batches that each fit one journal segment, so that no segment outgrows its size."""
         batch: list[NewRecord] = []
         size = 0
         for entry in entries:
@@ -92,7 +93,8 @@ class JournalCache:
         try:
             self._journal.append_records(records)
         except DiskFull:
-            # A committed entry cannot be refused. Releasing the reserve makes the node refuse further appends.
+            # A committed entry must be stored, so free the disk space kept in reserve. The node then refuses new
+            # appends.
             self._release_reserve()
             try:
                 self._journal.append_records(records, use_reserve=True)

@@ -182,7 +182,10 @@ class Journal:
         return elapsed_ns
 
     def reserve_space(self, payload_bytes: int, *, use_reserve: bool = False) -> None:
-        """Start a new segment unless a record of `payload_bytes` fits. Raises DiskFull (nothing was written)."""
+        """Start a new segment if the current one has no room for a record of `payload_bytes`.
+
+        Raises DiskFull, in which case nothing was written.
+        """
         if not self.fits(payload_bytes):
             self._roll(record_bytes(payload_bytes), use_reserve=use_reserve)
 
@@ -214,7 +217,7 @@ class Journal:
     def prepare_spare(self) -> None:
         """Preallocate the next segment, unless it exists or the disk has too little free space.
 
-        It may run on another thread, concurrently with the others.
+        This method may run on another thread, concurrently with the journal's other methods.
         """
         with self._spare_lock:
             self._segment_files.prepare_spare(self._segment_bytes, self.floor_bytes)

@@ -159,7 +159,7 @@ def _record_at(data: memoryview, offset: int, salt: int) -> tuple[Record, int] |
 
 
 def _valid_after(data: bytes, offset: int, salt: int) -> Iterator[Record]:
-    """Yield every record after `offset` that has a valid checksum, ignoring the chain."""
+    """Yield every record after `offset` that has a valid checksum, even if it does not chain to its predecessor."""
     view = memoryview(data)
     at = data.find(RECORD_MAGIC, offset)
     while at != -1:

@@ -1,4 +1,4 @@
-"""The lookups from which chains and graphs of causation are built."""
+"""The database queries that find an event's causes and effects, for causation chains and graphs."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ class StoreLookups:
         self._base = view.base
         self._visible = visible_arguments(view) | {"base": view.base}
         self._unindexed = min(unindexed_through(connection), view.base)
-        # Following a chain of causes runs one statement per event. The subqueries of VISIBLE are therefore used only if
-        # the view hides something.
+        # Following a chain of causes runs one query per event. To keep that cheap, use the slower VISIBLE filter only
+        # if the view hides some events.
         restricted = view.hidden or view.scope.patterns or not view.scope.system
         self._source = (
             f"FROM event e {JOINS} WHERE {VISIBLE if restricted else READABLE} AND e.position <= :base"
@@ -91,10 +91,10 @@ class StoreLookups:
 
     @cached_property
     def _not_indexed(self) -> dict[int, array[int]]:
-        """An in-memory hash table of the events that the `related` index does not cover.
+        """An in-memory hash table of the events that are not yet in the `related` index.
 
-        One scan builds the table, which then serves all lookups for a graph. It stores only positions, at 8 bytes per
-        id.
+        One scan builds the table, which then serves all lookups for one causation graph. To save memory, it stores only
+        event positions, at 8 bytes each.
         """
         sql = "SELECT position, metadata, metadata_type FROM event WHERE position <= ? AND metadata NOT NULL"
         stored: Iterable[Any] = self._execute(sql, (self._unindexed,))

@@ -194,7 +194,10 @@ def globs(patterns: Iterable[str]) -> str:
 
 
 def in_scope(parameter: str) -> str:
-    """Return an SQL condition that stream `s` matches one of the GLOB patterns in the SQL parameter `parameter`."""
+    """Return an SQL condition that is true if the name of stream `s` matches any of several GLOB patterns.
+
+    `parameter` names the SQL parameter that holds the patterns as a JSON array.
+    """
     return f"EXISTS (SELECT 1 FROM json_each({parameter}) WHERE s.name GLOB value)"  # noqa: S608 - constants
 
 
@@ -204,7 +207,7 @@ COST: Final = (
     "(length(e.data) * iif(e.content_type IS NULL, 1, 8) "
     "+ ifnull(length(e.metadata), 0) * iif(e.metadata_type IS NULL, 1, 8))"
 )
-"""SQL for the cost of reading an event, in bytes of JSON.
+"""An SQL expression that estimates the cost of reading an event, as an equivalent number of JSON bytes.
 
 A payload that is not JSON counts eightfold, because Python has to decode CBOR. SQLite computes the cost from the row
 header, without reading the payloads.

@@ -1,6 +1,7 @@
 """Finds streams by their ids, and reads their latest values.
 
-Each statement covers many streams and returns one JSON value, because fetching each row separately acquires the GIL.
+Each SQL statement covers many streams and returns one JSON value. Returning many rows would acquire the GIL once per
+row.
 """
 
 from __future__ import annotations
@@ -33,15 +34,18 @@ from shoal.types import MAX_VERSION, decode_payload, timestamp
 
 RECENT_EVENTS: Final = 16
 SEARCHED_EVENTS: Final = 100_000
-"""How many late events one query searches for newer ones. The streams that need a search share this limit."""
+"""The most events that one query searches when a stream's last events may not be its newest by time.
+
+All streams that need such a search share this limit.
+"""
 MIN_SEARCHED_EVENTS: Final = 2_048
-"""The smallest share of `SEARCHED_EVENTS` that a stream gets."""
+"""Each stream may search at least this many events, however many streams share `SEARCHED_EVENTS`."""
 RECENT_BYTES: Final = 64 * 1024
-"""How much data is decoded for each stream."""
+"""The maximum amount of event data that is decoded per stream to find its latest values."""
 
 
 class _Event(NamedTuple):
-    """An event without its data. Events are ordered by `clock_us`."""
+    """An event without its data. These tuples sort by `clock_us` first."""
 
     clock_us: int
     position: int
@@ -59,9 +63,10 @@ class _Cursor(NamedTuple):
 
 
 class _Window(NamedTuple):
-    """The newest `events` among consecutive versions of a stream. `earlier` is the event before those versions.
+    """The newest `events` found in a range of a stream's versions.
 
-    `version` is the stream's version. `first_us` and `first_position` describe its first readable event.
+    `earlier` points to the event just before that range. `version` is the stream's current version. `first_us` and
+    `first_position` are the time and position of the stream's first readable event.
     """
 
     version: int
@@ -77,7 +82,8 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
     cases = ({each for each in (c, c.lower(), c.upper()) if len(each) == 1} for c in search.text or "")
     text = "".join(f"[{''.join(each)}]" if len(each) > 1 else glob_literal(*each) for each in cases)
     arguments = visible_arguments(view) | {
-        # SQLite cannot derive an index range from a bound pattern. UTF-8 text never contains the byte FF.
+        # SQLite cannot use the index for a GLOB pattern that is a parameter, so give it an explicit range. The range
+        # ends at `start` plus the byte FF, which never occurs in UTF-8.
         "start": max(
             search.stream_id or "", search.prefix or "", re.split(r"[*?]", search.pattern or "")[0], key=len
         ),
@@ -146,9 +152,10 @@ def latest(connection: apsw.Connection, view: ScanView, names: Sequence[str]) ->
 def _search(
     connection: apsw.Connection, view: ScanView, windows: dict[str, _Window], newest: dict[str, list[_Event]]
 ) -> set[str]:
-    """Search the streams backwards from `windows`, and merge their newest events into `newest`.
+    """Continue searching each stream backwards from its entry in `windows`, and update `newest`.
 
-    Returns the streams whose search reached its limit.
+    `newest` holds the latest events found in each stream. Returns the streams whose search was cut short by the limit
+    on events searched.
     """
     searched = size = RECENT_EVENTS
     while True:
@@ -166,9 +173,10 @@ def _search(
 
 
 def _next_version(connection: apsw.Connection, name: str, window: _Window, after_us: int) -> int | None:
-    """Return the last version before `window` that may have happened after `after_us`, or None if there is none."""
+    """Return the version of the last event before `window` that may have happened after `after_us`, or None."""
     earlier = window.earlier
-    # An event happens before it is appended, so the search of a stream without late events ends here.
+    # No event happens later than it is recorded. If `earlier` was recorded by `after_us`, neither it nor an older event
+    # can have happened after that time.
     if earlier is None or earlier.recorded_us <= after_us:
         return None
     ranges = time_index.candidate_ranges(
@@ -188,9 +196,9 @@ def _of_row(row: Row) -> _Event:
 def _windows(
     connection: apsw.Connection, view: ScanView, limits: Mapping[str, tuple[int, int]], size: int
 ) -> dict[str, _Window]:
-    """Search `size` stored events of each stream. Streams without any are left out.
+    """Search the last `size` stored events of each stream, omitting streams that have none.
 
-    `limits` maps each stream to the last version to search, and to the earliest time that is of interest.
+    `limits` maps each stream to the last version to search and the earliest time of interest.
     """
     time = happened_at(connection)
     readable = (

@@ -41,19 +41,19 @@ from shoal.storage.queries.filters import (
     page_of,
     select,
 )
-from shoal.storage.queries.filters import version_after as version_after  # noqa: PLC0414 - a part of Queries
-from shoal.storage.queries.latest import latest as latest  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.filters import version_after as version_after  # noqa: PLC0414 - re-exported for Queries
+from shoal.storage.queries.latest import latest as latest  # noqa: PLC0414 - re-exported for Queries
 from shoal.storage.queries.latest import stream_ids as stream_ids  # noqa: PLC0414 - a part of Queries
-from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - re-exported for Queries
 from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries
 from shoal.storage.tables.deletions_db import deletion_of, has_deletions, last_removed, removed_event
-from shoal.storage.tables.sizes_db import surplus as surplus  # noqa: PLC0414 - a part of Queries
+from shoal.storage.tables.sizes_db import surplus as surplus  # noqa: PLC0414 - re-exported for the Queries protocol
 from shoal.storage.tables.time_index import CLOCK_US, read_within
 from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds, Hit, Removable
 from shoal.types import CBOR, JSON, MAX_VERSION, EventFilter, Query, Snapshot, StreamInfo
 
-_SIZE = (  # like row_bytes, but without the stream's name
+_SIZE = (  # SQL for `row_bytes`, but without the length of the stream id
     f"{EVENT_ROW_BYTES} + length(e.event_id) + length(t.name) + length(e.data) + "
     "ifnull(length(e.metadata), 0) + ifnull(length(e.tags), 0)"
 )
@@ -65,13 +65,13 @@ SCAN_ROWS = 20_000
 SCOPED_POSITIONS = 100_000
 """The number of positions searched per page in a read by type or tag, if the token allows only some streams.
 
-The limit counts positions rather than index entries, because the indexes also list events that the token may not read.
-The `next` cursor would otherwise reveal how many such events exist.
+If the limit counted index entries instead, the `next` cursor would reveal how many matching events are in streams that
+the token may not read.
 """
 
 IDS_AT_ONCE = 128
 PAYLOAD_BYTES = 2_048
-"""The largest payload that `joined_payloads` joins with others. This limits the size of a page."""
+"""The size limit for each payload that `joined_payloads` concatenates, which bounds the size of its result."""
 
 
 def head(connection: apsw.Connection, stream_id: str) -> Head | None:
@@ -95,7 +95,8 @@ def last_event_us(connection: apsw.Connection) -> int | None:
 
 def greatest_uuid(connection: apsw.Connection) -> bytes:
     """Return the greatest event id that is a UUID, or empty bytes if there is none."""
-    found = connection.execute("SELECT max(event_id) FROM event").get  # SQLite sorts blobs after text
+    # UUIDs are blobs, which SQLite sorts after text ids.
+    found = connection.execute("SELECT max(event_id) FROM event").get
     return found if isinstance(found, bytes) else b""
 
 
@@ -127,9 +128,10 @@ def stored_ids(
 def streams_that_may_have(
     connection: apsw.Connection, event_ids: Mapping[str, Sequence[bytes | str]]
 ) -> set[str]:
-    """Return the streams in which `stored_ids` may find one of the ids that `event_ids` lists for them.
+    """Return the streams that may already contain one of their ids in `event_ids`.
 
-    Most ids are new. One statement shows that for many streams, and each statement makes the thread wait for the GIL.
+    This is a prefilter for `stored_ids`. Most ids are new, so one SQL statement can rule out many streams. That matters
+    because each statement must reacquire the GIL.
     """
     values = [value for name, ids in event_ids.items() for event_id in ids for value in (name, event_id)]
     found: set[str] = set()
@@ -387,8 +389,8 @@ def streams(
 ) -> list[StreamInfo]:
     """Readable streams sorted by id."""
     sql = "SELECT name, version FROM stream WHERE version >= visible_from AND tombstoned = 0"
-    # Give SQLite an explicit index range, which it cannot derive from a bound GLOB pattern. The byte FF is an upper
-    # bound, because UTF-8 text never contains it.
+    # SQLite cannot use the index for a GLOB pattern that is a parameter, so give it an explicit range. The range ends
+    # at `start` plus the byte FF, which never occurs in UTF-8.
     start = max(prefix, re.split(r"[*?]", pattern or "")[0], key=len)
     sql += " AND name >= max(?1, ?2) AND name < ?1 || x'ff' AND name <> ?2 AND name GLOB ?3"
     arguments = [start, after or "", glob_literal(prefix) + "*"]
@@ -441,10 +443,10 @@ def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int
 
 
 def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) -> Snapshot | None:
-    """Return the latest snapshot, up to version `last`, that was saved after the event with the same version.
+    """Return the latest snapshot up to version `last`, ignoring any that was saved before its version's event existed.
 
-    The timestamps of the snapshot and the event show which came first. This is reliable, because each event gets a
-    later timestamp than all snapshots saved before it.
+    Comparing their timestamps is reliable, because each event gets a later timestamp than all snapshots saved before
+    it.
     """
     found = head(connection, stream_id)
     if found is None or not found.live:
@@ -480,7 +482,7 @@ def parked_rows(
 def parked_positions(
     connection: apsw.Connection, name: str, after: int, count: int, through: int = MAX_VERSION
 ) -> list[int]:
-    """Return the keys of `parked_in_range` as a list."""
+    """Return only the positions of the parked events that `parked_in_range` finds."""
     return [*parked_in_range(connection, name, after, through, count)]
 
 

@@ -144,14 +144,17 @@ def _grouped_json(
     for minimum, maximum, count, total, last in connection.execute(sql, arguments):
         offset_us, position, text = last.split(" ", 2)
         value = Value(start_us + int(offset_us), int(position), text if fields.states else float(text))
-        # SQLite returns NULL for a sum that is not a number, which happens after an overflow.
+        # SQLite returns NULL instead of NaN, which a sum can become after an overflow.
         yield Summary(
             minimum, maximum, value, count, 0.0 if fields.states else math.nan if total is None else total
         )
 
 
 def json_paths(name: str, path: FieldPath | None) -> dict[str, str]:
-    """Return the JSON paths that `path` may mean, as named SQL arguments. A number may be a key or an index."""
+    """Return the possible SQLite JSON paths for `path`, as named SQL arguments.
+
+    There can be several, because a number in `path` may be an object key or an array index.
+    """
     if path is None:
         return {}
     tried = chain.from_iterable(product(*map(_json_steps, steps)) for steps in interpretations(path))
@@ -169,7 +172,10 @@ def text_at(paths: dict[str, str]) -> str:
 
 
 def _state_in(text: str) -> str:
-    """Return SQL that converts the JSON expression `text` to a state or NULL, as `state_in` does."""
+    """Return SQL that converts the JSON expression `text` to a text value such as `ON`, or to NULL.
+
+    This is the SQL equivalent of `state_in`.
+    """
     plain = f"iif({text} >= '{{' AND json_remove({text}, '$.$sum') = '{{}}', {text} -> '$.$sum', {text})"
     return (
         f"(SELECT CASE WHEN plain IN ('true', 'false') THEN plain WHEN plain < '#' "  # noqa: S608 - constants

@@ -32,20 +32,20 @@ from shoal.store.common.ports import ScanView, Scope
 EXACT_ROWS: Final = 100_000
 EXACT_BYTES: Final = 128 * 1024 * 1024
 SURVEY_ROWS: Final = 2_000
-"""The number of rows in the first, evenly spread sample. Their times decide where to sample next."""
+"""The size of the initial, evenly spread sample of rows. Their timestamps decide where to sample next."""
 SAMPLE_ROWS: Final = 6_000
 SAMPLE_BYTES: Final = 32 * 1024 * 1024
 MAX_RANGES: Final = 256
-"""The maximum number of position ranges taken from the time index. All older ranges are merged into one extra range."""
+"""The maximum number of position ranges taken from the time index. Any older ranges are merged into one more."""
 
 LISTED: Final = "json_each(:positions) j CROSS JOIN event e ON e.position = j.value"
 
 
 class _IndexPart(NamedTuple):
-    """A part of the type index or the stream index.
+    """A selection of entries in the type index or the stream index.
 
-    `column` and `key` are column names. The part selects the index entries where `column` = `number` and `key` is in
-    one of `ranges`. The ranges are in descending order.
+    `column` and `key` are column names. An entry is selected if its `column` equals `number` and its `key` is in one of
+    `ranges`. The ranges are in descending order.
     """
 
     column: str
@@ -74,7 +74,7 @@ def matching(connection: apsw.Connection, view: ScanView, query: SeriesQuery) ->
 
 
 def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> tuple[list[int], bool]:
-    """The positions to read, and whether they are only a sample."""
+    """Return the positions of the events to read for a series, and whether they are only a sample of its events."""
     span = query.span(ALWAYS)
     ranges = _position_ranges(connection, span, view.base)
     most = SURVEY_ROWS if query.only_sample else EXACT_ROWS
@@ -85,7 +85,8 @@ def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) 
             return positions, False
     parts = _index_parts(connection, query, ranges, "" if own is None else own.condition)
     part, positions = parts[0], _listed(connection, parts[0], EXACT_ROWS + 1)
-    # The type's index helps only if it lists fewer events than the stream's, so it is read no further than that.
+    # Use the event type index instead of the stream index if it yields fewer events. Stop reading it once it yields as
+    # many.
     if len(parts) > 1 and len(fewer := _listed(connection, parts[1], len(positions))) < len(positions):
         part, positions = parts[1], fewer
     if len(positions) <= most and cost_of(connection, positions) <= EXACT_BYTES:
@@ -106,9 +107,9 @@ def _position_ranges(connection: apsw.Connection, span: Span, base: int) -> list
 def _index_parts(
     connection: apsw.Connection, query: SeriesQuery, ranges: list[range], only: str
 ) -> list[_IndexPart]:
-    """Return the ranges of the stream index and of the type index that cover the series.
+    """Return the ways to find the events of a series: through the stream index, the type index, or both.
 
-    Each item alone finds all events of the series, so the caller may scan any one of them.
+    Each item of the result finds all the events by itself, so the caller may scan whichever it prefers.
     """
     parts = []
     if query.stream_id is not None:
@@ -230,7 +231,7 @@ class OwnStreams(NamedTuple):
 def own_streams(connection: apsw.Connection, scope: Scope, stream_id: str | None) -> OwnStreams | None:
     """Return the streams in `scope`, narrowed to `stream_id` if given. Returns None if the scope is unrestricted.
 
-    A series uses the result so that streams outside a token's scope do not affect which events it samples.
+    A series query samples only these streams, so that streams that the token may not read cannot affect the result.
     """
     if not scope.patterns:
         return None

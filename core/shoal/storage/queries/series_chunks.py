@@ -1,4 +1,4 @@
-"""Reads the events of a series in chunks for its summaries, and the changes that make summaries obsolete."""
+"""Queries for building time series summaries: reading events in chunks, and detecting outdated summaries."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from shoal.store.common.ports import ScanView
 from shoal.types import CBOR, decode_payload
 
 DIRECT_EVENTS: Final = 1_024
-"""A series with at most this many events needs no summaries."""
+"""A time series with at most this many events is computed directly, without precomputed summaries."""
 CHUNK_EVENTS: Final = 16_384
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 _NESTED_CHARACTERS: Final = 512
-"""A longer array or object cannot be an increment, so it is not passed to Python."""
+"""Longer JSON arrays and objects cannot be counter increments, so the query does not return them."""
 
 
 class Read(NamedTuple):
-    """A chunk with its values. `events` counts the index entries that were read.
+    """A chunk of a time series and the values that were read for it.
 
-    `versions` maps each stream in the chunk to its first version there.
+    `events` counts the index entries that were read. `versions` maps each stream to its first version in the chunk.
     """
 
     chunk: Chunk
@@ -50,13 +50,13 @@ def positions_of(connection: apsw.Connection, view: ScanView, query: SeriesQuery
 
 
 def is_large(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> bool:
-    """Whether the query may have enough stored events to be worth summarising. No payloads are read."""
+    """Return whether the query may cover enough events for chunk summaries to pay off. Reads no payloads."""
     positions = _listed(connection, query, positions_of(connection, view, query), DIRECT_EVENTS + 1)
     return len(positions) > DIRECT_EVENTS or cost_of(connection, positions) > CHUNK_BYTES
 
 
 def _listed(connection: apsw.Connection, query: SeriesQuery, positions: range, count: int) -> list[int]:
-    """Return the first `count` of `positions` that the index of the query's stream or type lists."""
+    """Return the first `count` positions in the range `positions` that have the query's stream or event type."""
     if query.stream_id is None:
         table, key, name, start = "type", "position", query.event_type, positions.start
         stop = positions.stop
@@ -74,7 +74,10 @@ def _listed(connection: apsw.Connection, query: SeriesQuery, positions: range, c
 
 
 def read_chunk(connection: apsw.Connection, view: ScanView, query: SeriesQuery, gap: range) -> Read:
-    """Read the first events at the positions `gap`, whatever their times, up to `CHUNK_EVENTS` and `CHUNK_BYTES`."""
+    """Read one chunk of the series' events, starting at the beginning of the position range `gap`.
+
+    The query's time range is ignored. The chunk is limited by `CHUNK_EVENTS` and `CHUNK_BYTES`.
+    """
     positions = _listed(connection, query, gap, CHUNK_EVENTS)
     is_cut = len(positions) == CHUNK_EVENTS
     while len(positions) > 1 and (cost := cost_of(connection, positions)) > CHUNK_BYTES:
@@ -98,7 +101,10 @@ def read_chunk(connection: apsw.Connection, view: ScanView, query: SeriesQuery, 
 def _fields(
     connection: apsw.Connection, condition: str, arguments: dict[str, Any], fields: Fields
 ) -> tuple[Values, dict[str, int]]:
-    """Return what the selected events have in `fields`, unconverted and unsorted, and the streams' first versions."""
+    """Read the raw values of `fields` from the selected events, in no particular order.
+
+    Also return the lowest selected version of each stream.
+    """
     named = {"value": fields.value, "minimum": fields.minimum, "maximum": fields.maximum}
     paths = {name: json_paths(name, path) for name, path in named.items() if path is not None}
     texts = ", ".join(
@@ -109,7 +115,7 @@ def _fields(
         f"AND length({name}) > {_NESTED_CHARACTERS}), 'null', {name})), '') || ']'"
         for name in paths
     )
-    # Each column comes back as one JSON text, because fetching each row separately acquires the GIL.
+    # Fetch each column as one JSON array, because fetching row by row would reacquire the GIL for every row.
     sql = f"""
         WITH found AS MATERIALIZED (
             SELECT e.stream, e.version, e.position, e.content_type, {happened_at(connection)} AS time_us, {texts}
@@ -133,7 +139,7 @@ def _fields(
 
 
 def _decoded(text: str) -> list[Any]:
-    """Decode a JSON array of field values, with each increment replaced by its number."""
+    """Decode a JSON array of field values, replacing each `{"$sum": n}` with n."""
     items: list[Any] = json.loads(text, parse_int=float)
     return [value_at(item, ()) for item in items] if "{" in text else items
 
@@ -145,9 +151,9 @@ def chain_at(connection: apsw.Connection, position: int) -> bytes | None:
 
 
 def changes(connection: apsw.Connection, view: ScanView, stream_id: str | None) -> tuple[Changes, str]:
-    """Return the deletes and corrections so far, of one stream or of all.
+    """Return the deleted-event count and the corrections for `stream_id`, or for all streams if it is None.
 
-    The second item is a JSON object with the first readable version of each stream that has lost events.
+    Also returns a JSON object that maps each stream with deleted events to its first readable version.
     """
     chosen = "1" if stream_id is None else "s.name = :name"
     removed, readable_from = connection.execute(

@@ -30,11 +30,11 @@ NO_DELETIONS: Final = "(SELECT NULL AS stream, NULL AS version, NULL AS chain WH
 DELETION_COLUMNS: Final = "epoch_us, total, known_from, life_from, uncounted"
 """The columns that correspond to the fields of `Deletion`, in field order."""
 FORGET_IDS: Final = 5_000
-"""The number of ids removed in one step."""
+"""How many ids of deleted events one cleanup step removes."""
 _BATCH_IDS: Final = 50
 """The number of ids per INSERT.
 
-With only one row, an INSERT would release the GIL too briefly for the event loop's thread to run.
+Single-row INSERTs would starve the event loop's thread, because each releases the GIL only very briefly.
 """
 _UNLIMITED: Final = 2**62
 _SHORT_BYTES: Final = 16
@@ -46,7 +46,7 @@ def deletion_table(connection: apsw.Connection) -> str:
 
 
 def has_deletions(connection: apsw.Connection) -> bool:
-    """Whether the file has the tables for deletions."""
+    """Whether the database's schema is new enough to have the tables that record deletions."""
     return schema_of(connection) >= SINCE
 
 
@@ -184,9 +184,9 @@ def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _UNLI
 
 
 def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
-    """Remove a batch of the event ids kept for the oldest stream deletion. Returns whether more may remain.
+    """Delete a batch of the remembered event ids of the stream that was deleted longest ago.
 
-    Nothing is removed until all ids of that deletion have expired.
+    Does nothing until all of those ids have expired. Returns whether more of them may remain.
     """
     if not has_deletions(connection):
         return False

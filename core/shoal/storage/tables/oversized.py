@@ -1,8 +1,8 @@
 """Handles payloads that exceed SQLite's row limit of 1,000,000,000 bytes.
 
-Earlier releases could be configured to accept such events, after which the node failed to start. The size limits are
-now capped, but an existing journal may still hold an oversized payload. That payload is moved to a file next to the
-databases, and the event stores the file's name instead. Dropping the event would shift the positions of later events.
+Such payloads are refused when appended, but a journal written by an older release may still contain one. The payload is
+then moved to a file next to the databases, and the event stores the file's name instead. The event cannot be dropped,
+because that would shift the positions of later events.
 """
 
 from __future__ import annotations

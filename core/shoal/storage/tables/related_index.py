@@ -1,8 +1,8 @@
 """The index of causation ids and correlation ids.
 
-The table `related` has one entry for each such id of each event, so other events take no space in it. Events that were
-stored before the table existed are indexed in steps, from the newest to the oldest. Until that is done, the table
-`related_backlog` has the last position that is not indexed yet.
+The table `related` has one row for each causation or correlation id of an event. Events that were stored before the
+table existed are indexed in steps, from the newest to the oldest. Until that is done, the table `related_backlog` has
+the last position that is not indexed yet.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SINCE: Final = 5
 """The number of the migration that created the index."""
 STEP_POSITIONS: Final = 2_000
 STEP_BYTES: Final = 2 * 1024 * 1024
-"""One step indexes at most STEP_POSITIONS older events, and ends early after it has read STEP_BYTES."""
+"""Older events are indexed in steps. A step ends after STEP_POSITIONS events or STEP_BYTES, whichever is first."""
 _PREFIX_BYTES: Final = 24
 _DIGEST_BYTES: Final = 8
 _ENTRIES: Final = "SELECT unhex(value ->> 0), value ->> 1 FROM json_each(?)"
@@ -73,9 +73,9 @@ def index_keys(metadata: bytes | None, media_type: str | None) -> list[bytes]:
 
 
 def _execute(connection: apsw.Connection, sql: str, events: Iterable[Described]) -> list[Any]:
-    """Run `sql` once, with all index entries of `events` as a JSON parameter.
+    """Run `sql` once, passing all index entries of `events` in one JSON parameter.
 
-    A statement for each entry would be slower, because the thread must reacquire the GIL after every statement.
+    Running one statement per entry would be slower, because the thread must reacquire the GIL after every statement.
     """
     entries = [(key.hex(), at) for at, metadata, media in events for key in index_keys(metadata, media)]
     if not entries or not has_related(connection):
@@ -109,7 +109,7 @@ def missing_from_index(connection: apsw.Connection, events: Iterable[Described])
 
 
 def index_older(connection: apsw.Connection) -> None:
-    """Index one step of the backlog in the open transaction, which also records the progress."""
+    """Add the next batch of older events to the index, and record the progress in the same open transaction."""
     high = unindexed_through(connection)
     low, left = high - STEP_POSITIONS + 1, STEP_BYTES
     events: list[Described] = []

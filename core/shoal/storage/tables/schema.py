@@ -178,11 +178,11 @@ class Schemas(NamedTuple):
 
 
 SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4), 3: Schemas(3, 5)}
-"""The migration counts for each feature level."""
+"""Maps each feature level to the number of migrations that the catalogue and a store's database have there."""
 
 
 def schema_of(connection: apsw.Connection) -> int:
-    """Return the file's migration count. Many reads need it, so this uses a cached statement instead of `pragma()`."""
+    """Return how many migrations the file has had. Executed as SQL, which unlike `pragma()` is cached."""
     return int(connection.execute("PRAGMA user_version").get)
 
 

@@ -28,7 +28,7 @@ def add_sizes(connection: apsw.Connection, more: Mapping[tuple[int, int], int]) 
 
 
 def forget_sizes(connection: apsw.Connection, stream: int, before_version: int) -> None:
-    """Remove the sums of the blocks that end before `before_version`."""
+    """Delete a stream's stored size totals for the blocks of versions that end before `before_version`."""
     if has_deletions(connection):
         connection.execute(
             "DELETE FROM stream_size WHERE stream = ? AND block < ?", (stream, before_version // BLOCK)

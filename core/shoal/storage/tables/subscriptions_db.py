@@ -115,7 +115,7 @@ class SubscriptionsDb:
     def _remove(self, where: str, name: str, *arguments: Any) -> None:
         if name in self.parked_counts:
             connection = self._db.connection
-            connection.execute(f"DELETE FROM parked WHERE {where}", (name, *arguments))  # noqa: S608 - our own conditions
+            connection.execute(f"DELETE FROM parked WHERE {where}", (name, *arguments))  # noqa: S608 - no user input
             self._count(name, -connection.changes())
 
     def _park(self, name: str, rows: Iterable[Parked]) -> None:

@@ -1,4 +1,4 @@
-"""The file in which a node keeps the summaries of series. It is a cache: losing it costs only time.
+"""The file in which a node caches values of time series for fast queries. It can always be rebuilt.
 
 A series is stored as chunks, each of which covers a range of positions. A chunk's values are sorted by time and split
 into blocks (shoal.model.reads.blocks). Use the file from one thread at a time.
@@ -24,16 +24,16 @@ from shoal.storage.tables.database import open_connection
 
 FILE_BYTES: Final = 256 * 1024 * 1024
 MEMORY_BYTES: Final = 16 * 1024 * 1024
-"""The limit while the summaries are kept in memory, because the disk is nearly full or has failed."""
+"""The size limit of the summaries database when it is in memory, because the disk is nearly full or has failed."""
 MAX_SERIES: Final = 10_000
 IN_USE_MS: Final = 300_000
-"""A series that was used this recently is not evicted, so that series do not evict each other in turn."""
+"""A series that was used this recently is never evicted from the summary cache. This prevents thrashing."""
 RETRY_MS: Final = 600_000
-"""How long the disk is left alone after an error."""
+"""After a disk error, how long to wait before using the summaries file again."""
 BLOCK_VALUES: Final = 256
 
 _NAME: Final = "series-1.db"
-"""Raise the number when the format or the meaning of values changes. Files with other names are deleted."""
+"""Increase the number in this file name when the stored format or its meaning changes. Other files are deleted."""
 _SCHEMA: Final = """
     PRAGMA locking_mode=EXCLUSIVE;
     PRAGMA wal_autocheckpoint=256;
@@ -53,21 +53,22 @@ _log = logging.getLogger(__name__)
 
 
 class SummariesLostError(Exception):
-    """The file failed and was discarded. This type keeps the error from being taken for damage to a store."""
+    """The summaries file was discarded after an error. The store's own database is not affected."""
 
 
 class Changes(NamedTuple):
-    """What has changed a store's past: the number of deleted or removed events, and the encoded corrections."""
+    """Changes to a store's existing events: how many were deleted or removed, and the encoded corrections."""
 
     removed: int
     corrections: str | None
 
 
 class Chunk(NamedTuple):
-    """The events of a series at the positions from `start` up to, but not including, `stop`.
+    """The events of a time series at the positions from `start` up to, but not including, `stop`.
 
     - `anchor` and `chain` are the position and the hash of the last event that was read.
-    - `first_us` and `last_us` bound the times of the events, with or without a value. They are None without events.
+    - `first_us` and `last_us` are the earliest and latest event times, or None if the chunk is empty. Events that lack
+      a value count too.
     - `is_partial` means that the chunk ended early because no more events were needed or stored.
     """
 
@@ -109,7 +110,10 @@ class SummariesDb:
     # -- the file --------------------------------------------------------------------------------
 
     def prepare(self) -> None:
-        """Open the file, or a database in memory if the disk has no room. Start again if the file was deleted."""
+        """Open the summaries file, or an in-memory database if the disk is too full.
+
+        If the file was deleted, the summaries are discarded and a new database is created.
+        """
         with self._guarded():
             available_bytes = 0
             if self._clock.monotonic_ms() >= self._retry_at_ms:
@@ -117,7 +121,7 @@ class SummariesDb:
                     self.discard()
                 free_bytes = self._files.free_bytes(self._directory.parent) - self._spare_bytes
                 available_bytes = (free_bytes + (self._bytes() if self._on_disk else 0)) // 2
-            # The higher threshold for returning to the disk prevents switching back and forth.
+            # Moving from memory back to disk needs twice the free space, so that the database does not keep switching.
             on_disk = available_bytes > MEMORY_BYTES * (1 if self._on_disk or self._connection is None else 2)
             self._limit_bytes = min(FILE_BYTES, available_bytes) if on_disk else MEMORY_BYTES
             if self._connection is not None and on_disk == self._on_disk:
@@ -195,7 +199,10 @@ class SummariesDb:
         return int(self._rows(sql)[0][0])
 
     def evict(self) -> bool:
-        """Evict the least recently used series until the limits are met. Returns False if the rest is in use."""
+        """Evict the least recently used series until the limits are met.
+
+        Returns False if the limits cannot be met because all remaining series are in use.
+        """
         while (
             self._bytes() > self._limit_bytes or self._rows("SELECT count(*) FROM series")[0][0] > MAX_SERIES
         ):
@@ -213,7 +220,10 @@ class SummariesDb:
     # -- series and their chunks -----------------------------------------------------------------
 
     def series(self, key: bytes, now: Changes) -> tuple[int, Changes] | None:
-        """Return the id of a series and the changes that it reflects, or None if there is no room for a new one."""
+        """Find or create the series `key`, and return its id and the `Changes` that its summaries already reflect.
+
+        Returns None if the series is new and there is no room for it.
+        """
         rows = self._rows("SELECT id, removed, corrections FROM series WHERE key = ?", key)
         if not rows and not self.evict():
             return None
@@ -223,7 +233,7 @@ class SummariesDb:
         return series, Changes(*known)
 
     def chunks(self, series: int) -> dict[int, Chunk]:
-        """Return the chunks of a series by id, in the order of their positions."""
+        """Return the chunks of a series, keyed by chunk id and ordered by position."""
         sql = f"SELECT id, {', '.join(Chunk._fields)} FROM chunk WHERE series = ? ORDER BY start"  # noqa: S608 - constants
         return {row[0]: Chunk(*row[1:]) for row in self._rows(sql, series)}
 
@@ -236,7 +246,7 @@ class SummariesDb:
         return Values(*self._unpacked("SELECT data FROM block WHERE chunk = ? AND number = ?", chunk, block))
 
     def versions(self, chunk: int) -> dict[str, int]:
-        """Map each stream in a chunk to its first version there."""
+        """Map each stream in a summary chunk to the stream's first version in that chunk."""
         return dict(self._unpacked("SELECT versions FROM chunk WHERE id = ?", chunk))
 
     def add(self, series: int, chunk: Chunk, values: Values, versions: dict[str, int]) -> int:
@@ -252,7 +262,10 @@ class SummariesDb:
         return int(number)
 
     def remove(self, series: int, chunks: Iterable[int], now: Changes) -> None:
-        """Remove chunks, and record that the remaining chunks of the series reflect the changes `now`."""
+        """Remove summary chunks, and record that the series' remaining chunks are up to date.
+
+        `now` holds the current counters of event removals and clock corrections.
+        """
         self._rows(
             "BEGIN; DELETE FROM chunk WHERE id IN (SELECT value FROM json_each(?)); "
             "UPDATE series SET removed = ?, corrections = ? WHERE id = ?; COMMIT",

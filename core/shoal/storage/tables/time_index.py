@@ -1,8 +1,10 @@
 """A block range index on event times, which serves time filters without an index entry per event.
 
-Event times mostly grow with positions. The table `clock_block` stores the lowest and highest time of each full block of
-1,024 positions, and a read scans only the blocks that can match. Blocks that are not indexed are always scanned: the
-latest block, all blocks at feature level 1, and older blocks for a while after that level was raised.
+Event times mostly increase with position. The table `clock_block` stores the earliest and latest time of each full
+block of 1,024 positions, so a read can skip the blocks that cannot match.
+
+A block that is not indexed is always scanned. The latest, partial block is never indexed. At feature level 1 no block
+is indexed, and after the level is raised, existing blocks are indexed gradually.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ def _corrected(time_us: str, shift_us: str, first: str, last: str) -> str:
 
 
 CLOCK_US: Final = _corrected(f"({_READING_US})", "c.value ->> 3", "e.position", "e.position")
-"""SQL for the time of an event according to the nodes' clocks, with the current corrections applied."""
+"""SQL for the time that a node's clock gave an event, with the current clock corrections applied."""
 HAPPENED_US: Final = f"coalesce(e.occurred_us, {CLOCK_US})"
 """SQL for an event's time as given by its sender, or else `CLOCK_US`. Needs the `occurred_us` column."""
 
@@ -66,7 +68,7 @@ COMPARED_BLOCKS: Final = (
     f"SELECT b.*, (SELECT min({_RECORDED_US}) {_OF_BLOCK}), (SELECT max({_RECORDED_US}) {_OF_BLOCK}) "  # noqa: S608
     "FROM clock_block b WHERE b.block > ? ORDER BY b.block LIMIT 10"
 )
-"""SQL that reads the next rows of the time index, each with the actual time range of the events it covers."""
+"""SQL for verifying the time index: it reads the next index rows, each with the actual time range of its events."""
 
 
 class PositionRange(NamedTuple):

@@ -118,7 +118,8 @@ class StoreVerifier:
                 part()
             except _DAMAGED_VALUE as error:
                 found.add(self._where, f"a stored value has the wrong type: {error}")
-            except apsw.SQLError as error:  # SQLite's integrity check does not cover the names of columns
+            except apsw.SQLError as error:
+                # For example a damaged column name, which SQLite's integrity check misses.
                 found.add(self._where, f"the definition of a table is damaged: {error}")
 
     @contextmanager
@@ -134,8 +135,8 @@ class StoreVerifier:
     def _slices(self, sql: str, *first: Any) -> Iterator[list[tuple[Any, ...]]]:
         """Yield the rows of `sql` in slices, using keyset pagination.
 
-        `sql` takes the key to continue after, and then a row limit. Its leading columns are the key, and `first` is the
-        key to start after.
+        The parameters of `sql` are the last key read and a row limit. The leading columns of each row are its key. The
+        first slice starts after the key `first`.
         """
         after = first
         while True:
@@ -349,10 +350,9 @@ class StoreVerifier:
     def _subscriptions(self) -> None:
         if (
             schema_of(self._connection) < SUBSCRIPTIONS_SINCE
-        ):  # an earlier release's file that no node has opened
+        ):  # an older schema, which has no subscriptions yet
             return
-        # The constant 0 in the key lets paging start at ("", -1), so that a row whose name was corrupted to "" is read
-        # too.
+        # The second key column is always 0. Paging can thus start at ("", -1), before even a name corrupted to "".
         sql = (
             f"SELECT name, 0, {SUBSCRIPTION_COLUMNS}, digest, {_STORED_HEAD} FROM subscription "  # noqa: S608 - constants
             "WHERE (name, 0) > (?, ?) ORDER BY name LIMIT ?"

@@ -26,16 +26,19 @@ MARKER: Final = "shoal-archive"
 """The operator creates this file on the archive's disk. A mount point without its disk lacks the file."""
 SMALL_BYTES: Final = 256 * 1024
 SMALL_EVENTS: Final = 5_000
-"""A file below both this limit and `SMALL_BYTES` is merged with later events, so that slow streams leave few files."""
+"""An archive file with fewer events than this, and smaller than `SMALL_BYTES`, is merged with later events.
+
+This keeps streams that grow slowly from leaving many small files.
+"""
 
 _VERSIONS_PER_FOLDER: Final = 1_000_000
-"""A FAT directory holds only about 10,000 long names."""
+"""Archive files are split into folders by version, because a FAT directory holds only about 10,000 long names."""
 _NAME: Final = re.compile(r"([0-9]+)-([0-9]+)-([0-9]+)-([0-9a-f]+)-[0-9]+\.jsonl\.lz4")
 _UNFINISHED: Final = ".part"
 
 
 class NotMounted(OSError):
-    """The directory lacks the marker file."""
+    """The archive directory has no marker file, so its disk is probably not mounted."""
 
 
 class ArchiveFile(NamedTuple):
@@ -52,7 +55,7 @@ class ArchiveFile(NamedTuple):
 
 
 def readable_name(name: str) -> str:
-    """Return the part of a folder's name that helps people to find a store or stream. It is not unique."""
+    """Simplify a store or stream name for use in a folder name. Different names may give the same result."""
     return re.sub(r"[^a-z0-9_]+", "-", name.lower())[:40].strip("-") or "_"
 
 
@@ -68,17 +71,24 @@ def files_in(folder: Path) -> list[ArchiveFile]:
 
 
 def events_in(file: ArchiveFile, stream_id: str) -> Iterator[Event]:
-    """Yield a file's events. Raises DamagedFile, also if they are not what the file's name says, and OSError."""
+    """Yield the events in an archive file.
+
+    Raises DamagedFile if the file is damaged, or if its events do not match the versions in its name. Raises OSError.
+    """
     expected = file.first
     with file.path.open("rb") as opened:
         reader = Reader(opened)
         for event in reader:
             if not isinstance(event, Event) or (event.stream_id, event.version) != (stream_id, expected):
-                raise DamagedFile(f"line {reader.line} is not the event that the file's name announces")
+                raise DamagedFile(
+                    f"line {reader.line} is not an event of the stream and version that the file's name implies"
+                )
             yield event
             expected += 1
     if expected != file.last + 1:
-        raise DamagedFile(f"line {reader.line} ends the file, but its name announces other versions")
+        raise DamagedFile(
+            f"the file ends at line {reader.line}, but its name announces other versions than it contains"
+        )
 
 
 class ArchiveDirectory:
@@ -140,7 +150,7 @@ class ArchiveDirectory:
         writer = Writer(Header("archive", origin), "lz4")
         self._store(file, stream_id, writer.encode(events) + writer.end())
         for directory in (folder, stream, stream.parent, self.path):
-            with if_supported():  # some shares cannot sync a directory
+            with if_supported():  # some network file systems cannot sync a directory
                 self._files.sync_dir(directory)
         if self._device() != device:
             raise NotMounted
@@ -149,7 +159,10 @@ class ArchiveDirectory:
                 self._remove(each.path)
 
     def _small_predecessor(self, own: Sequence[ArchiveFile], stream_id: str, first: int) -> list[Event]:
-        """Return the events before version `first` from a small file that contains version `first - 1`, if any."""
+        """Return the events before version `first` from a small archive file that can be merged with the new ones.
+
+        That file must contain version `first - 1`. Returns [] if there is no such file.
+        """
         for each in own:
             adjoins = each.first < first <= each.last + 1
             if adjoins and first - each.first < SMALL_EVENTS and self._files.size(each.path) < SMALL_BYTES:
@@ -159,7 +172,7 @@ class ArchiveDirectory:
         return []
 
     def _store(self, file: ArchiveFile, stream_id: str, content: bytes) -> None:
-        """Write, sync and verify the content, and only then give it the file's name."""
+        """Write `content` to a temporary file, sync and verify it, and then rename it to its final name."""
         unfinished = file.path.with_suffix(_UNFINISHED)
         descriptor = self._files.create(unfinished)
         try:
@@ -177,7 +190,7 @@ class ArchiveDirectory:
             with suppress(OSError):  # a failed cleanup must not hide the original error
                 self._files.unlink(unfinished)
             raise
-        # FAT keeps a file's size in its directory entry, which only a sync of the renamed file is sure to write.
+        # Sync again after the rename. FAT keeps a file's size in the directory entry, which the rename has changed.
         sync_file(self._files, file.path)
 
     def _remove(self, path: Path) -> None:

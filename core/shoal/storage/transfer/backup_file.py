@@ -179,7 +179,7 @@ class BackupFile:
 
     @property
     def since(self) -> Since:
-        """The starting point that a node needs to make an incremental backup on top of this file."""
+        """Describe where this backup ends, so that a node can make an incremental backup that continues it."""
         name = self.path.name[:NAME_CHARACTERS]
         return Since(self.head.history, self.digest, name, self.foot.index, self.foot.stores)
 

@@ -236,7 +236,7 @@ def rows_of(
         yield from connection.execute(f'SELECT * FROM "{table}" ORDER BY {order}')  # noqa: S608 - names of our own schema
         return
     marks = ",".join("?" * len(without))
-    sql = f"SELECT * FROM meta WHERE key NOT IN ({marks}) ORDER BY key"  # noqa: S608 - question marks
+    sql = f"SELECT * FROM meta WHERE key NOT IN ({marks}) ORDER BY key"  # noqa: S608 - only placeholders
     yield from connection.execute(sql, tuple(without))
 
 

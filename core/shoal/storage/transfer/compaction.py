@@ -65,7 +65,7 @@ class Compaction:
         self._next_generation = threading.Lock()
 
     def committed(self) -> None:
-        """Start a compaction if a file has enough free space. Called after each database commit."""
+        """Start a compaction if a database file contains enough unused space. Called after each SQLite commit."""
         if self._task is not None or self._retry_timer is not None or self._stopping:
             return
         stores = tuple(self._engine.stores.values())
@@ -80,7 +80,7 @@ class Compaction:
             self._stopped_for_install = True
 
     async def close(self) -> None:
-        """Stop a copy that is in progress, and wait for it to end."""
+        """Stop any compaction that is in progress, and wait for it to end."""
         self._stopping = True
         if self._retry_timer is not None:
             self._retry_timer.cancel()

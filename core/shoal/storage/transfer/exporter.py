@@ -47,7 +47,7 @@ from shoal.storage.transfer.chunk_format import (
 CACHE_BYTES = 512 * 1024
 _CATALOG = (CATALOG_STORE, 0)
 CAUGHT_UP_EVENTS = 5_000
-"""`Exporter.events` loops over the stores until one pass sends at most this many events."""
+"""`Exporter.events` repeats its pass over the stores until a pass sends no more than this many events."""
 
 
 class Exporter:
@@ -124,7 +124,10 @@ class Exporter:
         self._state = state
 
     def rest(self) -> Iterator[bytes]:
-        """Yield the chunks of the state that `hold` pinned. Raises TooBusy if a WAL grows too large meanwhile."""
+        """Yield the remaining chunks, read from the SQLite snapshots that `hold` opened.
+
+        Raises TooBusy if a WAL grows too large meanwhile.
+        """
         state = self._held
         yield self._writer.write(state)
         ends: list[TableEnd] = []
@@ -146,7 +149,10 @@ class Exporter:
 
     @property
     def cursor(self) -> tuple[StoreAt, ...]:
-        """The last event sent from each store, where a later transfer can start. Valid once `rest()` has finished."""
+        """Return the last event sent from each store, so that a later transfer can resume there.
+
+        Call this only after `rest()` has finished.
+        """
         keys = [store.key for store in self._held.stores]
         return tuple(StoreAt(*key, self._sent.get(key, 0), self._marks.get(key, b"")) for key in keys)
 
@@ -239,7 +245,10 @@ class Exporter:
 
 
 def committed_state(engine: Engine, *, anonymous: bool = False) -> TransferState:
-    """Describe what the databases have just committed. Raises StorageError if one has uncommitted changes."""
+    """Return the applied index and term, the configuration and the stores, as committed to SQLite.
+
+    Raises StorageError if a database has uncommitted changes.
+    """
     if engine.oldest_applied != engine.applied_index:
         raise StorageError("commit first: the databases are not all at the same entry")
     configuration, index = _configuration(engine.catalog.meta, anonymous=anonymous)
@@ -265,9 +274,10 @@ def _configuration(meta: dict[str, Any], *, anonymous: bool) -> tuple[Configurat
 
 
 def _without_secrets(row: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return a row of the snapshot table, without any secrets.
+    """Return a row of the snapshot table with any secrets removed.
 
-    The leader's internal documents are stored as snapshots with secrets in the metadata, so their metadata is omitted.
+    Private documents are stored as snapshots, and keep their secrets in the metadata. For those rows the metadata is
+    dropped.
     """
     stream_id, *kept, _metadata, _metadata_type, _digest = row
     if not stream_id.startswith(PRIVATE_PREFIX):

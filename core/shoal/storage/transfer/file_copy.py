@@ -1,6 +1,6 @@
 """Copies a node's database files page by page, so that another node can open them without importing any rows.
 
-The copies belong to no data directory: a node writes its own identity into them at its first commit.
+The copied files carry no node identity. A node that opens them writes its own identity at its first SQLite commit.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class FileCopy:
         self._engine = engine
         self._sources: dict[str, apsw.Connection] = {}
         self.state = TransferState(0, 0, Configuration(), 0, ())
-        """The entry and the stores that the copy reflects. It is set by `pin`."""
+        """The last log entry and the stores that the copied databases include. Set by `pin`."""
         self.stopping = False
         """Any thread may set this, which makes `write` raise ShuttingDown."""
 
@@ -87,7 +87,7 @@ class FileCopy:
             else:
                 StoreVerifier(connection, path.name, found, lambda: None).verify(structure=True)
         if not found.ok:
-            # The details may name streams, which not every reader of the node's health may see.
+            # Omit the details. They may name streams, and not everyone who reads the node's health may see those names.
             raise _damaged("`shoal verify` shows where")
 
     def _raise_if_stopping(self) -> bool:

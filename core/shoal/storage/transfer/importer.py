@@ -173,7 +173,7 @@ class Importer:
         self._incoming.begin(manifest)
 
     def _begin_state(self, state: TransferState) -> None:
-        """Clear all tables except the events, and remove the stores that the sender has dropped meanwhile."""
+        """Clear all tables except the event tables, and remove the stores that the sender no longer has."""
         incoming = self._incoming
         keys = [store.key for store in state.stores]
         if len({name for name, _ in keys}) != len(keys):
@@ -293,10 +293,10 @@ class ManifestOnly:
         self._manifest = manifest
 
     def finish(self, journal: Journal) -> tuple[int, int]:
-        """Reset the journal to begin after the log entry that the manifest names. Returns its index and term.
+        """Reset the journal to begin after the snapshot's last entry, and return that entry's index and term.
 
-        Raises TransferRefused if the journal has already reached that entry. After DiskFull, nothing has changed. After
-        OSError, the node must stop.
+        Raises TransferRefused if the journal has already reached that entry. If DiskFull is raised, nothing has
+        changed. If OSError is raised, the node must stop.
         """
         manifest = self._manifest
         if manifest.index < journal.first_index or journal.term_at(manifest.index) == manifest.term:

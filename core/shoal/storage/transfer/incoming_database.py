@@ -213,7 +213,10 @@ class IncomingStore(Incoming):
         self.commit()
 
     def _commit_step(self) -> None:
-        """Commit a part of `derive`, to limit the size of the WAL. After a crash, `derive` starts over."""
+        """Commit the work of `derive` so far to SQLite, to limit the WAL's size.
+
+        After a crash, `derive` starts again from the beginning.
+        """
         self.commit()
         self._begin()
 

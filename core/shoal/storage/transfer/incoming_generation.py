@@ -26,7 +26,7 @@ StoreKey = tuple[str, int]
 
 
 class IncomingGeneration:
-    """The database files being built from a Raft snapshot. Committed events survive a crash."""
+    """The database files being built from a Raft snapshot. Events committed to SQLite survive a crash."""
 
     def __init__(self, files: Files, layout: DataLayout, replaces: str, *, vfs: str | None) -> None:
         self._files = files
@@ -131,7 +131,7 @@ class IncomingGeneration:
         return [StoreAt(*key, *store.last()) for key, store in sorted(self.stores.items())]
 
     def commit_stores(self) -> None:
-        """Commit each store's database, but not the catalogue, which must be complete before it is committed."""
+        """Commit each store's database to SQLite. The catalogue is committed later, once it is complete."""
         for store in self.stores.values():
             store.commit()
 
@@ -169,8 +169,8 @@ class IncomingGeneration:
     def old_stores(self) -> list[StoreKey]:
         """Return the stores whose old database files must be removed when the Raft snapshot is installed.
 
-        The result also includes the stores in the snapshot, because the old catalogue may not list a recently created
-        file yet.
+        These are the stores in the old catalogue plus those in the snapshot. The old catalogue alone could miss a
+        recently created store.
         """
         path = self._layout.directory(self.replaces) / CATALOG
         if not path.exists():

@@ -63,9 +63,10 @@ def pending_install(files: Files, layout: DataLayout) -> Install | None:
 
 
 def complete(files: Files, layout: DataLayout, journal: Journal, install: Install) -> None:
-    """Carry out the install that `db/INSTALL` describes, even if an earlier attempt was interrupted.
+    """Switch to the new database files that `db/INSTALL` names. This also resumes an interrupted switch.
 
-    The old databases must be closed. Raises DiskFull or OSError, in which case the next start resumes the install.
+    The old databases must be closed. Raises DiskFull or OSError, in which case the node resumes the switch at its next
+    start.
     """
     journal.reset_to(install.index, install.term, install.configuration, install.configuration_index)
     write_current(files, layout.root, install.generation)

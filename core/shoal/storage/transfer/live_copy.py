@@ -27,12 +27,12 @@ CACHE_BYTES = 2 * 1024 * 1024
 STEPS = 50_000
 """The number of SQLite virtual machine steps between checks of whether copying may continue."""
 LAST_ENTRIES = 200
-"""The copy has caught up once it lacks at most this many entries. The writer thread replays the rest."""
+"""The database copy has caught up once it is at most this many entries behind. The writer thread replays them."""
 ROUNDS = 20
 
 
 class CopyStopped(Exception):
-    """The copy cannot be made now. The message gives the reason."""
+    """The databases cannot be copied now. The message gives the reason."""
 
 
 class Copy:
@@ -64,7 +64,7 @@ class Copy:
         self._stores: dict[str, int] = {}
 
     def begin(self) -> None:
-        """Plan the copy, and make the journal keep all entries from now on, so that the copy can catch up later."""
+        """Plan the database copy. From now on the journal keeps all entries, so that the copy can catch up later."""
         after = self._engine.applied_index
         self._stores = dict(self._engine.created)
         replaces = current_generation(self._files, self._layout)
@@ -161,7 +161,7 @@ class Copy:
         return None
 
     def _apply_again(self, copied: Engine) -> None:
-        """Replay the entries that the live databases have and the copy lacks."""
+        """Bring the database copy up to date, by replaying the entries that only the live databases have applied."""
         after, through = copied.oldest_applied, self._engine.applied_index
 
         def wanted(record: Record) -> bool:
@@ -176,7 +176,7 @@ class Copy:
     # -- changing over ---------------------------------------------------------------------------
 
     def switch_over(self, readers: Mapping[str, StoreReaders]) -> None:
-        """Switch the writer and the readers to the copy."""
+        """Switch the writer and the readers to the newly copied database files."""
         engine, copied = self._engine, self._copied
         if copied is None:
             raise CopyStopped("the copy was not made")
@@ -192,9 +192,10 @@ class Copy:
             each.move(engine.path_of(name))
 
     def remove_old(self) -> None:
-        """Remove the old database files, and let the journal discard the entries that were kept for the copy.
+        """Remove the old database files, and let the journal discard the entries kept for the new database copy.
 
-        The entries are needed until `db/INSTALL` is removed, because a restart would replay them onto the copy.
+        Until `db/INSTALL` is removed, a restart would replay those entries onto the copy, so they must be kept until
+        then.
         """
         # The copy is now in use. Clear `_install` first, so that `close` cannot remove the copy if `remove_replaced`
         # fails.
@@ -203,7 +204,7 @@ class Copy:
         self._engine.copied_after = MAX_VERSION
 
     def close(self) -> None:
-        """Remove the copy, unless it is in use."""
+        """Delete the copied databases, unless the switch to them has begun."""
         if self._copied is not None:
             self._copied.close()
         if self._install is not None and not self._has_intent:

@@ -13,7 +13,10 @@ class ArchiveUnavailable(Unavailable):
 
 
 class Archived(NamedTuple):
-    """Consecutive events of one stream. `recreated_from` is its first version after its latest delete, or 0."""
+    """Consecutive events of one stream, to be written to an archive.
+
+    `recreated_from` is the stream's first version after it was last deleted, or 0 if it was never deleted.
+    """
 
     store: str
     history: str

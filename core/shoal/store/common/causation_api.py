@@ -1,4 +1,4 @@
-"""The interface of `store.causation`, which `shoal.store.api` offers."""
+"""The interface of `store.causation`. It is part of the public API in `shoal.store.api`."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Causation(Protocol):
         limit: int = MAX_EVENTS,
         consistency: Consistency | None = None,
     ) -> Chain:
-        """Return the events from the root cause to this event. `limit` is the most events, capped at 10,000."""
+        """Return the events from the root cause to this event: at most `limit`, and never more than 10,000."""
 
     async def get_correlated(
         self, correlation_id: str, *, count: int | None = None, consistency: Consistency | None = None
@@ -57,9 +57,10 @@ class Causation(Protocol):
         limit: int = MAX_EVENTS,
         consistency: Consistency | None = None,
     ) -> Graph:
-        """Return the event's root cause and everything that it caused. `limit` is the most events, capped at 10,000.
+        """Return a graph of the event's root cause and of all events that follow from that cause.
 
-        If no event has the id, it is read as a correlation id, and the graph has the events of that correlation.
+        `limit` is the maximum number of events, and is capped at 10,000. If no event has the id `event_id`, the id is
+        treated as a correlation id. The graph then contains the events with that correlation id.
         """
 
     def to_dot(self, graph: Graph) -> str:

@@ -17,7 +17,7 @@ The space after `direction` is included, because Mermaid obeys `direction TB` ev
 
 
 def notes(graph: Graph) -> list[str]:
-    """Return a sentence for each way in which the graph is not a complete tree."""
+    """Return a sentence for each problem in the graph: a cycle, truncation or a missing cause."""
     cases = {
         "The causes form a cycle, which was not followed.": graph.cycle,
         "The graph reached its size limit, so some events are not shown.": graph.truncated,

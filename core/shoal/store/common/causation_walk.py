@@ -125,9 +125,9 @@ def _cause_among(positions: list[int], effect: int) -> int:
 
 
 def effect_range(lookups: Lookups, row: Row) -> tuple[int, int]:
-    """Return the first and last position that a direct effect of this event can have.
+    """Return the range of positions in which the events directly caused by `row` can be found.
 
-    Outside this range, `_cause_among` would choose another event with the same id as the cause.
+    Several events can share an id. Outside this range, a `causation_id` refers to another event with the id of `row`.
     """
     positions = lookups.positions_of(unpack(row[EVENT_ID]))
     index = bisect_left(positions, row[POSITION])
@@ -153,7 +153,7 @@ def cause_of(lookups: Lookups, row: Row) -> TracedEvent:
 
 
 class Walk:
-    """Collects one chain or one graph, and stops once it has `limit` events or `max_bytes` bytes."""
+    """Follows causation links to build a chain or graph of events, up to `limit` events or `max_bytes` bytes."""
 
     def __init__(self, lookups: Lookups, limit: int, max_bytes: int) -> None:
         self._lookups = lookups
@@ -166,20 +166,24 @@ class Walk:
         self._missing_cause: str | None = None
 
     def chain(self, row: Row) -> Chain:
-        """Return an event and its causes. A truncated chain keeps the causes that are nearest to the event."""
+        """Return an event and its causes. If the chain is too long, the most distant causes are left out."""
         first = self._add_causes(row)
         events = self._events(reversed(self._rows))
         return Chain(events, first in self._causes, self._truncated, self._missing_cause)
 
     def graph(self, event_or_correlation_id: str, stream_id: str | None) -> Graph:
-        """Return everything that an event's root caused, or the events of a correlation if no event has the id."""
+        """Return the causation graph around an event: its root cause, and everything that the root caused.
+
+        If no event has the given id, treat it as a correlation id and return the graph of the correlated events.
+        """
         if stream_id is None and not self._lookups.positions_of(event_or_correlation_id):
             self._add_correlated(event_or_correlation_id)
         if self._rows:
             root = None
         else:
             root = self._add_causes(find(self._lookups, event_or_correlation_id, stream_id))
-            # Add the requested event's effects before those of its causes, because a limit may end the walk early.
+            # Add the requested event's effects first, because a limit may end the walk before the other events'
+            # effects.
             for position in list(self._rows):
                 self._add_effects(position)
         nodes = sorted(self._rows)

@@ -66,14 +66,14 @@ def check_flag(name: str, value: object) -> None:
 
 
 def flag(name: str, value: object) -> bool:
-    """Convert an argument to a bool. Unlike `check_flag`, accept 0, 1 and None, as the first releases did."""
+    """Convert an argument to a bool. Unlike `check_flag`, accept 0, 1 and None, for backward compatibility."""
     if value not in (0, 1, None):
         check_flag(name, value)
     return bool(value)
 
 
 def removal_flags(require_snapshot: object, force: object, dry_run: object) -> tuple[bool, bool, bool]:
-    """Convert the flags of a scavenge to bools. None means the default, so it never switches a protection off."""
+    """Convert the flags of a scavenge to bools. None selects the safe default: True for `require_snapshot`."""
     protected = require_snapshot is None or flag("require_snapshot", require_snapshot)
     return protected, flag("force", force), flag("dry_run", dry_run)
 
@@ -96,7 +96,7 @@ def check_history(value: object) -> None:
 
 
 def check_stream_texts(limits: Limits, **texts: object) -> None:
-    """Raise InvalidRequest unless each value is None or can be compared with stream ids."""
+    """Raise InvalidRequest unless each value is None or valid text within the length limit of a stream id."""
     for name, value in texts.items():
         if value is not None:
             check_text(value, limits.stream_id_bytes, name)

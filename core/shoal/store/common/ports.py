@@ -52,13 +52,19 @@ class Consensus(Protocol):
     own: Own
     """The identity of this node."""
     take: Callable[[Sequence[Entry]], None]
-    """Receives the committed entries. An entry that this node passed to `propose` goes to its `done` instead."""
+    """Receives the committed entries, except those that this node proposed.
+
+    Those are reported to the `done` callback that was passed to `propose`.
+    """
     accepts: Callable[[Sequence[Entry]], bool]
     """Returns whether the node has room for these entries. If it has not, they are offered again later."""
     changed: Callable[[], None]
     """Called when the role, the leader, `serves` or the configuration may have changed."""
     behind: Callable[[str], None]
-    """Called when the log no longer has the next entry. The argument names the source of a copy of the databases."""
+    """Called when the next entry to apply is no longer in the log.
+
+    The argument says where to copy the databases from.
+    """
 
     @property
     def role(self) -> str:
@@ -70,7 +76,7 @@ class Consensus(Protocol):
 
     @property
     def has_lease(self) -> bool:
-        """Whether this node, as the leader, may serve reads of the consistency `leader` without `read_index`."""
+        """Whether this node holds the leader lease, so that `leader` reads can skip the `read_index` call."""
 
     @property
     def leader(self) -> str | None:
@@ -82,7 +88,7 @@ class Consensus(Protocol):
 
     @property
     def configuration(self) -> Configuration:
-        """The feature level and the history in force, and the members if the nodes themselves replicate the log."""
+        """The current feature level and history id. With Raft, the configuration also lists the members."""
 
     @property
     def is_alone(self) -> bool:
@@ -102,7 +108,7 @@ class Consensus(Protocol):
 
     @property
     def replicated_index(self) -> int:
-        """The index up to which no other node needs entries from this node's journal."""
+        """The highest log index that is fully replicated: no other node still needs entries up to it from this node."""
 
     def start(self) -> None:
         """Begin to deliver entries and to take part in elections."""
@@ -126,7 +132,7 @@ class Consensus(Protocol):
         """
 
     async def change(self, configuration: Configuration) -> int:
-        """Commit a configuration as an entry, and return its index. Raises NoLeader, Superseded, ChangeRefused."""
+        """Commit a membership change, and return its log index. Raises NoLeader, Superseded, ChangeRefused."""
 
     def send_bulk(self, node_id: str, value: Any) -> bool:
         """Send a message to another node, outside of the log. Returns False if it was dropped."""
@@ -168,7 +174,7 @@ class Applier(Protocol):
 
     @property
     def backlog(self) -> int:
-        """How many rows are queued and not in the transaction yet."""
+        """How many rows are queued but not yet written to the open SQLite transaction."""
 
 
 class Need(msgspec.Struct):
@@ -185,7 +191,7 @@ class Need(msgspec.Struct):
 
 
 class ReadSet(msgspec.Struct):
-    """The data that was read from SQLite to satisfy a `Need`."""
+    """The data that was read from SQLite so that the state machine can apply a log entry."""
 
     heads: dict[str, Head | None] = msgspec.field(default_factory=dict)
     ids: dict[tuple[str, bytes | str], StoredId] = msgspec.field(default_factory=dict)
@@ -283,7 +289,10 @@ class Relation(NamedTuple):
 
 
 class Removable(msgspec.Struct, frozen=True):
-    """The size, types and tags of events about to be removed. Append conditions need the types and tags later."""
+    """The size, types and tags of events that are about to be removed.
+
+    The types and tags are kept, so that a later append condition can tell whether it might have matched these events.
+    """
 
     bytes: int = 0
     removed: Removed = NOTHING_REMOVED
@@ -377,7 +386,8 @@ class Queries(Protocol):
     ) -> list[int]:
         """Return the first positions within `bounds` that `selector` matches, without reading payloads.
 
-        `hidden` maps each stream with an uncommitted delete to its first readable version.
+        `hidden` covers deletes that are not yet committed to SQLite. It maps each such stream to its first readable
+        version.
         """
 
     def series(self, connection: Any, view: ScanView, query: SeriesQuery) -> Series:
@@ -401,7 +411,7 @@ class Queries(Protocol):
         pattern: str | None,
         after: str | None,
         count: int,
-        system: bool,  # noqa: FBT001 - called through a queue, by position
+        system: bool,  # noqa: FBT001 - the reader queue passes arguments by position
     ) -> list[StreamInfo]:
         """Return up to `count` readable streams, sorted by id."""
 
@@ -457,7 +467,7 @@ class Queries(Protocol):
         """Return the number of events that a subscription has parked."""
 
     def parked_below(self, connection: Any, name: str, stream_id: str, end: int) -> int:
-        """Return how many of a stream's versions below `end` a subscription has parked."""
+        """Return how many events the subscription `name` has parked in this stream with versions below `end`."""
 
     def parked_streams(self, connection: Any, name: str) -> dict[str, int]:
         """Map each stream id to the number of its events that the subscription has parked."""

@@ -10,7 +10,10 @@ from shoal.errors import Timeout, TooBusy
 
 
 class ReadLimiter:
-    """A semaphore with `running` slots and a queue of at most `waiting` callers. `work` names the reads in errors."""
+    """A semaphore that admits `running` reads and queues at most `waiting` more.
+
+    `work` is the name that error messages use for these reads.
+    """
 
     def __init__(self, work: str, *, running: int, waiting: int, timeout_ms: int) -> None:
         self._work = work
@@ -21,7 +24,10 @@ class ReadLimiter:
 
     @asynccontextmanager
     async def take(self) -> AsyncIterator[None]:
-        """Hold a slot. Raises TooBusy at once if the queue is full, and Timeout if no slot becomes free in time."""
+        """Wait for a turn to read.
+
+        Raises TooBusy if too many reads are waiting, and Timeout if the wait is too long.
+        """
         if self._waiting >= self._max_waiting:
             raise TooBusy(
                 f"{self._waiting} {self._work} are already waiting; send fewer at once, or try again later"

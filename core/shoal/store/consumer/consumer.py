@@ -22,7 +22,7 @@ WAIT_MS = 10_000
 FIRST_BATCH = 32
 LARGEST_BATCH = 1_000
 WAITING_ACKS = 256
-"""How many acks may wait. A consumer that is fast enough for larger batches may collect the acks of a whole batch."""
+"""The maximum number of acks that a consumer buffers, unless its current batch of events is larger."""
 ACK_AFTER_MS = 100
 
 OnAttempt = Callable[[ShoalError | None], Awaitable[None]]
@@ -99,7 +99,7 @@ class Acks:
         return len(self._waiting) >= self.limit or self._now_ms() - self._idle_ms >= ACK_AFTER_MS
 
     def due(self, now_ms: int) -> bool:
-        """Whether to send the waiting acks now, because the first has waited long enough."""
+        """Whether the queued acks have waited long enough and should be sent now."""
         return now_ms - self._idle_ms >= ACK_AFTER_MS and bool(self._waiting)
 
     async def send_waiting(self) -> None:
@@ -206,7 +206,7 @@ class PullingConsumer(Consumer):
         """Send the pending acks and leave the subscription. Every step is tried even if an earlier step failed."""
         async with AsyncExitStack() as steps:  # the steps run in reverse order
             if self._keep_alive_task is not None:
-                # Stop the keep-alives last, because the node assumes that the consumer has crashed when they stop.
+                # Stop the keep-alives last. If they stopped before the consumer left, the node would assume a crash.
                 steps.push_async_callback(cancel_and_wait, self._keep_alive_task)
             steps.push_async_callback(
                 _unless_gone, partial(self._subscriptions.leave, self.name, self.consumer)
@@ -331,7 +331,8 @@ class PullingConsumer(Consumer):
             await self.flush()
         except LeaseExpired as error:
             expired = error
-        # Chosen before the call, because another task may fetch the redelivered events before the response arrives.
+        # Find the buffered events to discard before sending the nack. Afterwards, the buffer may already hold their
+        # redeliveries.
         held = self._held_back_by(event) if self._options.ordered and action != "skip" else set()
         try:
             await self._retrying(
@@ -346,7 +347,10 @@ class PullingConsumer(Consumer):
             raise expired
 
     def _held_back_by(self, failed: Delivered) -> set[str]:
-        """Return the leases of the buffered events that follow `failed` in its stream. The store takes them back."""
+        """Return the leases of the buffered events that follow `failed` in its stream.
+
+        The store revokes these leases when an earlier event of the stream fails.
+        """
         return {
             event.lease
             for event in self._buffer
@@ -377,8 +381,8 @@ class PullingConsumer(Consumer):
             else:
                 break
         self._sizer.renewed(self._now_ms())
-        # The leases of events whose acks still wait would expire during the long work. If sending fails, the acks stay
-        # queued, and the next flush sends them or raises the error.
+        # Send the queued acks now, or the leases of those events would expire while a slow handler runs. If sending
+        # fails, the acks stay queued for the next flush, which raises any error.
         with suppress(ShoalError):
             await self._acks.send_waiting()
         return lost

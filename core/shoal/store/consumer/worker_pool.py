@@ -26,7 +26,7 @@ Handler = Callable[[Delivered], Awaitable[None]]
 
 
 class Settler(Protocol):
-    """What a pool needs from its consumer."""
+    """The operations that a worker pool needs from its consumer to ack, nack and extend leases."""
 
     name: str
 
@@ -120,7 +120,8 @@ class Pool:
         while worker.events:
             event = worker.events[0]
             worker.since_ms = self._now_ms()
-            if self._settler.is_overdue:  # a handler hangs or has blocked the event loop
+            # Extending the leases is overdue: a handler hangs or has blocked the event loop.
+            if self._settler.is_overdue:
                 await self._extend()
             # Skip an event whose lease was lost, or (if `ordered`) that follows a failed event of its stream.
             passed = event.lease in self._lost or event.stream_id in held

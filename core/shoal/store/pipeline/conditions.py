@@ -1,7 +1,7 @@
-"""Checks append conditions against the database before proposing, so that no search delays a log entry.
+"""Checks append conditions before an append is proposed, so that a slow search does not block the log.
 
-A condition makes an append fail if any stored event matches a query. Positions are never reused, so a range without a
-match never gains one. The proposed condition therefore skips the range that was searched.
+A condition makes an append fail if any stored event matches a query. Positions are never reused, so a searched range of
+positions cannot gain a match later. The proposal therefore carries a condition that covers only later positions.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from shoal.types import Condition
 
 RETRY_S = 0.01
 DECIDE_MS = 5_000
-"""How long to wait for this node to catch up if an append condition names a position beyond the local head."""
+"""How long to wait for this node to catch up if an append condition refers to a position that it lacks."""
 _NO_STORE = -1
 
 _log = logging.getLogger(__name__)
@@ -58,8 +58,8 @@ class Conditions:
         memory = self._stores.get(pending.command.store)
         after = _condition(pending).after
         if memory is None or not self._consensus.serves:
-            # Only the leader checks conditions against the database. Store a result that is already stale, so that this
-            # node runs the check if it becomes leader and proposes the append.
+            # Only the leader checks conditions against the database. Record a dummy result that counts as outdated. If
+            # this node becomes leader, that forces a real check before the append is proposed.
             pending.checked = Checked(None, 0, after, _NO_STORE)
             self._lanes.put(pending, limit)
         elif memory.base <= after <= memory.state.position:  # only events in memory can match
@@ -107,7 +107,7 @@ class Conditions:
             pending.fail(error)
         except Exception as error:  # noqa: BLE001 - reported to the caller
             pending.fail(InternalError(f"the condition cannot be looked up: {error!r}"))
-            _log.exception("a condition cannot be looked up")
+            _log.exception("an append's condition cannot be looked up")
         else:
             self._lanes.release(pending)
         finally:
@@ -139,7 +139,7 @@ class Conditions:
 
 
 def proposed_command(pending: Pending) -> Command:
-    """Return the command to propose. Its condition, if any, skips the positions that were already searched."""
+    """Return the command to propose, with its append condition narrowed to the positions not yet searched."""
     command, checked = pending.command, pending.checked
     if checked is None or not isinstance(command, Append) or command.condition is None:
         return command

@@ -62,7 +62,7 @@ class Leadership(Protocol):
 
 
 _FREQUENT = (Append, Settle)
-"""Commands that are too frequent for `check_decodable`. Their callers check every field."""
+"""Commands that skip `check_decodable`, because they are frequent. The code that creates them checks every field."""
 
 
 class StoreContext:
@@ -117,7 +117,7 @@ class StoreContext:
         self.is_inherited = False
         """Whether this process was forked from the one that opened the store."""
         self._was_current = True
-        """Whether the previous read could skip waiting, because this node had already applied its read index."""
+        """Whether this node had already applied the read index of the previous read, so that the read did not wait."""
         self._moved = asyncio.Event()
         sequencer.decider.listeners[name] = self._wake
         own(self)
@@ -240,7 +240,7 @@ class StoreContext:
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
     async def require_history(self, history: str) -> None:
-        """Raise OtherHistory unless `history` equals the current id `Store.history`.
+        """Raise OtherHistory unless `history` equals `Store.history`, an id that changes when a backup is restored.
 
         A different id means that the caller's saved positions may be invalid. Also raises the errors of `read_barrier`.
         """
@@ -254,9 +254,9 @@ class StoreContext:
             raise OtherHistory(history, self.history())
 
     async def require_reached(self, position: int, pointer: str) -> None:
-        """Raise InvalidRequest for a position that the store has not reached. Raises the errors of `read_barrier`."""
+        """Raise InvalidRequest if `position` is past the end of the store. Errors of `read_barrier` propagate."""
         if position > self.memory.state.position:
-            # This node may be behind the node that returned the position.
+            # The client may have got `position` from a node that is ahead of this one, so catch up first.
             await self.read_barrier("linearizable")
             check_reached(position, self.memory.state.position, pointer)
 

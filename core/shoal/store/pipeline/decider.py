@@ -79,16 +79,19 @@ class Decidable(msgspec.Struct, gc=False, eq=False):
 
 
 def size_of(entry: Entry) -> int:
-    """Return what an entry counts towards limits. Empty entries count too, since every read may append one."""
+    """Return an entry's size for memory limits.
+
+    An empty entry has a nominal size, because reads can append an unlimited number of empty entries.
+    """
     return len(entry.data) or EMPTY_ENTRY_BYTES
 
 
 def committed_entry(
     entry: Entry, take_applied: Callable[[Sequence[Origin]], Mapping[int, Pending]]
 ) -> tuple[Decidable, Sequence[Pending]]:
-    """Decode a committed entry. Also return those of its commands that this node forwarded and still awaits.
+    """Decode a committed entry. Raises CodecError.
 
-    Raises CodecError.
+    Also return the entry's commands that this node forwarded to the leader and whose results it still awaits.
     """
     proposal = decode(entry.data) if entry.kind == Kind.NORMAL else Proposal(0, 0, [])
     waiting = take_applied(proposal.origins) if proposal.origins else {}
@@ -110,7 +113,7 @@ class _View:
         self.checked: Checked | None = None
         """The result of searching the database for events that match the current command's condition."""
         self.changes: list[Change] = []
-        """What the entry has changed so far."""
+        """The changes that the current log entry has made to the store so far."""
 
     def apply(self, index: int, change: Change) -> None:
         self.memory.apply(index, change)
@@ -145,9 +148,9 @@ class _View:
 
 
 class Decider:
-    """Evaluates committed log entries, and holds the in-memory state of all stores.
+    """Applies committed log entries to the in-memory state of all stores, and holds that state.
 
-    Changes of the catalogue are reported to the `catalog_changed` callback.
+    Calls `catalog_changed` for each command that changes the catalogue.
     """
 
     def __init__(self, applier: Applier) -> None:
@@ -178,7 +181,10 @@ class Decider:
         self.level = level
 
     def forget(self) -> None:
-        """Free the data that SQLite has committed. Never call this between an entry's reads and its evaluation."""
+        """Drop from memory the data that has been committed to SQLite.
+
+        Never call this after an entry's database reads and before that entry is applied.
+        """
         for memory in self.stores.values():
             memory.trim()
         if self.committed is None:
@@ -187,7 +193,8 @@ class Decider:
         self.committed = None
         for name, position in positions.items():
             found = self.stores.get(name)
-            # A store created after entry `index` only shares its name with the committed store, so skip it.
+            # Skip a store that was created after entry `index`: the committed position belongs to an older store of the
+            # same name.
             if found is not None and index >= found.since:
                 found.forget(index, position)
 
@@ -252,7 +259,7 @@ class Decider:
             self.listeners[name]()
 
     def _view(self, store: str, views: dict[str, _View], fetched: Mapping[str, ReadSet]) -> _View | None:
-        """Return the entry's view of a store, or None if the store does not exist."""
+        """Return the `_View` through which the current log entry reads a store, or None if there is no such store."""
         if store not in self.stores:
             return None
         if store not in views:
@@ -307,8 +314,8 @@ class Decider:
     def flush(self) -> None:
         """Pass the evaluated entries to the writer thread. Call this before reading on the writer's connection.
 
-        Small entries are passed in batches: waking the writer for each would take a fifth of a single client's latency,
-        and bulk writes are four times as fast per row.
+        Small entries are batched for speed. Waking the writer for each entry would cost a fifth of a single client's
+        latency, and bulk writes are four times as fast per row.
         """
         if self._decided:
             self._applier.apply(self._decided)
@@ -317,7 +324,7 @@ class Decider:
 
 
 def _decide_plain(view: _View, entry: Decidable, start: int, index: int, responses: list[Response]) -> int:
-    """Decide the plain appends that begin at command `start`, and return how many there are."""
+    """Evaluate the run of simple appends that starts at command `start`, and return its length."""
     change, placed = decide_plain(view.memory.state, view, entry.proposal, start)
     if placed:
         view.apply(index, change)

@@ -66,7 +66,7 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False, fo
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False, forbid_unknown_fields=True):
-    """Reports that the leader refused a command, and will not accept it in `term`."""
+    """Tells a follower that the leader refused a forwarded command, and will not accept that command in `term`."""
 
     term: int
     number: int
@@ -78,7 +78,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False, fo
 _encode = msgspec.msgpack.encode
 _items = msgspec.msgpack.Decoder(list[ForwardedCommand])
 REFUSALS = (Unavailable, NotFound, InvalidRequest, InternalError)
-"""The errors that the leader must report to the follower, because they occur before the command is in the log."""
+"""The errors that can occur before a forwarded command reaches the log. The leader must send them to the follower."""
 _RETRIED = (NoLeader, ShuttingDown)
 """Errors that concern the leader and not the command. The follower sends such a command again to the next leader."""
 
@@ -121,7 +121,7 @@ class Forwarding:
         return not self.full and (oldest is None or oldest.term == term)
 
     def connection_broke(self) -> None:
-        """Note that the waiting commands may have been lost. They are resent before any new command, in order."""
+        """Record that the commands in flight may be lost. They are resent in order, before any new command."""
         self._lost = True
 
     def forward(self, batch: Sequence[Pending], leader: str, term: int, now_ms: int) -> bool:
@@ -176,7 +176,10 @@ class Forwarding:
         return found
 
     def take_unapplied(self, term: int) -> list[Pending]:
-        """Remove and return the commands forwarded before `term`. Call this once an entry of `term` is applied."""
+        """Remove and return the commands forwarded in terms before `term`.
+
+        Call this once an entry of `term` is applied, because older commands can then no longer be applied.
+        """
         numbers = [number for number, sent in self._sent.items() if sent.term < term]
         return [self._pop(number) for number in numbers]
 
@@ -212,7 +215,7 @@ def _sliced(due: Sequence[tuple[int, _Sent]]) -> Iterator[dict[int, _Sent]]:
 
 
 class _AcceptedNumbers:
-    """The command numbers that the leader has accepted from one follower process.
+    """The sequence numbers of the commands that the leader has accepted from one follower process.
 
     Only recent numbers are stored. Every number up to `self.forgotten` is assumed to have been accepted.
     """
@@ -257,7 +260,7 @@ class AcceptedCommands:
 
 
 def refusal(term: int, number: int, error: ShoalError) -> Refused:
-    """The message that reports a refused command to its follower."""
+    """Build the message that tells a follower that the command it forwarded was refused."""
     return Refused(term, number, error.code, error.detail, error.facts)
 
 

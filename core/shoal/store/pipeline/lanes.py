@@ -91,7 +91,7 @@ class Lanes:
         return sum(map(len, self._queues.values())) + sum(map(len, self._held.values()))
 
     def put(self, pending: Pending, limit: int) -> None:
-        """Add a command at the end of its lane. Raises TooBusy."""
+        """Add a command to the queue of its lane (writer partition). Raises TooBusy if the queue is full."""
         key = (pending.command.store, pending.lane)
         queue = self._queues.get(key)
         if queue is None:
@@ -125,7 +125,7 @@ class Lanes:
             self._queues.setdefault(pending.key, deque()).append(pending)
 
     def drop(self, pending: Pending) -> bool:
-        """Remove a held command. Returns false if the command is no longer held."""
+        """Remove a command that is being held back. Returns false if it is no longer held back."""
         held = self._held.get(pending.key, {})
         if pending not in held:
             return False
@@ -192,7 +192,7 @@ class Lanes:
             overdue = [pending for pending in queue if pending.deadline_ms <= now_ms]
             if overdue:
                 self._queues[key] = deque(pending for pending in queue if pending.deadline_ms > now_ms)
-            # The scan above covers the whole lane, because commands are not always queued in deadline order.
+            # Deadlines in a lane are not sorted, so `overdue` had to be collected from the whole lane.
             for pending in overdue:
                 self._bytes -= pending.size
                 pending.fail(late())
@@ -200,7 +200,7 @@ class Lanes:
             if pending.deadline_ms <= now_ms:
                 self.drop(pending)
                 pending.fail(
-                    Timeout("looking up the condition took too long; use more selective types or tags")
+                    Timeout("checking the append condition took too long; use more selective types or tags")
                 )
 
     def drop_store(self, store: str) -> None:
@@ -233,7 +233,7 @@ class Lanes:
 
 
 def _note(command: Command, deleting: set[str], remade: set[str]) -> None:
-    """Note what a command of this entry means for `_must_wait`."""
+    """Add the command's store to `deleting` or `remade` if applicable. `_must_wait` reads these sets."""
     if isinstance(command, DeleteStream):
         deleting.add(command.store)
     elif isinstance(command, CreateStore | DropStore):

@@ -38,7 +38,10 @@ BACKLOG_HIGH = 4_000
 LANE_LIMIT = 1_000_000
 COMMITTED_BYTES = 16 * 1024 * 1024
 FOLLOWER_FLUSH_MS = 100
-"""How long a follower collects applied entries for the writer thread. Reads find them in memory meanwhile."""
+"""How long a follower batches applied entries before it passes them to the writer thread.
+
+Until then, reads are served from memory.
+"""
 
 
 class Committed:
@@ -97,7 +100,7 @@ class Sequencer:
         self._failed = failed
         self._loop = asyncio.get_running_loop()
         self.decider = Decider(applier)
-        """Holds the stores in memory, and the index and term of the last applied entry."""
+        """The in-memory state machine: the state of each store, plus the last applied index and term."""
         self._turn_scheduled = self._sweeping = self._flush_scheduled = False
         self.committed_entries = Committed()
         self._in_flight: InFlight | None = None
@@ -160,7 +163,7 @@ class Sequencer:
 
     @property
     def waiting(self) -> int:
-        """How many commands are queued, including those whose condition is being looked up."""
+        """The number of queued commands, including appends that wait for a database search to check their condition."""
         return self._queue.lanes.waiting
 
     @property
@@ -212,7 +215,7 @@ class Sequencer:
             self.decider.flush()
             return
         if self.committed_entries:
-            if self.decider.has_full_batch:  # the queue may never be empty while this node catches up
+            if self.decider.has_full_batch:  # flush now: during catch-up, the queue may never become empty
                 self.decider.flush()
             self._begin(self.committed_entries.take())
             return
@@ -225,7 +228,8 @@ class Sequencer:
         if self.decider.has_full_batch or (not batch and self._consensus.serves):
             self.decider.flush()
         elif not batch and not self._flush_scheduled:
-            # A follower is idle after every entry, even under load. Waking the writer each time doubles its CPU time.
+            # Delay the flush. A follower goes idle after every entry, even under load, and waking the writer thread
+            # each time would double the follower's CPU time.
             self._flush_scheduled = True
             self._loop.call_later(FOLLOWER_FLUSH_MS / 1_000, self._flush_late)
 
@@ -242,7 +246,8 @@ class Sequencer:
         except Exception:  # noqa: BLE001 - a defect; `storable` finds the command that caused it
             self._propose_storable(batch, use_reserve=use_reserve)
             return
-        # A forwarded command needs no result here, because its follower decides the entry too.
+        # A forwarded command needs no result here. The follower that sent it computes the result when it applies the
+        # entry.
         futures = [p.future if p.origin is None else None for p in batch]
         entry = Decidable(proposal, len(payload), futures, [p.checked for p in batch])
         in_flight = self._in_flight = InFlight(entry, batch, own=True, fetched=None if needs else {})
@@ -296,7 +301,7 @@ class Sequencer:
                     in_flight.entry.checked[place] = await look_up(
                         self.decider.stores, self._fetcher, command
                     )
-        except Exception as error:  # noqa: BLE001 - a member that cannot decide a committed entry must stop
+        except Exception as error:  # noqa: BLE001 - a member that cannot apply a committed entry must stop
             self._fail(error)
             return
         in_flight.searching = False
@@ -408,7 +413,7 @@ class Sequencer:
             self._wake()
 
     def _may_propose_again(self, batch: list[Pending]) -> bool:
-        """Whether the leadership and the log are unchanged since these commands were taken from their lanes."""
+        """Whether this node is still the leader in the same term, and no committed entries wait to be applied."""
         term = self._consensus.term
         same_term = all(pending.origin is None or pending.origin.term == term for pending in batch)
         return self._consensus.serves and same_term and not self.committed_entries

@@ -19,7 +19,7 @@ _encode = msgspec.msgpack.Encoder().encode
 def digest_of(stores: Mapping[str, StoreMemory]) -> int:
     """Return a digest of each store's position, latest timestamp, subscriptions and count of deleted ids.
 
-    At feature level 1 no deleted ids are kept, so the digest matches what a node of shoal's first release computes.
+    A count of zero is left out, so that the digest matches that of older nodes, which do not track deleted ids.
     """
     whole = [
         (

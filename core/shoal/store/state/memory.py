@@ -1,7 +1,7 @@
-"""The state of a store in memory: heads of streams, and the events that SQLite has not committed yet (the tail).
+"""A store's in-memory state: its stream heads, and its tail (the events not yet committed to SQLite).
 
-SQLite commits rarely, so a read takes the positions up to `base` from SQLite and the later ones from the tail. The tail
-is not trimmed while a log entry is in flight, because that entry's database reads may predate the last commit.
+A read takes the positions up to `base` from SQLite, and later positions from the tail. The tail is not trimmed while a
+log entry is being applied, because that entry may have read SQLite before the latest SQLite commit.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Feed(Protocol):
 class StoreMemory:
     """The in-memory state of one store.
 
-    SQLite has committed the positions up to `base`. `since` is the index of the log entry that created the store.
+    Events up to position `base` are committed to SQLite. `since` is the index of the log entry that created the store.
     """
 
     def __init__(
@@ -72,11 +72,11 @@ class StoreMemory:
         self.since = since
         self.base = state.position
         self.greatest_uuid = greatest_uuid
-        """No event up to `base` has a greater UUID as its id. None means that no such bound is known."""
+        """An upper bound on the UUID ids of the events up to position `base`, or None if no bound is known."""
         self.events_appended = 0
         self.bytes_appended = 0
         self.tail = MemoryTail()
-        """The rows that SQLite has not committed, including those that a delete hides."""
+        """The event rows that are not yet committed to SQLite, including rows of deleted streams."""
         self.heads: dict[str, Head | None] = {}
         """The cached heads of streams. None means that the stream never existed. Only this class changes them."""
         self.times_trimmed = 0
@@ -121,7 +121,7 @@ class StoreMemory:
     # -- the tail --------------------------------------------------------------------------------
 
     def apply(self, index: int, change: Change) -> None:
-        """Apply an accepted change of entry `index`."""
+        """Update the in-memory state with a change that the log entry at `index` produced."""
         if isinstance(change, RowsAppended):
             self._append(change)
         elif isinstance(change, StreamDeleted | StreamCut):
@@ -170,7 +170,7 @@ class StoreMemory:
             self._unreported.extend(change.rows)
 
     def forget(self, index: int, position: int) -> None:
-        """Release what SQLite has committed: the deletes up to entry `index`, and the rows up to `position`."""
+        """Free the memory of changes committed to SQLite: deletes up to entry `index`, and rows up to `position`."""
         if self.greatest_uuid is not None:
             ids = map(_id_of, self.tail.between(0, position, backward=False))
             self.greatest_uuid = max([self.greatest_uuid, *[each for each in ids if type(each) is bytes]])
@@ -190,7 +190,10 @@ class StoreMemory:
         return None if row is None else stored_id_of(row)
 
     def may_have_committed(self, stream_id: str, event_id: bytes | str) -> bool:
-        """Whether the id must be looked up in SQLite. A client's UUID rarely must, because those grow with time."""
+        """Whether the event id may already be in SQLite, and so must be looked up there.
+
+        Time-ordered UUIDs rarely need the lookup, because a new one is greater than every stored UUID.
+        """
         head, greatest = self.heads.get(stream_id), self.greatest_uuid
         # The ids of removed events are kept in another table, which `greatest_uuid` does not cover.
         if head is None or head.visible_from or greatest is None:

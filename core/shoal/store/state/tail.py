@@ -92,7 +92,7 @@ class MemoryTail:
         self._outdate(min(count, self._indexed))
 
     def _outdate(self, count: int) -> None:
-        """Count stale entries in the type and tag indexes, and clear the indexes once most entries are stale."""
+        """Record that `count` entries of the type and tag indexes are stale. Clear the indexes if most are stale."""
         self._indexed -= count
         self._outdated += count
         if self._outdated > self._indexed:
@@ -147,7 +147,10 @@ class MemoryTail:
     # -- by position, type and tag ---------------------------------------------------------------
 
     def between(self, low: int, high: int, *, backward: bool) -> Iterator[Row]:
-        """Rows with positions from `low` to `high`. Consume the iterator before the tail changes."""
+        """Return the rows with positions from `low` to `high`.
+
+        Consume the iterator before any row is added or removed.
+        """
         if not self._rows:
             return iter(())
         first = self._rows[0][POSITION]

@@ -26,7 +26,7 @@ from shoal.types import (
 
 FOLD_PAGE: Final = 1_000
 DECODE_BATCH: Final = 64
-"""How many payloads are decoded in one call. Many more would keep enough objects alive to start garbage collections."""
+"""How many payloads are decoded in one call. Much larger batches would trigger Python's garbage collector."""
 
 FindSnapshot = Callable[[str, int], Awaitable[Snapshot | None]]
 """A function that returns a stream's latest usable snapshot at or before a given version, or None."""
@@ -54,8 +54,8 @@ class AggregateRequest(NamedTuple):
 class Aggregation:
     """Computes one aggregate, a page of events at a time. Raises InvalidRequest.
 
-    Each page is processed inside `async with slot()`, which lets the caller limit concurrent aggregations. Without
-    `read_payloads`, which is faster, it uses only calls that every kind of store offers.
+    Each page is processed inside `async with slot()`, which lets the caller limit concurrent aggregations.
+    `read_payloads` is an optional fast path. Without it, events are read through the general `Streams` interface.
     """
 
     def __init__(
@@ -117,8 +117,8 @@ class Aggregation:
         if until_us is None:
             return last, last
         begins_at = first.begins_at
-        # Removed events have no known times. Only from `certain_us` on, when the first remaining event had arrived, is
-        # it certain that they had all happened.
+        # The times of removed events are unknown. But all removed events must have happened by `certain_us`, when the
+        # first remaining event had arrived.
         certain_us = max((max(event.epoch_us, event.clock_us) for event in first.events), default=until_us)
         if begins_at is not None and until_us < certain_us:
             raise BeginningRemoved(
@@ -161,7 +161,10 @@ class Aggregation:
     async def _fold_page(
         self, state: dict[str, Any], at: int | None, last: int, direction: Direction
     ) -> tuple[dict[str, Any], int | None]:
-        """Fold the page that begins at version `at` into `state`. Returns the new state and the next version."""
+        """Read one page of events from version `at`, and aggregate it into `state`.
+
+        Returns the new state and the version at which the next page begins.
+        """
         payloads, next_version = await self._payloads(at, last, direction)
         return fold_payloads(payloads, state, exact=self._request.exact), next_version
 

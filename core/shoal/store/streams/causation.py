@@ -91,7 +91,7 @@ class InProcessCausation(Causation):
         return await follow(partial(self.effects_page, event_id, stream_id), 0, count)
 
     async def effects_page(self, event_id: str, stream_id: str | None, after: int, count: int) -> Page:
-        """Return the effects after position `after`, without a read barrier."""
+        """Return a page of the events that `event_id` caused, after position `after`. Uses no read barrier."""
         self._check(event_id, stream_id)
         count = page_size("count", count, self._limits)
 
@@ -108,7 +108,7 @@ class InProcessCausation(Causation):
         return await follow(partial(self.correlated_page, correlation_id), 0, count)
 
     async def correlated_page(self, correlation_id: str, after: int, count: int) -> Page:
-        """Return the events of a correlation after position `after`, without a read barrier."""
+        """Return a page of the events with `correlation_id` after position `after`, without a read barrier."""
         check_text(correlation_id, self._limits.event_bytes, CORRELATION)
         count = page_size("count", count, self._limits)
         relation = Relation(CORRELATION, correlation_id)
@@ -156,7 +156,7 @@ class InProcessCausation(Causation):
 
 
 class LocalCausation(InProcessCausation):
-    """Reads causation from the databases of this node."""
+    """Serves causation queries from this node's databases."""
 
     def __init__(self, context: StoreContext) -> None:
         super().__init__(context.limits)

@@ -214,7 +214,10 @@ class InProcessStreams(Streams):
     async def matching(
         self, pattern: str, after: str | None, page_streams: int, consistency: Consistency | None = None
     ) -> AsyncIterator[StreamInfo]:
-        """Yield the streams after `after` that match `pattern`. Only a pattern with `$` first finds system streams."""
+        """Yield the streams that match `pattern` and whose ids sort after `after`.
+
+        System streams are included only if the pattern starts with `$`.
+        """
         system = pattern.startswith(SYSTEM_PREFIX)
         while True:
             page = await self.list_page(

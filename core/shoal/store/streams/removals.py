@@ -16,9 +16,12 @@ from shoal.store.common.checks import check_range
 from shoal.types import MAX_VERSION, Moment, Snapshot
 
 STREAMS_AT_ONCE: Final = 200
-"""The most streams that `scavenge_matching` visits when given a `limit`, so that it returns in time."""
+"""The most streams that one `scavenge_matching` call with a `limit` visits. This bounds the call's duration."""
 ARCHIVED_STREAMS_AT_ONCE: Final = 10
-"""The most streams that such a call archives. Each needs several syncs, which are slow on USB sticks."""
+"""The most streams that `scavenge_matching` archives when given a `limit`.
+
+Each stream needs several syncs, which are slow on USB sticks.
+"""
 
 MAX_CLOCK_LAG_US: Final = 365 * 86_400_000_000
 """An untrusted clock is assumed to be behind the real time by at most this much."""
@@ -51,7 +54,8 @@ def check_removal(
 def first_recent(rows: Iterable[Row], before_us: int, clock: ClockState) -> int | None:
     """Return the version of the first event that happened at or after `before_us`, or None.
 
-    A client may have dated an event later than its arrival. If a trusted clock shows this, the time of arrival is used.
+    If a client gave an event a time after its arrival, and the node's clock is trusted, the arrival time is used
+    instead.
     """
     now_us, quality = clock.reading
     trust: tuple[int | None, int]

@@ -31,9 +31,9 @@ _log = logging.getLogger("shoal.store")
 class Backlog(NamedTuple):
     """The events of a stream that a subscription has yet to process.
 
-    `first` is the version of the first such event. `held` is the first version that the subscription still protects
-    from removal, since that protection is limited in time. `parked` counts an output's earlier events that its target
-    refused, and that are about to be removed too.
+    `first` is the version of the first such event. A subscription protects its events from removal only for a limited
+    time, and `held` is the first version that is still protected. For an output connector, `parked` counts the earlier
+    events that were parked and are about to be removed too.
     """
 
     subscription: str
@@ -87,7 +87,10 @@ async def backlogs(
 async def with_parked(
     context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int
 ) -> list[Backlog]:
-    """Add to `lost` the versions below `end` that outputs have parked, because these were not delivered either."""
+    """Return `lost` with each output's count of parked events below version `end` added.
+
+    Parked events were never delivered, so removing them loses them too.
+    """
     found = {each.subscription: each for each in lost}
     for name in [name for name, state in context.memory.subscriptions.items() if output_of(state)]:
         if parked := await context.read_applied(context.queries.parked_below, name, stream_id, end):
@@ -128,8 +131,8 @@ def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
 async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int) -> None:
     """Durably record in a system stream that subscriptions will miss the versions below `end`.
 
-    On a full disk, the record uses the space reserved for emergencies. Raises DiskFull if that fails too. The caller
-    must then not remove the events.
+    If the disk is full, the record uses the space kept in reserve. Raises DiskFull if that is not enough, in which case
+    the caller must not remove the events.
     """
     for start in range(0, len(lost), RECORDED_AT_ONCE):
         part = lost[start : start + RECORDED_AT_ONCE]

@@ -21,16 +21,17 @@ CONCURRENT_SCANS: Final = 2
 """How many scans run at once. Others wait without a thread, so that a large dashboard cannot block other requests."""
 WAITING_SCANS: Final = 64
 _LOOK_BACK_US: Final = (60 * 10**6, 3_600 * 10**6, 3 * 86_400 * 10**6, 200 * 86_400 * 10**6, 2**62)
-"""The value before a range is searched in ever longer spans, so that few events are read if there is a recent one."""
+"""How far back each attempt searches for the last value before a time range. Short spans come first, to read less."""
 
 
 class Summaries(Protocol):
-    """Computes large series from summaries, which it builds on demand."""
+    """Computes large time series from pre-aggregated summaries, which it builds on demand."""
 
     async def series(self, view: Callable[[], ScanView], query: SeriesQuery) -> Series | None:
-        """Return the exact series, or None if it is small or its summaries are incomplete.
+        """Return the exact time series, computed from cached summaries.
 
-        `view` returns the store's current state. Building may continue in the background.
+        Returns None if the series is small, or if its summaries are still being built in the background. `view` returns
+        the store's current state.
         """
 
 
@@ -45,7 +46,10 @@ class LocalScans:
         )
 
     async def series(self, query: SeriesQuery, scope: Scope) -> Series:
-        """Return a numeric field's values over time, sampled while its summaries are built. Raises Timeout, TooBusy."""
+        """Return a numeric field's values over time. Raises Timeout, TooBusy.
+
+        The result may be only a sample while the cached summaries of the series are still being built.
+        """
         context = self._context
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
@@ -60,11 +64,14 @@ class LocalScans:
                 found = await context.reader.run(
                     context.queries.series, view(), query._replace(only_sample=True)
                 )
-            # An empty series is read directly only for the hints that explain why it has no points.
+            # If the summaries had no points, the scan only added hints about why, so the result is not a sample.
             return found if exact is None or found.points else found._replace(sampled=False)
 
     async def preceding(self, query: SeriesQuery, scope: Scope) -> Series:
-        """Return a series of one point that ends with the last value before the query's range, or of no point."""
+        """Find the last value before the query's time range.
+
+        Return a series with a single point whose last value is that value, or an empty series if none is found.
+        """
         found = Series({}, 1, sampled=False)
         end_us = start_us = EARLIEST_US if query.since_us is None else query.since_us
         for length_us in _LOOK_BACK_US:
@@ -82,7 +89,10 @@ class LocalScans:
         return await context.reader.run(context.queries.stream_ids, view, search, count)
 
     async def latest(self, stream_ids: Sequence[str], scope: Scope) -> list[LatestStream]:
-        """Return the latest values of streams that `stream_ids` has found. Raises Timeout, TooBusy."""
+        """Return the latest values of the given streams. Raises Timeout, TooBusy.
+
+        The ids must come from the `stream_ids` method.
+        """
         context = self._context
         selection = EventFilter(system=scope.system)
         async with self._limiter.take():

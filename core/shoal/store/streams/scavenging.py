@@ -1,4 +1,4 @@
-"""Removes the beginning of a stream: finds the events to remove, measures them, and submits the commands."""
+"""Scavenging removes a stream's oldest events. This module finds them, measures them and submits the commands."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ARCHIVED_EVENTS: Final = 10_000
 ARCHIVED_BYTES: Final = 2 * 1024 * 1024
 """Events are archived and removed in batches within these limits, which bound the memory that is needed."""
 ARCHIVING_MS: Final = 3_000
-"""A removal with a `limit` archives no further batch after this time, so that a request does not time out."""
+"""A removal with a `limit` starts no new archive batch after this time, so that its request does not time out."""
 
 
 async def first_retained(context: StoreContext, stream_id: str, head: Head, before_us: int) -> int | None:
@@ -54,7 +54,7 @@ async def size_before(context: StoreContext, stream_id: str, head: Head, end: in
 
 
 def require_archive(context: StoreContext, name: str, *, everywhere: bool = False) -> None:
-    """Raise InvalidRequest if the feature level has no archives, and otherwise the errors of `Archives.require`."""
+    """Raise InvalidRequest if the feature level is too low for archives. Then call `Archives.require`."""
     require_level(context.leadership.feature_level, ARCHIVES, "an archive", pointer="archive")
     context.archives.require(name, everywhere=everywhere)
 
@@ -69,9 +69,10 @@ async def remove_before(
     unsettled: Sequence[Backlog],
     limited: bool,
 ) -> tuple[int, int]:
-    """Remove the versions before `end`, each only after all `archives` hold it. A `limited` removal may stop early.
+    """Remove a stream's events before version `end`, after storing them in all `archives`.
 
-    Returns the first version that is left, and the number of bytes removed. Raises ArchiveUnavailable.
+    If `limited` is true, stop early when `ARCHIVING_MS` has passed. Returns the first remaining version and the number
+    of bytes removed. Raises ArchiveUnavailable.
     """
     at, size, deadline_ms = head.visible_from, 0, context.now_ms() + ARCHIVING_MS
     while at < end:
@@ -88,15 +89,15 @@ async def remove_before(
 async def _archive(
     context: StoreContext, stream_id: str, head: Head, start: int, end: int, names: Sequence[str]
 ) -> int:
-    """Write one batch of the versions `start` to `end - 1` to each archive, and return the version after it."""
+    """Archive one batch of events from versions `start` to `end - 1`, and return the next version to archive."""
     for name in names:
         await context.archives.check(name)
     count = min(end - start, ARCHIVED_EVENTS)
     page = await read_page(context, stream_id, start, count, ARCHIVED_BYTES, backward=False)
     if (await live_head(context, stream_id)).recreated_from != head.recreated_from:
-        # The stream was deleted meanwhile, so the page may hold the events of a new stream.
+        # The stream was deleted and recreated during the read, so `page` may hold events of the new stream.
         raise StreamNotFound(stream_id)
-    # A concurrent removal may have taken the first events, or all of them.
+    # A concurrent removal may have deleted some or all of the requested events.
     if not (events := [event for event in page.events if event.version < end]):
         if (first := (await live_head(context, stream_id)).visible_from) < end:
             raise Unavailable(

@@ -1,4 +1,7 @@
-"""Snapshots of a local store. They are written by replicated commands, and read on the writer's connection."""
+"""Snapshots of stream state in a local store.
+
+They are written through the replicated log, and read on the SQLite connection of the writer thread.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ class InProcessSnapshots(Snapshots):
     async def _read(
         self, stream_id: str, version: int | None, consistency: Consistency | None, /, *, latest: bool
     ) -> builtins.list[Snapshot]:
-        """Return the stream's `latest` snapshot, the one of `version`, or else all in order of version."""
+        """Return the stream's snapshots in version order. `latest` or `version` selects a single snapshot."""
 
     async def save(
         self, stream_id: str, version: int, data: Any, metadata: Mapping[str, Any] | None = None
@@ -140,12 +143,12 @@ class LocalSnapshots(InProcessSnapshots):
         return await context.read_consistently(consistency, find)
 
     async def latest_up_to(self, stream_id: str, version: int) -> Snapshot | None:
-        """Return the latest snapshot at or before `version` from which a fold can continue, or None."""
+        """Return the latest snapshot at or before `version` that can be used to rebuild the aggregate, or None."""
         context = self._context
         return await context.read_applied(context.queries.covering_snapshot, stream_id, version)
 
     async def sizes(self, stream_id: str) -> dict[int, int]:
-        """Map the version of each of the stream's snapshots to its size in bytes. Awaits no read barrier."""
+        """Map each snapshot version of the stream to the snapshot's size in bytes. The result may be stale."""
         context = self._context
         check_stream_id(stream_id, context.limits)
         return await context.read_applied(context.queries.snapshot_sizes, stream_id)

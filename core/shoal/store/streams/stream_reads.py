@@ -20,7 +20,7 @@ from shoal.store.state.memory import StoreMemory
 from shoal.types import MAX_VERSION, Event, StreamPage
 
 PAYLOADS_PAGE = 1_000
-"""The number of payloads that an aggregate reads at once. Folding them holds the event loop for about a millisecond."""
+"""How many payloads an aggregation reads at once. Processing them blocks the event loop for about a millisecond."""
 TAIL_PAGE = 500
 TAIL_BYTES = 256 * 1024
 """The size limit for one page of `Streams.tail`. It is small because a node may serve hundreds of such calls."""
@@ -100,10 +100,11 @@ async def read_page_within(
 async def read_payloads(
     context: StoreContext, stream_id: str, start: int | None, last: int, when: Span | None, *, backward: bool
 ) -> tuple[list[bytes], int | None] | None:
-    """Return the payloads of a page that ends at version `last` at the latest, and the next version to read.
+    """Return one page of a stream's JSON payloads, and the next version to read.
 
-    The payloads are JSON, in reading order (see `Queries.joined_payloads`). The result is None if the page must be
-    read with `read_page`, for example because its events are still in memory or were removed.
+    A forward page does not go beyond version `last`. The payloads are in reading order (see `Queries.joined_payloads`).
+    Returns None if the caller must use `read_page` instead, for example because the events are still in memory or were
+    removed.
     """
     head = await live_head(context, stream_id)
     low, high = _version_range(head, start, backward=backward)
@@ -142,7 +143,10 @@ async def find_head(context: StoreContext, stream_id: str) -> Head | None:
 async def tail_stream(
     context: StoreContext, stream_id: str, at: int, when: Span, matches: Matches | None
 ) -> AsyncIterator[tuple[list[Event], int | None]]:
-    """Yield pages of a stream's events after position `at` indefinitely, as `store_reads.tail_all` does."""
+    """Yield pages of a stream's events after position `at`, without ever finishing.
+
+    This is the single-stream counterpart of `store_reads.tail_all`.
+    """
     version = await context.reader.run(context.queries.version_after, stream_id, at)
     if version is None:
         version = context.memory.tail.first_version(stream_id)

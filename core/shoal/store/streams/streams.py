@@ -83,7 +83,10 @@ class LocalStreams(InProcessStreams):
         *,
         skip_known: bool = False,
     ) -> Awaitable[AppendedMany]:
-        """Queue the append before returning, or raise. The caller must await the result."""
+        """Queue an append immediately, and return an awaitable for its result. The caller must await it.
+
+        Raises immediately if the append cannot be queued.
+        """
         context = self._context
         size, timed = self._check_writes(writes)
         if timed or reuse_ids or condition is not None or skip_known is not False:
@@ -131,7 +134,7 @@ class LocalStreams(InProcessStreams):
         return _observed(command, submitted, started)
 
     def _check_writes(self, writes: list[Write]) -> tuple[int, bool]:
-        """Validate the writes. Return how many bytes of memory they take, and whether an event has its own time."""
+        """Validate the writes. Return their size in memory, and whether the client gave any event a timestamp."""
         limits = self._limits
         stored = self._context.memory.tail.streams
         if len(writes) != 1:
@@ -156,7 +159,7 @@ class LocalStreams(InProcessStreams):
         # The encoded size is less than eight times the estimate, so only large appends need to be measured exactly.
         if 8 * size > limits.body_bytes:
             encoded = entry_bytes(writes)
-            # Allow a margin above the HTTP body limit, because the two encodings differ in overhead.
+            # Allow a margin above the HTTP body limit, because a log entry may be larger than the request body.
             if encoded > limits.body_bytes + limits.body_bytes // 16:
                 raise BodyTooLarge(
                     f"the events have {encoded} bytes, but an append allows at most {limits.body_bytes}",
@@ -182,11 +185,17 @@ class LocalStreams(InProcessStreams):
         await context.submit(
             DeleteStream(context.name, stream_id, expected_version, hard), stream_id, EVENT_OVERHEAD
         )
-        # The loss is recorded afterwards, because the delete may be refused. A failure must not hide the delete.
+        # Record the events that outputs lost only now, because the delete could have been refused. If recording fails,
+        # only warn: the delete has succeeded.
         try:
             await record_losses(context, stream_id, lost, end)
         except Unavailable as error:
-            _log.warning("outputs lost unsent events of %r, which could not be counted: %s", stream_id, error)
+            _log.warning(
+                "deleting %r removed events that outputs had not sent yet, "
+                "which could not be recorded as a loss: %s",
+                stream_id,
+                error,
+            )
 
     async def scavenge(
         self,
@@ -393,7 +402,7 @@ class LocalStreams(InProcessStreams):
         return [Event.of_row(row) for row in rows]
 
     async def versions_of(self, writes: Sequence[Write]) -> list[tuple[str, bytes | str, int]]:
-        """Return the stream, id and version of each of these events that this node has stored, even if removed."""
+        """Return (stream id, event id, version) for each event in `writes` that is or once was stored on this node."""
         find = self._context.queries.stored_ids
         return await self._context.read_applied(
             lambda connection: [

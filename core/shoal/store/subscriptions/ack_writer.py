@@ -42,9 +42,9 @@ class AckWriter:
         return self.requested
 
     def submit(self, settlement: Settlement) -> asyncio.Future[Any]:
-        """Submit the `Settle` command that `request` asked for.
+        """Submit the pending acks and parks as a `Settle` command. Raises ShoalError if it is refused.
 
-        Raises ShoalError if the command is refused. Call `finish` afterwards, even after an error.
+        Call `finish` afterwards, even after an error.
         """
         self.in_flight, self.requested = self.requested, None
         command = Settle(

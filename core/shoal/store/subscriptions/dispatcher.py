@@ -30,14 +30,17 @@ PAUSE_S = 1
 """How long consumers wait before they try again, after a `Settle` command has failed."""
 REPLAY_ROWS = 1_000
 CHECKPOINT_LAG_POSITIONS = 100_000
-"""Save the checkpoint when it lags by this many positions, so that a restart need not scan them again."""
+"""Save the checkpoint once it is this many positions behind, to limit the events rescanned after a restart."""
 
 _RESET = "the subscription was reset meanwhile, which ended all its leases"
 _log = logging.getLogger(__name__)
 
 
 class Dispatcher:
-    """Delivers one subscription's events. `resumed` means that an earlier leader may have delivered some already."""
+    """Delivers one subscription's events to its consumers.
+
+    `resumed` is true if a previous leader may already have delivered some of the events.
+    """
 
     def __init__(
         self,
@@ -66,7 +69,7 @@ class Dispatcher:
         self._blocked_wanted = False
         self._parking_wanted = False
         self._revision = 0
-        """Increases with every settlement and every change of the subscription."""
+        """A counter of changes. It increases whenever events are settled or the subscription is modified."""
         through = context.memory.state.position if resumed else 0
         term = context.leadership.term
         self._begin(
@@ -153,7 +156,7 @@ class Dispatcher:
         self._expire()
 
     def _expire(self) -> None:
-        """Process the timeouts that are due: of leases, of retry delays, and of consumers, which are removed."""
+        """Handle the leases, retry delays and consumers that have timed out. Such consumers are removed."""
         for consumer in self.delivery.expire(self._context.now_ms()):
             self._calls.end(consumer, timed_out=True)
         item, timeout_ms = self.delivery.last_expired, self.delivery.options.ack_timeout_ms
@@ -217,7 +220,8 @@ class Dispatcher:
         """Lease up to `count` events to a consumer, without waiting for new ones."""
         await self._load_blocked()
         delivery = self.delivery
-        if self._parking_wanted:  # not in `_load_blocked`, or a skip would discard these events too
+        # Park here. If `_load_blocked` parked the blocked events, a skip command would discard them too.
+        if self._parking_wanted:
             self._parking_wanted = False
             delivery.park_blocked()
             self._replicate()
@@ -249,10 +253,11 @@ class Dispatcher:
     async def _lease_next(
         self, delivery: Delivery, consumer: str, count: int
     ) -> tuple[list[Delivered], list[Item]]:
-        """Read the subscription's events until some can be leased to `consumer`.
+        """Read events until some can be leased to `consumer`, and lease them.
 
-        Returns either a batch that was leased as a range, or leased items. Both are empty if there are no more events,
-        or if the limit on outstanding events is reached.
+        Events that were leased together as one range are returned in the first list. Events that were leased
+        individually are returned in the second. Both lists are empty if there are no more events, or if too many are
+        outstanding.
         """
         wanted = count - delivery.ready(consumer)
         while True:
@@ -343,7 +348,7 @@ class Dispatcher:
             try:
                 await self.flush()
             except NotFound:
-                if delivery is self.delivery:  # otherwise the subscription was reset, so continue
+                if delivery is self.delivery:  # If `delivery` was replaced by a reset, ignore the error.
                     raise
             revision = self._revision
             blocked = await blocked_streams(self._context, self._name)
@@ -466,7 +471,10 @@ class Dispatcher:
         return await self._settle()
 
     async def extend(self, leases: Sequence[Lease]) -> int:
-        """Extend leases, and tell the nodes that could become the leader. Raises the errors of `Delivery.extend`."""
+        """Extend leases, and replicate the extension so that a new leader honours it.
+
+        Raises the errors of `Delivery.extend`.
+        """
         self._begin_request()
         context, delivery = self._context, self.delivery
         delivery.extend(leases, context.now_ms(), context.memory.state.position)
@@ -501,8 +509,8 @@ class Dispatcher:
     ) -> int | set[tuple[str, int]]:
         """Acknowledge events given as (stream id, version), and return the checkpoint. Raises LeaseExpired.
 
-        `positions` must have the position of each event that is not awaiting an ack. Otherwise nothing changes, and the
-        events whose positions are missing are returned.
+        For each event that is not awaiting an ack, the caller must supply its position in `positions`. If any are
+        missing, nothing is acknowledged, and those events are returned so that the caller can look them up.
         """
         items = self.delivery.find(events)
         others = events - items.keys()
@@ -555,7 +563,10 @@ class Dispatcher:
         return checkpoint
 
     async def _store_changes(self) -> int | None:
-        """Replicate the changes and return the checkpoint, or None if a reset of the subscription discarded them."""
+        """Replicate the subscription's pending changes, and return its checkpoint.
+
+        Return None if the subscription was reset meanwhile, which discards those changes.
+        """
         delivery = self.delivery
         try:
             return await asyncio.shield(self._replicate_soon())
@@ -632,7 +643,7 @@ class Dispatcher:
             self._loop.call_soon(self._submit, delivery, writer)
         if error is None:
             self._wake()
-        else:  # without a pause, consumers would retry in a tight loop for as long as the disk is full
+        else:  # pause after an error such as a full disk, or consumers would retry in a tight loop
             self._loop.call_later(PAUSE_S, self._wake)
         self._set_timer()
 
@@ -713,8 +724,8 @@ async def blocked_streams(context: StoreContext, name: str) -> dict[str, int]:
         return context.memory.deletes, None if state is None else state.generation
 
     while True:
-        # Query again after the deletion of a stream or a reset of the subscription. Otherwise a stream could stay
-        # blocked forever by parked events that no longer exist.
+        # Repeat the query if a stream was deleted or the subscription was reset while it ran. A stale result could
+        # block a stream forever.
         before = version()
         blocked = await context.read_applied(context.queries.parked_streams, name)
         if version() == before:

@@ -58,7 +58,7 @@ class Lag:
 
     @property
     def uncounted(self) -> int:
-        """How many positions have not been searched."""
+        """The number of newest positions that have not yet been searched for the subscription's events."""
         return max(0, self._context.memory.state.position - self._searched)
 
     @property
@@ -88,7 +88,7 @@ class Lag:
         self.reached = self._searched
 
     def invalidate(self) -> None:
-        """Note that matching events may have been deleted."""
+        """Mark the cached counts as outdated, because events that they include may have been deleted."""
         self._deletes += 1
         for block in self._blocks:
             block.outdated = True
@@ -147,7 +147,7 @@ class Lag:
     def _replace(self, old: _Block, new: _Block) -> None:
         """Replace the cached count `old` with the recount `new`, which may cover only the first positions of `old`."""
         index = next((index for index, block in enumerate(self._blocks) if block is old), None)
-        if index is None:  # during the search, the subscription finished with all events of `old`
+        if index is None:  # the subscription finished all events in `old` during the recount
             return
         parts = [new] if new.matches else []
         if new.high < old.high:

@@ -23,7 +23,7 @@ class LeaseExtensions:
         self._extended: dict[str, tuple[int, dict[int, int]]] = {}
 
     def changed(self, change: SubscriptionChanged) -> None:
-        """Record the lease extensions in `change`, and drop the extensions that are too old to matter."""
+        """Record when the leases in `change` were extended, and forget extensions older than two ack timeouts."""
         if change.extended:
             state, now_ms = change.state, self._now_ms()
             known = self._of(state)

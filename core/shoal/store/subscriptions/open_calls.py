@@ -51,7 +51,7 @@ class OpenCalls:
             call.wake()
 
     async def wait(self, call: OpenCall, delay_s: float | None) -> bool:
-        """Suspend a pull or push call until its `wake` method is called. Returns false after `delay_s` otherwise."""
+        """Suspend a pull or push call until its `wake` method is called. Returns False if `delay_s` passes first."""
         call.woken = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(delay_s):

@@ -1,7 +1,7 @@
-"""The replicated progress of outputs. Each output has a subscription that delivers to no consumer.
+"""Tracks the progress of each output connector in a replicated subscription that has no consumers.
 
-The subscription stores the checkpoint and the parked events, provides the lag, and keeps retention from removing unsent
-events. An output reads its events directly and without leases, so nothing times out while its target is unreachable.
+The subscription stores the checkpoint and the parked events, and keeps retention from removing unsent events. An output
+reads its events without leases, so nothing times out while its destination is unreachable.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class OutputFeed:
         """Return up to `count` events, or [] if there are none now. Raises Unavailable, NotFound."""
         context = self._context
         while self._replays_wanted:
-            await self.saved()  # until that save ends, the previous batch is still marked for replay
+            await self.saved()  # The last batch stays marked for replay until its progress is saved.
             self._replays_wanted = False
             found = await context.read_applied(context.queries.replaying, self._state.name, 0, count)
             self._replaying = {position: attempts for position, _, attempts in found}
@@ -74,7 +74,7 @@ class OutputFeed:
         return rows
 
     async def finish(self, rows: list[Row], refused: Mapping[int, str]) -> None:
-        """Start to save the batch's outcome: the `refused` positions are parked, and the rest count as delivered."""
+        """Start saving the result of a sent batch: park the `refused` positions, and mark the rest as delivered."""
         await self.saved()
         attempts = self._replaying
         park = [
@@ -105,12 +105,15 @@ class OutputFeed:
             await self._woken.wait()
 
     def replay(self) -> None:
-        """Look for events to replay before the next batch."""
+        """Make `next` check for parked events to replay before it reads new events."""
         self._replays_wanted = True
         self._woken.set()
 
     def close(self) -> None:
-        """Stop watching for events, and cancel pending work. A batch whose outcome was not saved is sent again."""
+        """Stop watching for events, and cancel pending work.
+
+        If the result of sending a batch has not been saved yet, that batch will be sent again later.
+        """
         self._source.close()
         for work in (self._saving, self._reading):
             if work is not None and not work.cancel() and not work.cancelled():
@@ -118,7 +121,10 @@ class OutputFeed:
 
 
 class OutputProgress:
-    """Creates, opens and deletes the subscriptions of a store's outputs. Names are those of the outputs."""
+    """Manages the subscriptions that track the progress of a store's output connectors.
+
+    Each `name` argument is the name of an output, not of its subscription.
+    """
 
     def __init__(self, context: StoreContext, wakeups: WakeupIndex) -> None:
         self._context = context
@@ -134,7 +140,10 @@ class OutputProgress:
         wanted = make_definition("event_pattern" if pattern else "all", pattern, after, context.limits)
         known = context.memory.subscriptions.get(subscription)
         if known is not None and output_of(known) is None:
-            raise AlreadyExists(f"the output needs the name {subscription!r}: delete that subscription")
+            raise AlreadyExists(
+                f"the output needs the name {subscription!r} for its own subscription: "
+                "delete that subscription first"
+            )
         if known is None or known.definition != wanted:
             if known is not None:
                 await self.remove(name)
@@ -143,7 +152,7 @@ class OutputProgress:
 
     @contextmanager
     def feed(self, name: str) -> Iterator[OutputFeed]:
-        """Open a feed at the output's checkpoint. Call `prepare` first."""
+        """Open a reader of the events that the output must send, starting at its checkpoint. Call `prepare` first."""
         state = self._context.memory.subscriptions[OUTPUT_PREFIX + name]
         feed = OutputFeed(self._context, self._wakeups, state)
         self._feeds[feed] = state.name
@@ -154,7 +163,7 @@ class OutputProgress:
             feed.close()
 
     def changed(self, change: SubscriptionChanged) -> None:
-        """Wake an output whose parked events are to be replayed."""
+        """If `change` requests a replay of parked events, wake the output connector that uses the subscription."""
         if change.replay:
             for feed, subscription in self._feeds.items():
                 if subscription == change.state.name:

@@ -1,6 +1,7 @@
-"""Reads the events of a subscription: from the database, from memory, and as they are appended.
+"""Reads a subscription's events: old ones from the database, recent ones from memory, then new ones.
 
-One cursor covers all three, so no event is missed or repeated. Reading is on demand, so no backlog fills memory.
+A single cursor covers all three sources, so no event is missed or repeated. Events are read on demand, so a backlog
+does not fill memory.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ class Source:
     # -- waiting for new events ------------------------------------------------------------------
 
     def listen_if_caught_up(self, wake: Callable[[], None]) -> None:
-        """Start listening for new events, if all stored events were returned. The first match calls `wake`."""
+        """If all stored events have been returned, listen for new ones. The first matching event triggers `wake`."""
         if self._received is not None or not self.at_head:
             return
         self._received, self._received_bytes, self._missed_after = [], 0, None

@@ -77,7 +77,7 @@ SCAN_LIMIT = 100_000
 COUNTING_STEPS = 200
 """The maximum number of search steps that one call spends counting lag. Each step takes a few milliseconds."""
 COUNTING_SECONDS = 3
-"""How long `count_lags` may delay the collection of metrics."""
+"""The maximum time that `count_lags` spends counting subscription lag while metrics are being collected."""
 IDLE_DISPATCHERS = 16
 """Sets how often idle dispatchers are dropped.
 
@@ -385,8 +385,8 @@ class LocalSubscriptions(Subscriptions):
         positions: dict[tuple[str, int], int] = {}
         created_us = (await self._await_state(name)).created_us
         while True:
-            # Looking up an event's position lets other tasks run and change the delivery state. Repeat until a pass
-            # needs no such lookup.
+            # The dispatcher may ask for the positions of some events. Other tasks can change the delivery state while
+            # those positions are read, so repeat until the dispatcher asks for no more.
             dispatcher = await self._dispatcher(name)
             self._require_same(name, created_us)
             outcome = await dispatcher.ack_events(wanted, positions)
@@ -497,7 +497,7 @@ class LocalSubscriptions(Subscriptions):
         return leadership.term
 
     def _drop_idle(self) -> None:
-        """Drop the dispatchers that have no consumers and no unstored changes."""
+        """Discard the dispatchers of subscriptions that have no consumers and nothing left to save."""
         for name in [name for name, dispatcher in self._dispatchers.items() if dispatcher.idle]:
             self._counts[name] = self._delivered(name)
             self._lag(self._state(name))  # copies the dispatcher's progress to the lag counter
@@ -611,7 +611,7 @@ class LocalSubscriptions(Subscriptions):
                         await self._count(subscriptions[name], len(subscriptions))
 
     async def _count(self, state: SubscriptionState, sharing: int) -> None:
-        """Continue counting a subscription's lag, using 1/`sharing` of the work allowed for all subscriptions."""
+        """Do one round of counting a subscription's lag. The work limit is split among `sharing` subscriptions."""
         await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, SCAN_LIMIT // sharing))
 
     def _lag(self, state: SubscriptionState) -> Lag:
@@ -670,7 +670,7 @@ def _not_leading(context: StoreContext) -> NoLeader:
 
 
 def _refuse_output(state: SubscriptionState) -> SubscriptionState:
-    """Return `state`. Raises InvalidRequest if the subscription belongs to an output."""
+    """Return `state`. Raises InvalidRequest if the subscription is managed by an output connector."""
     if (output := output_of(state)) is not None:
         raise InvalidRequest(
             f"this subscription holds the progress of the output {output!r}: use `shoal output` to change it",

@@ -24,13 +24,19 @@ class Listener(Protocol):
 
 
 MAX_CACHED: Final = 8_192
-"""The most stream ids and matching patterns, in total, that `PatternCache` caches. A full cache is cleared."""
+"""The size limit of `PatternCache`, counting both stream ids and their matching patterns.
+
+The cache is cleared when it is full.
+"""
 SPARE: Final = 64
 """How many stream patterns stay compiled without a listener, since a consumer often reconnects soon."""
 
 
 class PatternCache:
-    """Caches the patterns that match each stream id. `wanted` is a live view of the patterns with a listener."""
+    """Caches, for each stream id, the stream patterns that match it.
+
+    `wanted` is a live view of the patterns that currently have a listener.
+    """
 
     def __init__(self, wanted: Collection[str]) -> None:
         self._wanted = wanted
@@ -64,7 +70,10 @@ class PatternCache:
 
 
 class WakeupIndex:
-    """Maps each route to its listeners. Do not call `join` or `leave` from a listener's `receive`."""
+    """Finds the listeners to wake for a new event, by keys such as its stream, type or tags.
+
+    Do not call `join` or `leave` from a listener's `receive`.
+    """
 
     def __init__(self) -> None:
         self._listeners: dict[str, dict[str, dict[Listener, None]]] = {

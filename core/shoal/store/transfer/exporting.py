@@ -1,4 +1,4 @@
-"""Reads the events of an export: those that the store held at one position, and the snapshots that they need."""
+"""Reads the data for an export: the store's events up to one position, and the snapshots that go with them."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from shoal.types import Consistency, Event, EventFilter, Snapshot, timestamp
 
 PAGE: Final = 1_000
 STREAMS_REMEMBERED: Final = 50_000
-"""The number of streams that an export tracks before it clears its table to bound memory.
+"""The most streams that an export remembers. At this limit it forgets them all, to bound its memory use.
 
-A stream that appears again afterwards costs one more read.
+Each forgotten stream costs one more read if it appears again.
 """
 
 
@@ -30,7 +30,7 @@ class Export:
                 pointer="stream_pattern",
             )
         self.position = 0
-        """How far the store has been read."""
+        """The position up to which the store has been read."""
         self.head = 0
         """The last position that the export includes. `start` sets it."""
         self._store = store
@@ -41,7 +41,7 @@ class Export:
         self._last_versions: dict[str, int] = {}
 
     async def start(self) -> Header:
-        """Fix the export's last position, and return the header of its file."""
+        """Record the store's current head as the end of the export, and return the export file's header."""
         store, selection = self._store, self._selection
         self.head = (await store.streams.read_events(selection, None, 1, consistency=self._consistency)).head
         self._history = store.history or None
@@ -56,7 +56,10 @@ class Export:
         return Header("export", {name: value for name, value in origin.items() if value})
 
     async def pages(self) -> AsyncGenerator[list[Event | Beginning], None]:
-        """Yield the items of the file. Raises Unavailable if a removal or deletion would leave a stream incomplete."""
+        """Yield the items to export, one page at a time.
+
+        Raises Unavailable if events are removed during the export, so that a stream would be incomplete.
+        """
         while self.position < self.head:
             page = await self._store.streams.read_events(
                 self._selection, self.position, PAGE, consistency=self._consistency, history=self._history
@@ -104,13 +107,16 @@ class Export:
                 event = await store.streams.read_event(
                     first.stream_id, snapshot.version, consistency=consistency
                 )
-                # Aggregation ignores a snapshot that is older than the event at the snapshot's version.
+                # Skip a snapshot that was saved before the event at its version was appended, as aggregation does.
                 if event.position <= self.head and event.epoch_us <= snapshot.epoch_us:
                     return snapshot
         return None
 
     async def _forget_streams(self) -> None:
-        """Stop tracking the streams read so far. Raises Unavailable if one lost events before they were exported."""
+        """Stop tracking the streams read so far.
+
+        Raises Unavailable if events were removed from any of these streams before they could be exported.
+        """
         unseen, self._last_versions = self._last_versions, {}
         after = None
         while unseen:
@@ -126,9 +132,9 @@ class Export:
                 raise _removed(min(unseen))
 
     async def _require_next(self, stream_id: str, version: int) -> None:
-        """Raise Unavailable if `version`, the stream's first unexported event, was removed.
+        """Raise Unavailable if the stream's event at `version` was removed before it could be exported.
 
-        If the event still exists, the export omitted it only because it was appended after `head`.
+        If the event still exists, nothing was lost: it was appended after `head`, the position where the export ends.
         """
         page = await self._store.streams.read_page(stream_id, version, 1, consistency=self._consistency)
         if any(event.version != version for event in page.events):

@@ -42,11 +42,11 @@ _Line = tuple[int, Event | Beginning]
 
 
 class Import:
-    """Imports files into `store`, and counts the outcome. A stream that cannot be imported does not stop the others.
+    """Imports files into `store`, and counts the results. A stream that cannot be imported does not stop the others.
 
-    - `keep_order` also keeps the order between streams, which needs many small appends.
-    - `require_snapshot=False` accepts a stream whose aggregate will lack its removed beginning.
-    - `reuse_ids` stores events again that were deleted with their stream.
+    - `keep_order` preserves the order of events across streams, which needs many small appends.
+    - `require_snapshot=False` accepts a stream whose oldest events were removed, even without a snapshot of them.
+    - `reuse_ids` imports events even if they belonged to a stream that was deleted from the store.
     """
 
     def __init__(
@@ -60,11 +60,11 @@ class Import:
         self.stored = 0
         self.known = 0
         self.left_out = 0
-        """The number of events of system streams and of refused streams."""
+        """How many events were not imported, because their stream is a system stream or was refused."""
         self.refused: dict[str, str] = {}
         """The reason for each stream that was refused."""
         self.awaiting_snapshot: dict[str, Snapshot] = {}
-        """The snapshots that can be saved only once their event is stored."""
+        """Snapshots, by stream id, that wait to be saved until the event at their version has been imported."""
         self.in_flight = False
         """Whether an append was sent whose result is not known."""
         self._store = store
@@ -118,7 +118,10 @@ class Import:
                 del self.awaiting_snapshot[stream_id]
 
     def _precedes_cause(self, event: Event) -> bool:
-        """Return whether the batch would store `event` before its cause, since a batch is stored stream by stream."""
+        """Return whether adding `event` to the batch would store it before the event that caused it.
+
+        This can happen because a batch is stored one stream at a time.
+        """
         if b"causation_id" not in (event.metadata_raw or b""):
             return False
         cause = event.metadata.get("causation_id")
@@ -126,7 +129,10 @@ class Import:
         return any(other.event_id == cause for stream_id in later for other in self._batch[stream_id])
 
     async def _begin(self, beginning: Beginning, first: Event) -> None:
-        """Decide whether the stream in the store can continue with `first`, and whether it needs the snapshot."""
+        """Check whether the existing stream can continue with `first`, the first event to import.
+
+        Also determine whether the stream needs the snapshot in `beginning`.
+        """
         stream_id, snapshot = beginning.stream_id, beginning.snapshot
         recreated_from = self._recreated_from.get(stream_id, 0)
         try:
@@ -140,7 +146,8 @@ class Import:
         if page is None or (known and page.begins_at is None and page.events[0].version == known.version):
             reason = _why_uncovered(beginning) if first.version != recreated_from else None
         elif known:
-            reason = None  # the store has the earlier events, or its own snapshot of them
+            # No reason to refuse: the store already has the earlier events, or a snapshot of them.
+            reason = None
             if known.version != first.version:
                 return
         else:
@@ -167,7 +174,8 @@ class Import:
         page = await store.streams.read_page(stream_id, None, 1)
         state = _value(snapshot.data_raw, snapshot.content_type)
         if page.begins_at is None and version < page.events[0].version:
-            # The snapshot would precede the stream's first version. Fold `event` into it, and save it at that event.
+            # The snapshot's version would be before the stream's first event in this store. So apply `event` to the
+            # snapshot, and save the result at the version of `event`.
             saved = exact_value(snapshot.data_raw, snapshot.content_type)
             version, state = stored.version, aggregates.foldl([event], saved, exact=True)
         if version >= (page.begins_at or 0) and not await store.snapshots.exists_at(stream_id, version):
@@ -178,14 +186,14 @@ class Import:
         batch = dict(self._batch)
         self._batch.clear()
         if len(batch) > 1:
-            with suppress(*_OF_ONE_STREAM):  # the appends below find the stream that causes the error
+            with suppress(*_OF_ONE_STREAM):  # on failure, append each stream separately to find the culprit
                 await self._append(batch)
                 return
         for stream_id, events in batch.items():
             await self._append_to(stream_id, events)
 
     async def _append_to(self, stream_id: str, events: list[Event]) -> None:
-        """Append the events that the stream lacks, or refuse the stream."""
+        """Append those of `events` that are not stored yet. If they are rejected, add the stream to `refused`."""
         deletion = None
         while events and stream_id not in self.refused:
             try:
@@ -221,7 +229,8 @@ class Import:
             self.in_flight = error.outcome == "unknown"
             if not (isinstance(error, InvalidRequest) and self._skip_known and error.pointer == "skip_known"):
                 raise
-            # An older node lacks this option, so `_without_known` finds the duplicates.
+            # An older node does not support `skip_known`. Retry without it, and leave finding duplicates to
+            # `_without_known`.
             self._skip_known = False
             await self._append(batch, deletion)
             return
@@ -232,9 +241,9 @@ class Import:
         self.stored += count - known
 
     async def _without_known(self, events: list[Event], error: EventIdReused) -> list[Event]:
-        """Return `events` without the duplicates that one read of the stream finds.
+        """Read one page of the stream, and return those of `events` that are not stored yet.
 
-        Unlike the node's check for duplicates, this comparison ignores timestamps.
+        Unlike the node's check for duplicates, the comparison ignores timestamps.
         """
         stream_id = events[0].stream_id
         found = await self._find(stream_id, error.event_id) or await self._find(stream_id, events[0].event_id)
@@ -302,7 +311,10 @@ def _batches(reader: Reader) -> Iterator[list[_Line]]:
 
 
 def _why_uncovered(beginning: Beginning) -> str | None:
-    """Return why no usable snapshot replaces the events before `beginning`, or None if nothing is lacking."""
+    """Return why the stream cannot be imported without its events before `beginning`, or None if it can.
+
+    The import needs a usable snapshot in place of the missing events.
+    """
     snapshot, lacking = beginning.snapshot, f"the file lacks its events before version {beginning.version}"
     if snapshot is None:
         return f"{lacking} and has no snapshot of them"
@@ -312,10 +324,11 @@ def _why_uncovered(beginning: Beginning) -> str | None:
 
 
 def _why_not_continued(last: Event, first: Event, held: int | None, recreated_from: int) -> str | None:
-    """Return why the file's `first` event cannot be the one after the store's `last`, or None if it can.
+    """Return why the file's `first` event cannot directly follow the store's `last` event, or None if it can.
 
-    `held` counts the store's events, unless some were removed. `recreated_from` is the stream's first version in the
-    source. After a deletion on either side, the versions differ but the counts agree.
+    Versions can differ between the file and the store if either side deleted and recreated the stream, so event counts
+    are compared too. `held` is the stream's event count in the store, or None if old events were removed.
+    `recreated_from` is the version at which the exported stream began.
     """
     begins = f"the file has it from version {first.version}"
     if held != first.version - recreated_from:
@@ -326,7 +339,8 @@ def _why_not_continued(last: Event, first: Event, held: int | None, recreated_fr
             )
         if last.version != first.version - 1:
             return f"{begins}, but in the store it ends at {last.version}"
-    # The file does not identify the event before `first`. Only timestamps can show that `last` is not that event.
+    # The file does not say which event came before `first`, so compare timestamps: that event cannot be newer than
+    # `first`.
     if last.clock_us > max(first.epoch_us, first.clock_us):
         return f"{begins}, but the store has other, newer events before that version"
     return None

@@ -1,4 +1,4 @@
-"""Load generators. That for HTTP runs in its own process, so that it does not share the GIL with the server."""
+"""Load generators. The HTTP generator runs in its own process, so that it does not share the GIL with the server."""
 
 from __future__ import annotations
 
@@ -129,9 +129,9 @@ async def run_load(ports: list[int], connections: int, seconds: float, prefix: s
 
 @on_best_loop
 async def run_sites(ports: list[int], sites: int, seconds: float, batch: int) -> Load:
-    """Send the requests of outputs, with one connection for each site and `batch` events in each request.
+    """Simulate `sites` nodes whose outputs send events to `/v1/copies`, with `batch` events in each request.
 
-    The connections are spread over `ports`. Runs in a child process.
+    Each site has one connection, and the connections are spread over `ports`. Runs in a child process.
     """
     end = time.perf_counter() + seconds
 

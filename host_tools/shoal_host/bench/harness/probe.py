@@ -92,7 +92,10 @@ class Device:
 
 
 class Counted:
-    """The bytes written to a device, minus background writes. Both attributes are None if Linux has no counters."""
+    """The bytes written to a disk, minus the estimated writes of other processes.
+
+    Both attributes are None if Linux has no I/O counters for the disk.
+    """
 
     written: float | None = None
     others_per_s: float | None = None

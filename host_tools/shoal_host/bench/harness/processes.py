@@ -46,7 +46,7 @@ def run_on(loop: Loop, main: Coroutine[Any, Any, T]) -> T:
 
 
 def on_best_loop(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
-    """Turn a coroutine function into a job that runs on the event loop that shoald uses."""
+    """Wrap a coroutine function in a plain function that runs it on the same type of event loop as shoald."""
 
     @wraps(function)
     def job(*arguments: P.args, **options: P.kwargs) -> T:

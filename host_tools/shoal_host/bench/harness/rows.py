@@ -10,7 +10,7 @@ from typing import Any, Self
 import msgspec
 
 Pairs = Iterable[Sequence[float]]
-"""For each phase, the measured figure and the figure of its baseline."""
+"""One pair for each phase of a benchmark: the measured value and the baseline's value."""
 
 
 class Spread(msgspec.Struct, frozen=True):
@@ -22,7 +22,7 @@ class Spread(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, values: Iterable[float]) -> Self:
-        """Compute the spread of one or more values."""
+        """Compute the median, minimum and maximum of one or more values."""
         ordered = sorted(values)
         return cls(statistics.median(ordered), ordered[0], ordered[-1])
 
@@ -74,7 +74,7 @@ class Row(msgspec.Struct, frozen=True):
         return all(target.met for target in self.targets)
 
     def must(self, *targets: Target) -> Self:
-        """Return the row with additional targets."""
+        """Return a copy of the row with additional performance targets that it must meet."""
         return msgspec.structs.replace(self, targets=(*self.targets, *targets))
 
     def at_least(self, limit: float | None) -> Self:

@@ -41,7 +41,7 @@ def new_events(start: int, count: int, event_type: str = COMMON_TYPE) -> list[Ne
 
 
 def mixed_type(number: int, every: int) -> str:
-    """Return the type of an event in a store where one event in `every` is rare."""
+    """Return the type of event `number`: the rare type for one event in `every`, and otherwise the common type."""
     return RARE_TYPE if number % every == every - 1 else COMMON_TYPE
 
 

@@ -128,7 +128,7 @@ async def long_aggregate(bench: Bench) -> list[Row]:
 
 
 async def fill_meter(directory: str, events: int) -> None:
-    """Fill the stream with events of four fields. Runs in a child process."""
+    """Fill the benchmark's stream with events that have four fields each. Runs in a child process."""
     async with shoal.open(data_dir=Path(directory)) as store:
         for start in range(0, events, 1_000):
             batch = [NewEvent("measured", _fields(n)) for n in range(start, min(start + 1_000, events))]
@@ -136,7 +136,7 @@ async def fill_meter(directory: str, events: int) -> None:
 
 
 async def fold_pages(directory: str, events: int) -> float:
-    """Return the events per second of reading whole events and folding them. Runs in a child process."""
+    """Measure how many events per second can be read in pages and aggregated. Runs in a child process."""
     from shoal.aggregator import foldl
 
     async with shoal.open(data_dir=Path(directory)) as store:

@@ -32,7 +32,7 @@ MODES: Final = (
     Mode("subscription-acks", "1 consumer, each event acked alone"),
     Mode("subscription-acks-64", "64 subscriptions, each event acked alone", subscriptions=64),
     Mode("subscription-acks-100", "1 consumer, 100 events an ack", size=100),
-    Mode("subscription-acks-lazy", "1 consumer, each event acked alone, lazy", durability="lazy"),
+    Mode("subscription-acks-lazy", "1 consumer, each event acked alone, lazy durability", durability="lazy"),
 )
 _EVENTS: Final = 20_000
 _PULL: Final = 1_000
@@ -53,7 +53,10 @@ async def acks(bench: Bench) -> list[Row]:
 
 
 async def ack_phase(directory: str, seconds: float, probe_s: float) -> list[tuple[Phase, float]]:
-    """Ack in each mode for `seconds`. Return its results and the journal bytes per ack. Runs in a child process."""
+    """Ack in each mode for `seconds`. Runs in a child process.
+
+    Returns the measurements and the journal bytes per ack for each mode.
+    """
     place, results = Path(directory), []
     async with await Node.open(Config(data_dir=place / "data")) as node:
         store = node.store("main")

@@ -16,7 +16,7 @@ _REPEATS: Final = 15
 
 
 async def chain(bench: Bench) -> list[Row]:
-    """Read a chain whose events are spread evenly over a small store, and over one that is ten times as large."""
+    """Time the read of a causation chain in two stores, one ten times as large as the other."""
     events = bench.sizes.large_events
     depth = min(_DEPTH, events // 100)
     small, large = await bench.run_job(list[list[float]], chain_ms, events, depth)

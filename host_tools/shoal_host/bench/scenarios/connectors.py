@@ -1,4 +1,7 @@
-"""Compares inputs and outputs with the plainest way to move the same data. Every node and server is a real process."""
+"""Benchmarks the input and output connectors against the simplest direct way to move the same data.
+
+Every node and server is a real process.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ async def line_protocol(bench: Bench) -> list[Row]:
 
 
 async def mqtt_in(bench: Bench) -> list[Row]:
-    """Measure how fast an input stores the messages that wait at a broker."""
+    """Measure how fast an MQTT input connector stores messages that are already queued at the broker."""
     name, what = "mqtt-in", "MQTT in, QoS 1, durable"
     if _mosquitto() is None:
         return [Row(name, what, problem="mosquitto is not installed (Debian: apt install mosquitto)")]
@@ -112,10 +115,10 @@ class _Node:
         return bool(msgspec.json.decode(await self.call("GET", "/v1/events?limit=1"))["head"] >= events)
 
     async def output_s(self, url: str, events: int) -> float:
-        """Define an output, and return the seconds that `events` take at its speed once it is running.
+        """Define an output, and return the seconds that it needs for `events` events at its steady rate.
 
-        The time until its first progress is left out, because the baseline has no such start: imports,
-        connecting and creating tables.
+        Startup time (imports, connecting and creating tables) is excluded, because the baseline does not include it
+        either.
         """
         progress = {0: time.perf_counter()}
 
@@ -167,7 +170,10 @@ async def _fill_s(node: _Node, events: int) -> float:
 
 
 async def write_points(directory: str, events: int) -> Seconds:
-    """Write the same events to two nodes, as points and as appends. Runs in a child process."""
+    """Time writing the same events as InfluxDB points to one node, and as appends to another.
+
+    Runs in a child process.
+    """
     async with _node(directory, "appends") as node:
         theirs = await _fill_s(node, events)
     async with _node(directory, "points") as node:
@@ -178,7 +184,7 @@ async def write_points(directory: str, events: int) -> Seconds:
 
 
 async def send_events(directory: str, events: int) -> Seconds:
-    """Fill a node, and let it send its events to another. Runs in a child process."""
+    """Time one node's output as it sends its events to a second node. Runs in a child process."""
     async with _node(directory, "target") as target, _node(directory, "source") as source:
         theirs = await _fill_s(source, events)
         ours = await source.output_s(f"shoal+{target.url}", events)
@@ -208,7 +214,7 @@ def _initdb() -> str | Path | None:
 
 
 async def send_rows(directory: str, events: int) -> Seconds:
-    """Let an output fill a table, then copy its rows into a table of the same shape. Runs in a child process."""
+    """Time the PostgreSQL output connector against a plain COPY of the same rows. Runs in a child process."""
     import asyncpg
 
     port, initdb = free_port(), Path(_initdb() or "").resolve()

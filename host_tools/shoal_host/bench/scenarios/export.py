@@ -46,7 +46,7 @@ async def move(directory: str, events: int) -> dict[str, float]:
         shoal.connect(second.url) as target,
     ):
         took_s = {"append": await timed(fill(source, "stream", events))}
-        await _read(source)  # so that neither of the timed reads pays for cold caches
+        await _read(source)  # warm the caches, so that the timed read and the export are comparable
         return took_s | {
             "read": await _seconds(_read(source), events),
             "export": await _seconds(_export(source, root / "events.jsonl"), events),

@@ -28,7 +28,11 @@ _PAUSE_S: Final = 0.15
 
 
 class Idle(NamedTuple):
-    """The rates with and without idle subscriptions, the added share of garbage collection, and the added memory."""
+    """The measured cost of idle subscriptions.
+
+    `pairs` holds append rates with and without them. `collecting` is the extra share of time spent in garbage
+    collection, and `more_bytes` is the extra memory.
+    """
 
     pairs: list[tuple[float, float]]
     collecting: float
@@ -67,8 +71,8 @@ def selections() -> list[tuple[SubscriptionType, Any]]:
 async def idle_phases(directory: str, pairs: int) -> Idle:
     """Append alternately to two stores, one with idle subscriptions and one without.
 
-    The stores share a process, so comparing them hides the garbage collection that the subscriptions cause. Time in the
-    collector is therefore measured separately, before and after subscribing. Runs in a child process.
+    Both stores are in one child process, so garbage collection slows them equally. The time spent in garbage collection
+    is therefore measured separately, before and after subscribing.
     """
     place, collector = Path(directory), Collector()
     async with (
@@ -109,7 +113,7 @@ class Collector:
         self._seconds, self._since = 0.0, time.perf_counter()
 
     def share(self) -> float:
-        """Return the collector's share of the time since `restart`."""
+        """Return the fraction of the time since `restart` that was spent in garbage collection."""
         return self._seconds / (time.perf_counter() - self._since)
 
     def _on_collection(self, phase: str, _: dict[str, int]) -> None:

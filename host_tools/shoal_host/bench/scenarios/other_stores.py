@@ -29,7 +29,7 @@ from shoal_host.bench.harness.workload import COMMON_TYPE, payload_json, shape_l
 from shoal_host.local.cluster_layout import free_port
 
 _SHAPES: Final = {(1, 1, 0): None, (64, 1, 0): None, (1, 100, 0): 1.0, (1, 1, 5): 0.95}
-"""Maps (writers, events per append, ms added to each sync) to the least ratio to `eventsourcing`."""
+"""Maps (writers, events per append, ms added to each sync) to shoal's minimum speed relative to `eventsourcing`."""
 _SERVE_UMADB: Final = "from umadb.umadb_server_cli import main; main()"
 
 Append = Callable[[int], None]
@@ -63,7 +63,10 @@ async def others(bench: Bench) -> list[Row]:
 
 
 async def shoal_rate(directory: str, seconds: float, writers: int, batch: int, sync_ms: int) -> float:
-    """Append to a new store whose journal needs `sync_ms` more for each sync. Runs in a child process."""
+    """Measure the append rate of a new store, with each journal sync delayed by `sync_ms`.
+
+    Runs in a child process.
+    """
     faults = DiskFaults(sync_delay_ms=sync_ms)
     means = Dependencies(files=FaultyFiles(lambda: faults)) if sync_ms else Dependencies()
     async with shoal.open(data_dir=Path(directory), means=means) as store:
@@ -119,7 +122,8 @@ def _eventsourcing_writer(recorder: Any, sync_ms: int) -> Append:
             [StoredEvent(stream, at, COMMON_TYPE, payload_json(at)) for at in range(version, version + count)]
         )
         version += count
-        # Python cannot delay SQLite's own syncs. A commit has one. Neither store's checkpoints are delayed.
+        # Simulate a slow disk by sleeping once per SQLite commit, because Python cannot delay SQLite's own fsync.
+        # Checkpoints are not delayed, here or in shoal.
         if sync_ms:
             time.sleep(sync_ms / 1000)
 
@@ -161,4 +165,4 @@ _PEERS: Final[tuple[tuple[str, str, Callable[..., Any]], ...]] = (
     ("eventsourcing", "eventsourcing on SQLite", eventsourcing_rate),
     ("umadb", "UmaDB, client and server", umadb_rate),
 )
-"""The package, the label and the job of each store. Only the first one's syncs can be delayed."""
+"""The package, label and benchmark function of each store. Disk syncs can be delayed only for the first store."""

@@ -58,7 +58,8 @@ async def produce(url: str, name: str, seconds: float) -> float:
     async def append(number: int) -> None:
         began, sent = time.perf_counter(), 0
         while (elapsed_s := time.perf_counter() - began) < seconds:
-            await asyncio.sleep(sent * _CONNECTIONS / _PACE - elapsed_s)  # after a delay, this catches up
+            # Keep a steady rate; if behind schedule, do not sleep.
+            await asyncio.sleep(sent * _CONNECTIONS / _PACE - elapsed_s)
             events = [{"event_type": COMMON_TYPE, "data": payload(at)} for at in range(sent, sent + _BATCH)]
             async with session.post(f"/v1/streams/{name}-{number}?expected_version={sent - 1}", json=events):
                 sent = counts[number] = sent + _BATCH

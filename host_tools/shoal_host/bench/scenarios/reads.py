@@ -41,7 +41,10 @@ async def pages(bench: Bench) -> list[Row]:
 
 
 async def read_phases(directory: str, events: int, seconds: float) -> list[list[float]]:
-    """Return each phase's rates without accessing `data`, with it, and from SQLite. Runs in a child process."""
+    """Measure three read rates in each phase. Runs in a child process.
+
+    The rates are for reading events without accessing `data`, reading them with `data`, and querying SQLite directly.
+    """
     from shoal.storage.tables.database import open_connection
 
     async def read_rows() -> None:
@@ -49,7 +52,7 @@ async def read_phases(directory: str, events: int, seconds: float) -> list[list[
         found = sum(len(connection.execute(sql, (at, _PAGE)).fetchall()) for at in range(0, events, _PAGE))
         check_count("read", found, events)
 
-    # Close the store once, so that the reads come from the database file.
+    # Close and reopen the store after filling it, so that the reads come from the database file.
     async with shoal.open(data_dir=Path(directory)) as store:
         await fill(store, STREAM, events)
     async with shoal.open(data_dir=Path(directory)) as store:
@@ -83,7 +86,7 @@ async def by_type(bench: Bench) -> list[Row]:
 
 
 async def type_phases(directory: str, large: str, events: int, rare: int) -> list[list[float]]:
-    """Fill a small store, and time reads from the large one and from it alternately. Runs in a child process."""
+    """Fill a small store, then time reads by type alternately in it and in `large`. Runs in a child process."""
 
     async def read(store: Store) -> None:
         check_count("read", len(await store.streams.read_by_event_types([RARE_TYPE], rare)), rare)
@@ -109,7 +112,7 @@ async def long_stream(bench: Bench) -> list[Row]:
 
 
 async def long_phases(directory: str, appends: int) -> list[list[float]]:
-    """Return each phase's p99 in ms for the long stream and for a new stream. Runs in a child process."""
+    """Return each phase's p99 append latency in ms, for a long stream and a new one. Runs in a child process."""
     pairs = []
     async with shoal.open(data_dir=Path(directory)) as store:
         to_long = writer(store, LONG_STREAM, version=await store.streams.get_version(LONG_STREAM))

@@ -1,4 +1,4 @@
-"""Compares this version with an earlier release. The same jobs run twice, each time with another package `shoal`."""
+"""Compares this version with an earlier release, by running the same jobs with each one's `shoal` package."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from shoal_host.bench.scenarios.reads import STREAM, read_whole
 
 
 async def rows(bench: Bench) -> list[Row]:
-    """Measure embedded appends and reads over HTTP. Without a release, the rows have no baseline."""
+    """Measure embedded appends and HTTP reads, and compare them with the release given by --release, if any."""
     versions: list[Environ] = [None]
     with bench.scratch("release") as directory:
         if bench.release is not None:
-            # Link only this package, because the release's own `shoal_host` would hide the jobs.
+            # Link only the release's `shoal` package. The benchmark code must come from the current `shoal_host`, not
+            # from the release's.
             (directory / "shoal").symlink_to(bench.release.resolve() / "shoal")
             versions.append(os.environ | {"PYTHONPATH": str(directory)})
             if not Path(await call(str, package_file, environ=versions[1])).is_relative_to(directory):

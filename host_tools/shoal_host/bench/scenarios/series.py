@@ -1,4 +1,4 @@
-"""Checks that an exact series does not become much slower as its stream grows."""
+"""Checks that an exact (unsampled) time series query does not become much slower as the stream grows."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _SPIKE: Final = 1_000.0
 
 
 async def repeated(bench: Bench) -> list[Row]:
-    """Request the whole series of a stream again, and that of a stream with a tenth of the events."""
+    """Compare the latency of repeated time series queries on a large stream and on one a tenth of its size."""
     events = bench.sizes.large_events
     small, large = map(Spread.of, await bench.run_job(list[list[float]], series_ms, events))
     ratio = Ratio(large.median / small.median, f"over {events // 10:,}", small.median)
@@ -31,7 +31,7 @@ async def repeated(bench: Bench) -> list[Row]:
 
 
 async def series_ms(directory: str, events: int) -> list[list[float]]:
-    """Fill a short and a long stream, and time their series in turn. Runs in a child process."""
+    """Fill a short and a long stream, and measure time series queries on them alternately. Runs in a child process."""
     sizes = (events // 10, events)
     queries = [SeriesQuery(None, f"sensor-{size}", Fields(("celsius",)), None, None, 200) for size in sizes]
     found: list[list[float]] = [[], []]
@@ -43,7 +43,7 @@ async def series_ms(directory: str, events: int) -> list[list[float]]:
                 await store.streams.append(f"sensor-{size}", ANY_VERSION, batch)
         await node.hold()
         for query in queries:
-            while (await store.scans.series(query, Scope())).sampled:  # noqa: ASYNC110 - polls as the page does
+            while (await store.scans.series(query, Scope())).sampled:  # noqa: ASYNC110 - polls like the web page
                 await asyncio.sleep(1)
         for query, size, took_ms in [*zip(queries, sizes, found, strict=True)] * _REPEATS:
             began = time.perf_counter()

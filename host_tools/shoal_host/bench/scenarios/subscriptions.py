@@ -157,7 +157,10 @@ def _selections(events: int) -> list[Selection]:
 
 
 async def catch_up_phases(directory: str, events: int) -> list[list[float]]:
-    """Return each phase's rates of plain reads and of the three kinds of consumers. Runs in a child process."""
+    """Measure plain reads and three kinds of subscription, `PHASES` times. Runs in a child process.
+
+    Return one list of rates for each repetition.
+    """
     kinds = (
         [Selection("all", None, events)],
         [Selection("event_type", COMMON_TYPE, events // 2)],

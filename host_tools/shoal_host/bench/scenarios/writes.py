@@ -25,7 +25,7 @@ _COLUMNS: Final = ("position", "stream", "version", "type", "event_id", "own_id"
 
 
 class Phase(msgspec.Struct, frozen=True):
-    """One timed run, the disk's speed around that time, and the rate including the time to close the store."""
+    """One timed run. `disk` is the disk's speed around then. `sustained` is the rate with closing time included."""
 
     load: Load
     disk: Disk
@@ -90,8 +90,8 @@ async def batched(batch: int, least_rate: float, bench: Bench) -> list[Row]:
 def raw_phase(directory: str, seconds: float) -> float:
     """Measure the rows per second of plain inserts into the store's tables, with a commit every 5,000 rows.
 
-    Building the rows is not timed, so the store cannot exceed this rate. WAL checkpoints are timed, as in the store.
-    Runs in a child process.
+    This is an upper bound for the store's rate: WAL checkpoints are timed, but building the rows is not. Runs in a
+    child process.
     """
     connection = open_connection(Path(directory) / "raw.db", cache_bytes=8 * 1024 * 1024)
     migrate(connection, STORE_MIGRATIONS, "raw.db")

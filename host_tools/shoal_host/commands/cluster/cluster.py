@@ -258,14 +258,14 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
 @click.option("--yes", is_flag=True, help="Do not ask. For scripts.")
 @target_options
 def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
-    """Confirm an update after it has proved itself.
+    """Confirm an update once the new release works well.
 
-    Confirming activates the newest rules and file formats of the installed release.
+    After an update, the data keeps the format of the previous release, so that you can go back to that release.
+    Confirming activates the newest rules and file formats of the installed release. The previous release can then no
+    longer open the data.
 
-    After an update, the data keeps the format of the previous release, so that you can go back to that release. Confirm
-    the update when the new release has proved itself on every node. The command lists what will change. Once you
-    confirm, the previous release can no longer open the data. The command works the same way for a single node and for
-    a cluster.
+    Confirm only when the new release works well on every node. The command lists what will change. It works the same
+    way for a single node and for a cluster.
     """
     level = with_cluster(target, lambda client: client.feature_level())
     if level["confirmed"] == level["latest"]:

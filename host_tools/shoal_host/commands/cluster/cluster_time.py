@@ -174,7 +174,7 @@ async def _query_first_node(client: ClusterClient, *, set_time: bool) -> View:
         except Unreachable:
             if url == client.urls[-1]:
                 raise
-    raise AssertionError("a target has at least one URL")
+    raise AssertionError("the client must have at least one URL")
 
 
 def _row(node: dict[str, Any]) -> tuple[object, ...]:

@@ -39,7 +39,7 @@ _PROBE_S: Final = 3.0
 
 
 class Check(NamedTuple):
-    """The result of one step, with the observation and the recommended action. The names are those of --json."""
+    """The result of one check: what was observed, and what to do. The field names are the keys of --json."""
 
     step: str
     result: Literal["ok", "warning", "FAILS"]
@@ -232,9 +232,9 @@ def _problems(step: str, health: dict[str, Any]) -> list[Check]:
 
 
 def acceleration(info: dict[str, Any]) -> Check:
-    """Say which modules of `shoal.accel` are native on a node. The pure versions are slower, but correct."""
+    """Report which modules of `shoal.accel` a node runs as native code. The pure Python fallbacks are only slower."""
     if "acceleration" not in info:
-        return Check("acceleration", "ok", "this release does not report it")
+        return Check("acceleration", "ok", "the node's release does not report which modules are native")
     modules: dict[str, list[str]] = {}
     for module, implementation in info["acceleration"].items():
         modules.setdefault(implementation, []).append(module)
@@ -359,7 +359,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Check:
         return Check(step, "FAILS", str(error), "give it a certificate of this cluster")
     except (OSError, ValueError) as error:
         what = f"no connection: {str(error) or 'timed out'}"
-        # Only warn about a seed, because the cluster may not need it.
+        # An unreachable seed is only a warning, because the cluster may not need that seed.
         return Check(
             step,
             "FAILS" if node_id else "warning",
@@ -373,7 +373,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Check:
 
 
 def _quorum(responses: Sequence[NodeResponse]) -> Iterator[Check]:
-    """The findings of `shoal cluster status`, as rows."""
+    """Yield the warnings and errors that `shoal cluster status` would report, as rows of the doctor's report."""
     if all(each.view is None for each in responses):
         return
     findings = [finding for finding in diagnose(responses) if finding.level != "info"]

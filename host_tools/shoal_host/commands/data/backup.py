@@ -26,7 +26,7 @@ from shoal_host.terminal.signals import run_until_signalled
     "--after",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Make an increment: only the changes since this backup or increment.",
+    help="Make an incremental backup: only the changes since this backup, which may be full or incremental.",
 )
 @former_option("--since", now="--after")
 @click.option("--local", is_flag=True, help="Back up the node's local state, even while there is no leader.")

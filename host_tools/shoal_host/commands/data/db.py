@@ -72,7 +72,7 @@ def tables(store: str, data_dir: Path, *, as_json: bool) -> None:
 @data_dir_option
 @json_option
 def schema(store: str, data_dir: Path, *, as_json: bool) -> None:
-    """Show the statements that made the tables and indexes."""
+    """Show the SQL statements that define the tables and indexes."""
     with _opened(data_dir, store) as database:
         text = database.schema
     if as_json:

@@ -71,13 +71,15 @@ def export(
     suffix, signature = _suffix(file), signatures.signature_path(file)
     if signature.exists() and not file.exists():
         raise Failure(
-            f"{signature} belongs to an earlier file: choose another name, or remove it first", USAGE
+            f"the signature {signature} is left from an earlier export: "
+            "choose another name, or remove it first",
+            USAGE,
         )
     if key_path is not None and key_path.resolve() in {file.resolve(), signature.resolve()}:
         raise click.UsageError("--sign takes the file of a private key, such as export.key")
     key = None if key_path is None else signatures.signing_key(key_path)
     selection = EventFilter(types=types, stream_pattern=pattern, since=since, until=until)
-    # FILE gets its name last, so that it never exists without its signature.
+    # The export is moved to FILE only after the signature is written, so FILE never exists unsigned.
     with new_file(file) as content:
         events = _write(target, selection, suffix, content)
         size = content.tell()

@@ -35,9 +35,9 @@ from shoal_host.terminal.signals import run_until_signalled
 @click.option(
     "--no-snapshot",
     is_flag=True,
-    help="Also import streams whose aggregate would lack their removed beginning.",
+    help="Import a stream even if its beginning was removed, which makes its aggregate wrong.",
 )
-@click.option("--reuse-ids", is_flag=True, help="Store events again that were deleted with their stream.")
+@click.option("--reuse-ids", is_flag=True, help="Also import events whose ids belonged to a deleted stream.")
 @click.option(
     "--max-size",
     type=Amount("size", SIZES_BYTES, "100G"),
@@ -56,11 +56,11 @@ def import_files(
     target: Target,
     as_json: bool,
 ) -> None:
-    """Store the events of exports and archives.
+    """Import events from export files and archives.
 
     Streams, ids, types, data, metadata, tags and times are restored. An import can be interrupted and repeated: an
-    event whose id and content its stream already has is not stored again. If a stream is refused, the others are still
-    imported, and the exit code is 3.
+    event is skipped if its stream already has an event with the same id and content. If a stream is refused, the others
+    are still imported, and the exit code is 3.
 
     With --json it prints one document: {"stored", "already_there", "left_out"}.
     """

@@ -1,4 +1,4 @@
-"""`shoal bench`: the benchmark, which parses its own options."""
+"""`shoal bench`: passes its arguments on to the benchmark in `shoal_host.bench`."""
 
 from __future__ import annotations
 

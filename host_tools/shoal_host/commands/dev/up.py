@@ -94,7 +94,8 @@ def up(
     """
     _require_same_cluster(data_dir, nodes, jetstream=jetstream)
     if archives:
-        load({"archives": archives}, {}, None)  # report a mistake here, and not as the death of a node
+        # Validate now, so that a bad option does not show up as a crashed node.
+        load({"archives": archives}, {}, None)
         os.environ["SHOAL_ARCHIVES"] = ",".join(archives)
     options = UpOptions(interval if agent else None, _log if logs else discard, open_page, as_json)
     if nodes > 1 or jetstream:

@@ -28,7 +28,10 @@ _KEYS: Final = re.compile(r"([kspc])([1-9][0-9]?)")
 
 
 class UpOptions(NamedTuple):
-    """The options of `shoal up` that apply to one node as to a cluster. Without an interval, no agent runs."""
+    """The options of `shoal up` that apply to both a single node and a cluster.
+
+    If `agent_interval_s` is None, the monitoring agent is not started.
+    """
 
     agent_interval_s: float | None
     on_output: Callable[[str], None]
@@ -85,7 +88,7 @@ async def _run(
             foreground.tasks.start(show_readings(first))
         if sys.stdin.isatty():
             foreground.tasks.start(_read_keys(cluster))
-    await asyncio.Future()  # only a signal ends a cluster
+    await asyncio.Future()  # run until a signal stops the cluster
 
 
 async def _start(foreground: Foreground, cluster: LocalCluster, nats: NatsServers | None) -> str:
@@ -102,7 +105,7 @@ async def _start(foreground: Foreground, cluster: LocalCluster, nats: NatsServer
 
 
 async def _report_exit(server: NatsServer) -> None:
-    while server.running:  # noqa: ASYNC110 - another process has no event to wait on
+    while server.running:  # noqa: ASYNC110 - no asyncio event signals this process's exit
         await asyncio.sleep(_POLL_S)
     note(f"shoal: {server.describe_exit()}\nthe nodes continue while two NATS servers run")
 

@@ -50,8 +50,8 @@ def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool
 class Appender:
     """Appends events whose ids may have been used in a stream that has since been deleted.
 
-    Such an append raises EventDeleted, unless `reuses_ids` is true. Permission to reuse ids covers only one deletion,
-    the first that an append encounters. Ids from any other deletion still raise EventDeleted.
+    Such an append raises EventDeleted. If `reuses_ids` is true, the ids from the first deletion encountered may be
+    reused. Ids from any other deletion still raise EventDeleted.
     """
 
     def __init__(self, *, reuses_ids: bool) -> None:

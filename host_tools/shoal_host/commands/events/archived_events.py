@@ -22,8 +22,8 @@ from shoal_host.terminal.exits import Failure
 def find_files(directories: Sequence[Path], store: str, stream_id: str) -> list[ArchiveFile]:
     """Return the archive files of a stream. Raises NotFound and OSError.
 
-    Each directory is either a whole archive, or the folder of one store within an archive. Raises Failure if searching
-    an archive would mix unrelated stores. Store folders that the user names directly are always merged.
+    Each directory is either a whole archive, or the folder of one store within an archive. If searching a whole archive
+    leads to folders of different stores, Failure is raised. To merge such folders, pass each one directly.
     """
     name, of_store = stream_folder(stream_id), re.compile(rf"{readable_name(store)}-[0-9a-f]{{16}}")
     named = [each for each in directories if (each / name).exists()]
@@ -58,10 +58,13 @@ class ArchivedStream:
         self._files = [file for file in files if file.first <= high and low <= file.last]
         self._readable = {file: file.last for file in self._files}
         self.damaged: list[str] = []
-        """What is wrong with the files that were read so far."""
+        """A message for each damaged archive file found so far."""
 
     def events(self, *, backward: bool) -> Iterator[Event]:
-        """Yield each version once. Only overlapping files are in memory together. Raises Failure if they disagree."""
+        """Yield each archived event once, in version order. Raises Failure if two files disagree about a version.
+
+        Files are held in memory together only if their version ranges overlap.
+        """
         sign = -1 if backward else 1
         pending: dict[int, Event] = {}
         for start, file in sorted((-each.last if backward else each.first, each) for each in self._files):
@@ -76,10 +79,10 @@ class ArchivedStream:
         yield from (pending[key] for key in sorted(pending))
 
     def _load(self, file: ArchiveFile) -> Iterator[Event]:
-        """Yield a file's events up to any damage."""
+        """Yield an archive file's events. If the file is damaged, record that and stop at the damage."""
         source, last = file, file.first - 1
         try:
-            if not file.path.exists():  # the node has merged it into a larger file meanwhile
+            if not file.path.exists():  # the node has since merged this archive file into a larger one
                 larger = (each for each in files_in(file.path.parent) if each.writer == file.writer)
                 source = next(
                     (each for each in larger if each.first <= file.first <= file.last <= each.last), file

@@ -113,7 +113,8 @@ async def live_events(
 ) -> AsyncIterator[Event]:
     """Yield the events after a position, and new ones as they arrive."""
     if stream_id is not None:
-        # Wait for a stream that does not exist yet, but fail for one that was deleted permanently.
+        # Raises if the stream was deleted permanently. A stream that does not exist yet is fine: the loop below waits
+        # for it.
         with suppress(StreamNotFound):
             await store.streams.read_page(stream_id, None, 1)
     async for item in store.streams.tail(selection, after, stream_id):

@@ -45,7 +45,9 @@ _MAX_STREAMS_NAMED = 5
     help="Remove the events that happened before this time: 90d (ago), 2026-12-12, '2026-12-12 18:00'.",
 )
 @click.option(
-    "--keep-versions", type=click.IntRange(1, MAX_VERSION), help="Keep at least this many of the last events."
+    "--keep-versions",
+    type=click.IntRange(1, MAX_VERSION),
+    help="Keep at least this many of the newest events.",
 )
 @click.option("--no-snapshot", is_flag=True, help="Remove events even if no snapshot covers them.")
 @click.option("--force", is_flag=True, help="Remove events even if a subscription has not processed them.")
@@ -190,6 +192,6 @@ def _explain_rest(done: Scavenged | ScavengedStreams) -> None:
             else ""
         )
         note(
-            f"no snapshot covers the events to remove of {names}{more}: save one (`shoal snapshot save`), or pass "
-            "--no-snapshot"
+            f"in {names}{more}, no snapshot covers the events to remove: "
+            "save one (`shoal snapshot save`), or pass --no-snapshot"
         )

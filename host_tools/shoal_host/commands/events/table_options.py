@@ -74,7 +74,7 @@ _OPTIONS = (
 
 
 def table_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options for tables. The command receives `table`, which is None if none of them was given."""
+    """Add the options for reading tabular files. The command receives them as `table`, or None if unused."""
 
     @functools.wraps(command)
     def with_table(

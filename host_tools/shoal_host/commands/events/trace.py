@@ -30,7 +30,9 @@ INDENTED_LEVELS: Final = 20
     )
 )
 @click.argument("event_id", metavar="EVENT_ID", type=NAME)
-@click.option("--stream", "stream_id", type=NAME, help="The event's stream, if several streams have this id.")
+@click.option(
+    "--stream", "stream_id", type=NAME, help="The event's stream, if EVENT_ID occurs in several streams."
+)
 @click.option(
     "--format",
     "form",
@@ -51,8 +53,8 @@ def trace(
 ) -> None:
     """Show what caused an event, and what it caused.
 
-    The tree begins at the root cause, and follows the metadata key causation_id. If no event has the id, it is read as
-    a correlation id.
+    The tree begins at the root cause, and follows the metadata key causation_id. If EVENT_ID matches no event, it is
+    treated as a correlation id.
 
     With --json it prints one document: {"nodes", "edges", "root", "cycle", "truncated", "missing_cause"}.
     """
@@ -108,7 +110,7 @@ def _tree(graph: Graph, event_id: str, stream_id: str | None) -> Iterator[str]:
 
 
 def _top(position: int, causes: dict[int, int]) -> int:
-    """Return the root above `position`, or the first event of a cycle that is met on the way."""
+    """Follow causes from `position`, and return the root cause. In a cycle, return the first position that repeats."""
     seen = set()
     while position in causes and position not in seen:
         seen.add(position)

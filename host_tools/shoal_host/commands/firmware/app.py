@@ -113,6 +113,6 @@ def logs(*, follow: bool, target: Target, as_json: bool) -> None:
 @click.option("--home", is_flag=True, help="Delete the files in its home directory too.")
 @target_options
 def remove(*, home: bool, target: Target, as_json: bool) -> None:
-    """Stop and remove the program. Its events are kept."""
+    """Stop and remove the board's user program. Its events are kept."""
     with_device(target, lambda client: client.change("DELETE", "/app", home=str(home).lower()))
     print_result({"removed": True}, "The board has no program now.", as_json=as_json)

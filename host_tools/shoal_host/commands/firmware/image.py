@@ -72,7 +72,7 @@ def _version(_ctx: click.Context, _param: click.Parameter, value: str) -> str:
     "--enable",
     type=click.Choice(list(INTERFACES)),
     multiple=True,
-    help="An interface of a Raspberry Pi's pin header to turn on; can be repeated. Updates need it too.",
+    help="A Raspberry Pi pin header interface to turn on; can be repeated. Pass it again when you build an update.",
 )
 @click.option(
     "--refresh", is_flag=True, help="Download Debian's packages again, to get their security updates."
@@ -183,8 +183,8 @@ def sign(file: Path, *, output: Path | None, keys: Path | None, as_json: bool) -
 def inspect(file: Path, *, keys: Path | None, as_json: bool) -> None:
     """Check an image or a bundle, and show what it is.
 
-    A bundle must be signed with --keys, or by default with your development keys. An image is checked against keys only
-    if --keys is given, and the image must then trust those keys.
+    A bundle must be signed with the keys in --keys, which default to your development keys. An image must trust the
+    keys in --keys; without that option, its keys are not checked.
     """
     with file.open("rb") as opened:
         is_bundle = file.suffix == ".raucb" or opened.read(len(_SQUASHFS)) == _SQUASHFS

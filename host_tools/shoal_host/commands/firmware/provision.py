@@ -112,7 +112,7 @@ def _pending(card: Card) -> Credentials:
         pending = None
     if pending is None and not has_booted(card_layout(), card):
         raise Failure(
-            "the keys on this card are damaged. It has no events yet: write it again with `shoal flash`",
+            "the keys on this card are damaged. The card holds no events yet: write it again with `shoal flash`",
             DAMAGED,
         )
     return pending or Credentials()

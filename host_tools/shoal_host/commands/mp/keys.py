@@ -45,7 +45,7 @@ from shoal_host.terminal.progress import steps
     "--target",
     "release_target",
     type=SHORT_NAME,
-    help="The release target of the device; initially `default`.",
+    help="The group whose releases the device installs; initially `default`.",
 )
 @click.option(
     "--stream",
@@ -92,7 +92,7 @@ def provision(
     with steps(quiet=True) as step:
         step(f"registering {name}")
         old = saved_or_new_settings(target, mp_dir, name)
-        if wifi and old.wifi:  # no option sets `country` and `wpa3`, so they stay
+        if wifi and old.wifi:  # Keep `country` and `wpa3`, which have no command-line option.
             wifi = replace(old.wifi, ssid=wifi.ssid, password=wifi.password)
         host = replace(
             old.host,
@@ -192,9 +192,9 @@ def rotate(target: Target, name: str, *, mp_dir: Path, as_json: bool) -> None:
 @mp_dir_option
 @target_options
 def revoke(target: Target, name: str, *, mp_dir: Path, as_json: bool) -> None:
-    """Refuse the key of a device from now on.
+    """Revoke the key of a device.
 
-    Its stored events stay. To let the device in again, provision it and deploy to it by cable.
+    The device's stored events are kept. To let the device in again, provision it and deploy to it by cable.
     """
     with steps(quiet=True) as step:
         step(f"revoking {name}")

@@ -59,7 +59,7 @@ _NEXT_STEPS: Final[dict[Step, str]] = {
 
 
 class _EnrolmentFailed(Failure):
-    """A node could not be enrolled. The error code is that of `errors.Unreachable`, but the advice differs."""
+    """A node could not be enrolled. It shares its error code with `errors.Unreachable`, but has its own title."""
 
     code = "unreachable"
     title = "The node could not be enrolled"
@@ -88,7 +88,7 @@ def ca() -> None:
 @ca_dir_option
 @json_option
 def init(*, cluster_id: str, ca_dir: Path, as_json: bool) -> None:
-    """Make the authority of a new cluster."""
+    """Create the certificate authority for a new cluster."""
     with _as_config_error("--cluster-id"):
         made = create_authority(ca_dir, cluster_id)
     if as_json:
@@ -155,7 +155,7 @@ def issue(
     if as_json:
         print_json(_identity_fields(made, directory))
     else:
-        click.echo(f"{directory} is node {node_id} of cluster {made.cluster_id}")
+        click.echo(f"{directory} holds the keys of node {node_id} of cluster {made.cluster_id}")
         note(
             f"its key has the fingerprint {made.key_hash.hex()[:12]}. On the node: shoald --mode cluster --tls-dir DIR"
         )
@@ -197,7 +197,7 @@ def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_js
 @ca_dir_option
 @json_option
 def show(*, ca_dir: Path, as_json: bool) -> None:
-    """Show the authorities and the state of a rotation."""
+    """Show the certificate authorities and their rotation state."""
     fields = _authority_fields(ca_dir, load_authority(ca_dir))
     if as_json:
         print_json(fields)
@@ -268,7 +268,7 @@ def serve(*, listen: str, ca_dir: Path, as_json: bool) -> None:
     multiple=True,
     required=True,
     metavar="HOST:PORT",
-    help="Address of `shoal ca serve` or of a node that enrols; may be repeated.",
+    help="Address of `shoal ca serve` or of a node that enrols others; may be repeated.",
 )
 @click.option(
     "--token-file",
@@ -277,7 +277,11 @@ def serve(*, listen: str, ca_dir: Path, as_json: bool) -> None:
     help="File with the join token, - for standard input.",
 )
 @click.option(
-    "--to", "directory", type=_DIRECTORY, required=True, help="This node's directory, made if needed."
+    "--to",
+    "directory",
+    type=_DIRECTORY,
+    required=True,
+    help="The directory for this node's keys; created if it does not exist.",
 )
 @click.option("--renew", is_flag=True, help="Replace the node's existing key and certificate.")
 @json_option

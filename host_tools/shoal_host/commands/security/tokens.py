@@ -159,7 +159,10 @@ def _file_in(data_dir: Path) -> TokenFile:
 
 
 def _check_total_size(file: TokenFile, token: Token) -> None:
-    """Raise InvalidRequest if the node's cluster cannot store the token, which would hold back all later ones."""
+    """Raise InvalidRequest if `token` would exceed the cluster's size limit for all tokens.
+
+    A token that does not fit would block the replication of all later tokens.
+    """
     from shoal.model.machine.shared_tokens import TOKENS_BYTES_MAX, fitting
 
     if fitting(file.tokens(), [token]):

@@ -73,13 +73,16 @@ def output() -> None:
     "type_template",
     metavar="TEMPLATE",
     type=NAME,
-    help="Event type, as for --stream-template. Default: message.",
+    help="Event type, as a template like that of --stream-template. Default: message.",
 )
 @click.option(
     "--time-field", metavar="FIELD", type=NAME, help="Field that holds the event's time, such as params.ts."
 )
 @click.option(
-    "--time-zone", metavar="ZONE", type=NAME, help="Zone of times that have none: Europe/Berlin or +01:00."
+    "--time-zone",
+    metavar="ZONE",
+    type=NAME,
+    help="Time zone for times that specify none, such as Europe/Berlin or +01:00.",
 )
 @click.option("--max-message-bytes", type=int, help="Count larger messages as lost. Default: 262144.")
 @target_options
@@ -125,7 +128,7 @@ def set_output(target: Target, name: str, address: str | None, *, as_json: bool,
     """
     _set("output", target, name, {"url": address, **options}, as_json=as_json)
     if {"+", "#"} & set((options["stream_pattern"] or "").split("/")):
-        note("warning: + and # are no wildcards in --stream: write * for any text")
+        note("warning: + and # are no wildcards in --stream: write * to match any text")
 
 
 def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_json: bool) -> None:
@@ -220,7 +223,7 @@ def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
 
 
 def _add_parked_command(original: click.Command, summary: str) -> None:
-    """Offer a command of `shoal subscription` for outputs, whose progress is a hidden subscription."""
+    """Add a `shoal subscription` command to the output commands. An output uses a hidden subscription."""
 
     def run(name: str, **options: Any) -> None:
         try:

@@ -207,11 +207,16 @@ async def _tag_selector(store: Store, name: str, tags: tuple[str, ...], *, as_js
 
 
 async def _note_others(store: Store, name: str, own: str | None) -> None:
-    """Tell the user if a `single` subscription is busy with another consumer. `own` is this consumer's name."""
+    """Tell the user if another consumer holds a subscription whose strategy is `single`.
+
+    `own` is the name of this command's consumer.
+    """
     found, stats = await store.subscriptions.get(name), await store.subscriptions.stats(name)
     if found.options.strategy == "single" and stats.consumers and stats.consumers[0] != own:
         first = visible(stats.consumers[0])
-        note(f"shoal: {first} consumes {visible(name)}; events are delivered here once it disconnects")
+        note(
+            f"shoal: the consumer {first} is using {visible(name)}; events are delivered here once it disconnects"
+        )
 
 
 @contextmanager

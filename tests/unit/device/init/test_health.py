@@ -18,7 +18,7 @@ RUNNING = ServiceStatus(7, 1, None)
 
 
 class Booted:
-    """One boot of a board whose store may miss heartbeats for 120 s."""
+    """Simulates one boot of a board. The store counts as hung after 120 s without a heartbeat."""
 
     def __init__(self, root: Path, version: str = "1") -> None:
         self.paths = board_paths(root)

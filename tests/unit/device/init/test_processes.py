@@ -1,4 +1,4 @@
-"""Supervision of real processes, in fake time."""
+"""Tests that init supervises its child processes, using real processes and a fake clock."""
 
 from __future__ import annotations
 
@@ -61,7 +61,8 @@ def test_a_changed_program_starts_after_the_old_one_was_killed(supervised: Super
 
 
 def test_children_end_with_their_program(supervised: Supervised) -> None:
-    supervised.run("sleep 999 & exit 0", 0, supervised.all_ended)  # the child would keep the pipe open
+    # A surviving `sleep` would hold the output pipe open.
+    supervised.run("sleep 999 & exit 0", 0, supervised.all_ended)
     assert supervised.processes.status()["app"].last_exit == "exit code 0"
 
 

@@ -1,4 +1,4 @@
-"""How a board applies its provisioning, and how it sets a clock that has lost the time."""
+"""Tests that a board applies the settings on its SD card, and sets its clock if the time was lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole updates on the fake engine, with a power cut at every single write, and at every pair of writes."""
+"""Tests that firmware updates survive a power cut at any write, and two power cuts at any two writes."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ RUNNING = ServiceStatus(7, 1, None)
 
 
 class Member:
-    """Board `a` of a cluster of three. The attributes determine how its store responds."""
+    """A fake board `a` in a cluster of three. Tests set its attributes to control its store's responses."""
 
     def __init__(self, root: Path) -> None:
         self.paths, self.card, self.logged = board_paths(root), MemoryCard(), []

@@ -1,4 +1,4 @@
-"""The benchmark: its report, targets and probes, and that it leaves nothing behind."""
+"""Tests for the benchmark's report, performance targets and cleanup."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ def test_an_hour_on_the_fake_clock_passes_at_once() -> None:
 
 
 def test_slow_appends_count_every_event_and_its_bytes() -> None:
-    with TemporaryDirectory() as disk:  # `tmp_path` may be in memory
+    with TemporaryDirectory() as disk:  # not `tmp_path`, which may be a tmpfs
         found = wear.append_slowly(f"{disk}/data", 20)
     assert found.events == 20
     assert 190 * 20 <= found.event_bytes <= 210 * 20

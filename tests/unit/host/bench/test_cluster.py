@@ -1,4 +1,4 @@
-"""The cluster benchmark: its targets, and how it measures outages and counts elections."""
+"""Tests for the cluster benchmark: its pass criteria, its outage measurements and its count of elections."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from shoal_host.bench.scenarios.cluster.jetstream import rate_row
 
 
 def test_each_phase_is_compared_with_its_own_baseline() -> None:
-    """The medians are equal, but JetStream is behind in two of the three phases."""
+    """JetStream and Raft have the same median rate, but JetStream is slower in two of the three phases."""
     phases = [(100, 200), (200, 400), (400, 100)]
     row = rate_row("name", "what", phases, "Raft", 0.8)
     assert row.ratio == Ratio(0.5, "Raft", 200)

@@ -34,7 +34,10 @@ def bench(tmp_path: Path) -> Bench:
 
 
 def check(rows: list[Row], directory: Path, targets: dict[str, int]) -> None:
-    """Check that each row was measured and has the given number of targets, and that no files remain."""
+    """Check that each result row has a value and the expected number of performance targets.
+
+    Also check that the benchmark left no files behind.
+    """
     assert {row.name: len(row.targets) for row in rows} == targets
     for row in rows:
         assert row.problem is None

@@ -1,4 +1,4 @@
-"""`shoal flash` and `shoal provision` on image files, also without the calls that macOS and Windows lack."""
+"""Tests `shoal flash` and `shoal provision` on image files, including on simulated macOS and Windows."""
 
 from __future__ import annotations
 
@@ -76,7 +76,8 @@ def test_files_are_flashed_and_provisioned_without_posix_calls() -> None:
     subprocess.run([sys.executable, "-c", WITHOUT_POSIX, *commands], check=True)
     assert record("card.img", "provisioning", Provisioning).time_zone == "Asia/Tokyo"
     assert "key.pem" in record("card.img", "credentials", Credentials).files
-    assert Path("card.img").stat().st_size % 2**20 == 0  # Raspberry Pi Imager refuses odd sizes
+    # Raspberry Pi Imager refuses an image whose size is not aligned.
+    assert Path("card.img").stat().st_size % 2**20 == 0
 
 
 def test_a_lock_without_fcntl_excludes_others_until_it_is_released(tmp_path: Path, monkeypatch) -> None:

@@ -1,4 +1,4 @@
-"""`shoal append STREAM TYPE -` reports which lines were stored, however it ends."""
+"""Tests that `shoal append STREAM TYPE -` reports which lines were stored, even if the command fails."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LINES = "".join(f"{n}\n" for n in range(6))
 
 
 def append(failure: BaseException, *options: str, good: int = 0, stdin: str = LINES) -> tuple[int, str]:
-    """The exit code and the message when an append fails after `good` successful ones."""
+    """Return the exit code and stderr of `shoal append` when the store fails after `good` successful appends."""
     store = Recorder(failure, good=good)
     result = run("append", "s", "t", "-", *options, store=store, stdin=stdin)
     assert result.stdout == ""

@@ -1,4 +1,4 @@
-"""`shoal ca`: what it creates, prints and refuses."""
+"""Tests for the files, output and errors of `shoal ca`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`shoal db` on a minimal database: what it refuses, and how Ctrl-C ends it."""
+"""Tests `shoal db` on a minimal database: which inputs the command refuses, and how Ctrl-C ends it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`shoal lab`: what it refuses, how it checks a history file, and a short run of a real node."""
+"""Tests for `shoal lab`: invalid arguments, the check of a history file, and a short run with a real node."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_a_directory_that_is_not_empty_is_refused_and_unchanged(tmp_path) -> Non
     ("faults", "minutes"), [("kill", "0.09"), ("kill,pause,slow-disk,full-disk", "0.24")]
 )
 def test_a_real_node_under_faults_keeps_its_promises(tmp_path: Path, faults: str, minutes: str) -> None:
-    """An end-to-end run with real processes."""
+    """An end-to-end run of the fault-injection lab, with real processes."""
     directory = tmp_path / "lab"
     result = run(
         *("lab", "--nodes", "1", "--faults", faults, "--minutes", minutes, "--seed", "4", "--clients", "20"),

@@ -1,4 +1,4 @@
-"""An event with a time at the edge of the calendar, such as the zero time of Go and .NET, can be shown."""
+"""Tests that commands can print events with extreme times, such as the zero time of Go and .NET."""
 
 from __future__ import annotations
 

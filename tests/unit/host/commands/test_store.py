@@ -13,7 +13,7 @@ from tests.support.fixtures.cli import Shell
 
 @pytest.fixture
 def shoal() -> Shell:
-    """A store with a counter of five events in one stream and two in another."""
+    """A shell whose store has five events in the stream `count-1` and two in `count-2`."""
     shell = Shell()
     lines = "".join(f'{{"n": {n}, "total": {{"$sum": 1}}}}\n' for n in range(5))
     shell("append", "count-1", "counted", "-", "--tag", "odd", stdin=lines)

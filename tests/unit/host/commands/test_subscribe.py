@@ -15,11 +15,14 @@ from shoal_host.arguments.options import Target
 from tests.support.fixtures.cli import Recorder, run
 
 DEFAULT_TARGET = Target((), None, "main")
-"""A target whose `on_tail` is the default callback, which does nothing."""
+"""Connection settings with the default `on_tail` callback, which does nothing."""
 
 
 class Scripted(Recorder):
-    """A store whose subscription delivers events 1, 2, 3, ... Each ack or flush takes the next of `results`."""
+    """A fake store whose subscription delivers events 1, 2, 3, ...
+
+    `results` lists the outcomes of successive acks and flushes: an error to raise, or None for success.
+    """
 
     def __init__(self, results: Sequence[ShoalError | None], *, found: ShoalError | None = None) -> None:
         super().__init__()

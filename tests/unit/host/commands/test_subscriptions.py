@@ -17,7 +17,7 @@ from shoal_host.group import main
 
 
 class Shell:
-    """Calls `shoal` on the store of one directory, which is opened and closed for each call."""
+    """Runs `shoal` commands on the store in one directory. Each command opens and closes the store."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -142,7 +142,7 @@ def test_each_kind_of_selection(shoal: Shell, selection: list[str], positions: l
 
 
 def test_a_subscription_for_any_of_several_tags_continues_without_any_tag(shoal: Shell) -> None:
-    """In an earlier release, an event needed only one of the given tags, even without --any-tag."""
+    """An earlier release matched any of the tags by default. Its subscriptions must work without --any-tag."""
     tags = ["--tag", "odd", "--tag", "rare"]
     shoal("subscribe", "old", *tags, "--any-tag", "--count", "1")
     again = shoal("subscribe", "old", *tags, "--count", "1")
@@ -158,7 +158,7 @@ def test_a_subscription_for_any_of_several_tags_continues_without_any_tag(shoal:
         (["--from", "beginning"], 1),
         (["--after", "2"], 3),
         (["--after", "0"], 1),
-        (["--from", "2"], 3),  # the spelling of an earlier release
+        (["--from", "2"], 3),  # older syntax for --after 2
     ],
 )
 def test_where_a_subscription_begins(shoal: Shell, start: list[str], position: int) -> None:

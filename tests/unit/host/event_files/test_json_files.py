@@ -1,4 +1,4 @@
-"""JSON files: each event is stored as written, or the error names the line, the cause and the remedy."""
+"""Tests for reading events from JSON files: valid events stay unchanged, and errors name the line and the fix."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ARRAY = "[\n" + LINES.replace("}\n", "},\n", 1) + "]\n"
 
 
 def appended(tmp_path: Path, raw: bytes, *options: str, name: str = "events.json") -> list[object]:
-    """The data of the events that a file of these bytes gives."""
+    """Run `shoal append` on a file that contains `raw`, and return the data of the appended events."""
     (tmp_path / name).write_bytes(raw)
     store = Recorder()
     result = run("append", "s", "t", "--file", str(tmp_path / name), *options, store=store)

@@ -155,7 +155,7 @@ def test_an_unclear_time_is_refused(send: Importer, cell: str, options: Any, mes
 
 
 def night(clocks: list[str]) -> str:
-    """Rows of the night in which clocks in Berlin went back from 03:00 to 02:00."""
+    """Return CSV rows at the times in `clocks`, on the night when Berlin's clocks went back from 03:00 to 02:00."""
     return "time,n\n" + "".join(f"2026-10-25 {clock},1\n" for clock in clocks)
 
 

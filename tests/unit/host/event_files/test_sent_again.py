@@ -40,7 +40,7 @@ class Shell:
 
 @pytest.fixture
 def shoal(tmp_path: Path) -> Shell:
-    """A shell with a file of ten events, of which all but the last are equal."""
+    """Returns a `Shell` whose input file has ten events, the first nine of them identical."""
     shell = Shell(tmp_path / "events.jsonl")
     shell.file.write_text('{"ok": true}\n' * 9 + '{"ok": false}\n')
     return shell

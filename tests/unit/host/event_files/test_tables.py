@@ -1,4 +1,4 @@
-"""CSV and TSV files from spreadsheets and loggers: nothing is guessed, and errors name the line."""
+"""Tests that importing a CSV or TSV file guesses nothing, and that each error names its line."""
 
 from __future__ import annotations
 

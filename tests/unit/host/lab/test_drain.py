@@ -1,4 +1,4 @@
-"""The final drain of the subscription, without which the lab cannot tell whether an event was never delivered."""
+"""Tests for draining the subscription at the end of a lab run, which reveals events that were never delivered."""
 
 from __future__ import annotations
 

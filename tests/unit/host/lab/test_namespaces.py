@@ -1,4 +1,4 @@
-"""Network namespaces for nodes, where this machine permits them: one-way cuts, and cleanup."""
+"""Tests for the lab's network namespaces: one-way partitions and cleanup. They need namespace support."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.skipif(bool(REASON), reason=f"namespaces are not availa
 
 
 def ours(pid: int) -> list[str]:
-    """Namespaces and links of the lab with this process id."""
+    """Return the network namespaces and links that were created by the lab process `pid`."""
     names = asyncio.run(namespaces._names())
     return [name for name in names if f"-{pid}-" in name or name.startswith((f"shl{pid}b", f"shl{pid}n"))]
 

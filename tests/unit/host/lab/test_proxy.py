@@ -1,4 +1,4 @@
-"""The proxies between nodes: what they forward and what they hold back, in each direction."""
+"""Tests that the lab's proxies between nodes forward or hold back data, separately in each direction."""
 
 from __future__ import annotations
 
@@ -133,7 +133,8 @@ async def test_a_delay_is_added_each_way_and_keeps_the_order(link) -> None:
         writer.write(bytes([number]))
         await asyncio.sleep(0)
     assert await receive(reader, 20) == bytes(range(20))
-    assert 0.08 <= time.monotonic() - started < 0.08 * 10  # The delays do not add up.
+    # The 20 bytes are delayed concurrently, not in turn.
+    assert 0.08 <= time.monotonic() - started < 0.08 * 10
     link.out.heal()
     assert link.out.delay_s == 0
     writer.close()

@@ -1,4 +1,4 @@
-"""The lab's report counts the operations during each fault. A run that proves nothing is reported as failed."""
+"""Tests that the lab's report counts the operations during each fault, and that an inconclusive run fails."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ SECOND = 1_000_000
 
 
 def lines(nodes=3, faults=("kill",), *, acks_s=(1, 2, 4, 7), stays=((3, 5, 8),)):
-    """Returns a run's records, with one append acknowledged at each time in `acks_s`.
+    """Returns the records of a lab run, with one append acknowledged at each time in `acks_s`.
 
-    Each item of `stays` is a fault: the seconds at which it began, ended, and had no more effect.
+    Each item of `stays` gives three times of a fault, in seconds: its start, its end, and the end of the recovery.
     """
     events = [(f"e{n}", n, n + 1) for n in range(len(acks_s))]
     appends = [

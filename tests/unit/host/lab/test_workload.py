@@ -1,4 +1,4 @@
-"""The workload accurately records what clients sent and received, with correct, faulty and absent stores."""
+"""Tests that the lab's workload records its requests and responses accurately, even if the store is faulty or down."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ def operations(recorder):
 
 @asynccontextmanager
 async def run_workload(path, count, *urls, clients=4, wanted=bool):
-    """Run `count` operations against `urls`, and more until `wanted` accepts them. Yield the nodes and operations."""
+    """Run at least `count` operations against `urls`, until `wanted(operations)` is true.
+
+    Yields the nodes and the recorded operations.
+    """
     async with aiohttp.ClientSession() as session:
         nodes = [StubNode(url, session, f"n{number}") for number, url in enumerate(urls, 1)]
         with CountingRecorder(path, count) as recorder:
@@ -108,7 +111,7 @@ def has_retry(done) -> bool:
 
 async def drop_repeatedly(proxy) -> None:
     while True:
-        await asyncio.sleep(0.02)  # Network failures are not synchronised with the requests.
+        await asyncio.sleep(0.02)  # Drop connections on a timer, at arbitrary points in the requests.
         proxy.drop()
 
 

@@ -95,7 +95,7 @@ def test_an_ack_that_includes_a_reassigned_lease_settles_nothing() -> None:
         bench.delivery.ack(late, bench.now_ms, HEAD)
     assert caught.value.facts["leases"] == [late[0].token]
     assert bench.delivery.in_flight == 1
-    assert bench.delivery.unreplicated == 1  # the failed attempt of the first event
+    assert bench.delivery.unreplicated == 1  # the only pending change is the lease timeout of event 1
 
 
 def test_a_lease_lasts_until_its_deadline() -> None:
@@ -195,7 +195,7 @@ def test_an_event_is_parked_when_its_retries_are_used_up() -> None:
     assert bench.lease() == [2]
     bench.later(99)
     bench.ack(2)
-    bench.later(1)  # the consumer has pulled again, so it no longer works on event 1
+    bench.later(1)  # the lease on event 1 runs out for good: the consumer has moved on to event 2
     assert bench.lease() == []
     settlement = bench.settle()
     assert bench.replica.parked == {1: ("a", 3, False, "not acked in 100 ms")}

@@ -29,7 +29,10 @@ def test_an_earlier_leaders_lease_settles_an_event_that_was_not_leased_again() -
 
 
 def early() -> tuple[Bench, Lease, list[object]]:
-    """Returns a new leader that has read nothing, the old leader's lease of position 2, and the unread rows."""
+    """Simulate a change of leader, after which the new leader has not read any events yet.
+
+    Returns the test bench, a lease on position 2 that the old leader issued, and the unread event rows.
+    """
     bench = Bench("aaa")
     bench.lease()
     (token,) = bench.tokens(2)
@@ -263,7 +266,8 @@ def test_a_lease_that_expired_before_the_revert_is_redelivered() -> None:
     bench.ack(1)
     bench.delivery.take_settlement()
     bench.delivery.revert(100)
-    assert bench.lease() == [1, 2]  # the stream is ordered, so the second lease was revoked too
+    # The subscription is ordered, so the lease on event 2 was revoked together with that on event 1.
+    assert bench.lease() == [1, 2]
 
 
 def test_a_reverted_ack_of_a_consumer_that_has_left_causes_a_redelivery() -> None:

@@ -17,7 +17,10 @@ CONSUMERS = ("ann", "bob")
 
 
 class Leader:
-    """Drives a `Delivery` with seeded random calls, in the way of the dispatcher. `ranges` allows it to use ranges."""
+    """Makes seeded random calls to a `Delivery`, as a dispatcher would.
+
+    If `ranges` is true, the `Delivery` may track consecutive leases as one range.
+    """
 
     def __init__(self, seed: int, *, ranges: bool) -> None:
         self.random, self.ranges = Random(seed), ranges
@@ -40,7 +43,7 @@ class Leader:
         }
 
     def step(self) -> tuple[Any, ...]:
-        """Make one call, and return all that can be observed without splitting the ranges."""
+        """Make one random call, and return its result and the observable state. The leased ranges stay intact."""
         usual = [self.pull, self.ack_in_order, self.ack_in_order, self.replicate, self.replicate, self.wait]
         rare = [self.ack, self.nack, self.extend, self.leave, self.change, self.release]
         rare += [self.ack_through, self.find, self.is_settled, self.positions, self.restart, self.replay]
@@ -69,7 +72,7 @@ class Leader:
                 items = delivery.lease(name, count, self.now_ms)
                 delivery.mark_sent(items)
                 batch = [delivery.lease_of(item).token for item in items]
-            # End the batch. Otherwise `ready` counts events that only this batch could have taken, but not for a range.
+            # End the batch, so that `ready` gives the same count whether or not the events were leased as a range.
             delivery._ready_queues.begin_call()
             tokens += batch
             if self.random.random() < 0.8:

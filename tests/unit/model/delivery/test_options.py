@@ -1,4 +1,4 @@
-"""Options that change while events are leased."""
+"""Tests for changing a subscription's options while its events are leased."""
 
 from __future__ import annotations
 

@@ -124,7 +124,7 @@ def test_an_ordered_stream_waits_for_its_failed_event() -> None:
 
 
 def test_an_ordered_stream_continues_only_when_its_last_batch_is_settled() -> None:
-    """The node cannot know whether a batch has arrived, and later events must not overtake it."""
+    """The node cannot know that a batch reached the consumer until it is acked, so later events must wait."""
     bench = Bench("aaba", ordered=True)
     assert bench.lease(count=2) == [1, 2]
     assert bench.lease() == [3]

@@ -13,7 +13,7 @@ HEAD = 1_000
 
 
 def pushed(streams: str, **options: Any) -> Bench:
-    """Returns a bench that has pushed all events to the consumer `me`. Both timeouts are 100 ms."""
+    """Returns a `Bench` that has pushed all events to consumer `me`. The ack and consumer timeouts are 100 ms."""
     bench = Bench("", "first", **{"ack_timeout_ms": 100, "consumer_timeout_ms": 100, **options})
     bench.delivery.leave("first", 0, lost=False)
     bench.delivery.consumers.begin_call("me", 0, pushed=True)
@@ -336,7 +336,7 @@ def test_a_long_running_event_does_not_stop_the_others() -> None:
 
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_stream_that_waits_does_not_stop_the_others(ordered: bool) -> None:
-    """The stream's events do not fit in memory, so they are read again when they can be delivered."""
+    """The waiting stream's events do not all fit in memory, so they are read again once they can be delivered."""
     bench = Bench("a", "slow", "quick", strategy="by_stream", ordered=ordered)
     assert bench.lease("slow", 1) == [1]
     quick, slow = 0, [1]

@@ -94,7 +94,7 @@ def test_bad_tags_are_refused_with_a_pointer(tags: Any, pointer: str) -> None:
 
 
 def test_an_error_names_the_limit_only_if_the_limit_was_exceeded() -> None:
-    """An empty name is invalid under any limit, and a client may not know the node's limits."""
+    """The error for an empty name omits the length limit, because an empty name is invalid under any limit."""
     with pytest.raises(InvalidRequest, match=r"^stream_id must not be empty$"):
         check_stream_id("", LIMITS)
     with pytest.raises(InvalidRequest, match=r"^stream_id has 513 bytes, but at most 512 are allowed$"):

@@ -260,12 +260,12 @@ def test_ids_are_known_for_thirty_days_of_the_stores_own_time(store):
 def test_only_the_most_recently_deleted_ids_of_a_store_are_known(store, monkeypatch):
     monkeypatch.setattr(deleted_ids, "KNOWN_IDS", 4)
     store.append("t", NO_STREAM, *(event(f"t-{n}") for n in range(3)))
-    store.delete("t")  # three ids of `t` and one of stream `soft` reach the limit of four
+    store.delete("t")  # now 4 deleted ids, the limit: 3 from stream `t`, 1 from `soft`
     for stream, known in (("soft", "soft-one"), ("t", "t-0")):
         with pytest.raises(EventDeleted):
             late_retry(store, known, stream)
     store.append("t", NO_STREAM, event("t-3"))
-    store.delete("t")  # this delete renews the three older ids of `t`, so the id of `soft` is forgotten
+    store.delete("t")  # All four ids of `t` now count as recently deleted, which evicts the id of `soft`.
     assert late_retry(store, "soft-one").change.freed
     with pytest.raises(EventDeleted):
         late_retry(store, "t-0", "t")
@@ -280,7 +280,7 @@ def test_only_the_most_recently_deleted_ids_of_a_store_are_known(store, monkeypa
     st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 5), st.integers(0, KNOWN_US // 3)), max_size=15)
 )
 def test_a_forgotten_id_stays_forgotten_and_known_ids_are_bounded(steps):
-    """Nodes purge forgotten ids at their own pace, so a forgotten id must never become known again."""
+    """Each node deletes expired event ids at a different time, so an expired id must never count as known again."""
     made, forgotten, now_us = FakeStore(), set(), 1
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(deleted_ids, "KNOWN_IDS", 7)

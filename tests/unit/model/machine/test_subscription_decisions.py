@@ -1,4 +1,4 @@
-"""How the state machine decides subscription commands."""
+"""Tests for how the state machine applies subscription commands."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CLOCK = 5_000
 
 
 class Store:
-    """A store's clock and head, with at most one subscription."""
+    """A fake store state: the last position and timestamp, and at most one subscription."""
 
     def __init__(
         self, known: SubscriptionState | None = None, position: int = 100, epoch_us: int = 50

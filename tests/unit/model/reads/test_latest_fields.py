@@ -1,4 +1,4 @@
-"""Which fields of recent events are worth a chart, and how their pace is judged."""
+"""Tests for choosing which event fields to chart, and for detecting whether their values arrive regularly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An event time that is later than the event's arrival, by a trusted clock, is capped at the arrival time."""
+"""Tests that an event's time is capped at its arrival time, if the node's clock is trusted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The hours for which a clock was synchronised add up across restarts. Restarts do not make a wrong clock trusted."""
+"""Tests that the time a clock stays synchronised adds up across restarts, without making a wrong clock trusted."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ HOUR_US = HOUR_MS * 1_000
 
 
 def boot(before: Observed | None, at_h: float, for_h: float) -> tuple[Observed | None, ClockState]:
-    """A board without a hardware clock starts in 1970, is synchronised to hour `at_h`, and runs for some hours."""
+    """Simulates a board that boots with its clock in 1970, is set to hour `at_h` by NTP, and runs for `for_h` hours."""
     steady, start_us = SteadyTime(before), START_US + round(at_h * HOUR_US)
     assert steady.observe(WallReading(0, "unknown"), 0).steady_us is None
     steady.observe(WallReading(start_us, "ntp"), 5)

@@ -1,4 +1,4 @@
-"""The limit on open files: a store is not created if the next start could not open it."""
+"""Tests that creating a store fails if the open-file limit would stop the node from reopening it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reserve file is allocated when there is free space, released once, and never left partly allocated."""
+"""Tests for the file that reserves disk space. It is allocated fully or not at all, and only if there is room."""
 
 from __future__ import annotations
 

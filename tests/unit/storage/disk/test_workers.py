@@ -57,7 +57,7 @@ async def test_a_callback_for_a_closed_loop_is_dropped():
 
 
 async def test_the_result_of_a_cancelled_job_is_discarded():
-    """Otherwise the loop would log an error for each job whose caller was cancelled."""
+    """If the result were not discarded, the event loop would log an error for each cancelled job."""
     errors = []
     asyncio.get_running_loop().set_exception_handler(lambda _loop, context: errors.append(context))
     worker = ThreadWorker("test", asyncio.get_running_loop())

@@ -1,4 +1,4 @@
-"""The engine has several databases, each with its own last applied entry. Replay brings them to the same entry."""
+"""Tests that replaying the log brings all of the engine's databases to the same last applied entry."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def subscribe(store):
 
 
 GENERATION = 21
-"""The `generation` of the subscription that entry 2 creates. It is the timestamp that the next event would get."""
+"""The `generation` of the subscription that log entry 2 creates: the store's next event timestamp at that point."""
 
 CORRECTION = Correction("c", 2, 3, 5)
 REVOKED, GOOD = make_token("admin")[1], make_token("read", streams=["a-*"])[1]
@@ -202,7 +202,7 @@ def test_applying_entries_in_a_batch_equals_applying_them_one_by_one(tmp_path):
 @pytest.mark.parametrize("committed", range(len(LOG) + 1))
 @pytest.mark.parametrize("commit_rows", [1, 1_000])
 def test_a_rollback_and_replay_come_to_the_same_state(tmp_path, committed, commit_rows):
-    """A full disk causes a rollback, which also undoes the creation and dropping of stores since the last commit."""
+    """A full disk causes a SQLite rollback, which also undoes the uncommitted creation or dropping of stores."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:committed])
     made.commit()
@@ -237,7 +237,10 @@ def test_commits_are_due_by_rows_or_bytes(tmp_path):
 
 
 def large(part, number):
-    """Returns a command for an event or snapshot in which the given part is large."""
+    """Returns a command that stores an event or a snapshot.
+
+    `part` selects what is large, such as "tags" or "snapshot".
+    """
     if part == "snapshot":
         return SaveSnapshot("a", "s", number, b"1" * 9_000)
     fields = {"data": b"1", part: ["t" * 9_000] if part == "tags" else b"1" * 9_000}
@@ -246,7 +249,7 @@ def large(part, number):
 
 @pytest.mark.parametrize("part", ["data", "metadata", "tags", "snapshot"])
 def test_any_large_part_of_a_command_makes_a_commit_due(tmp_path, part):
-    """Uncommitted data is held in memory. If metadata were not counted, a few hundred events could exhaust it."""
+    """Data stays in memory until the SQLite commit, so large metadata must count towards the limit too."""
     settings = Settings(commit_rows=1_000, commit_bytes=10_000, cache_bytes=1 << 20, wal_limit_bytes=1 << 24)
     made = engine(tmp_path / "db", settings)
     made.replay([record(1, CreateStore("a"))])
@@ -295,7 +298,7 @@ def test_what_counts_as_a_full_disk(error, full):
 
 
 def test_a_dropped_store_keeps_its_file_until_the_drop_is_durable(tmp_path):
-    """A power cut before the drop is durable brings the store back, and the journal may no longer have its events."""
+    """A power cut could undo the drop. The store would then need its file, as the journal may lack its events."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:3])
     assert made.make_durable().durable_index == 3
@@ -396,7 +399,7 @@ def schemas(made):
 def test_files_belong_to_the_level_in_force_and_are_refused_by_releases_that_do_not_know_it(
     tmp_path, committed
 ):
-    """Wherever the power is cut, the remaining entries are applied at the next start."""
+    """Wherever the power is cut, the next start applies the log entries not yet committed to SQLite."""
     made = engine(tmp_path / "db")
     made.replay(LEVELS[:committed])
     assert schemas(made) == SCHEMAS[2 if committed >= 4 else 1]
@@ -429,7 +432,7 @@ def test_a_store_that_was_not_marked_before_a_power_cut_is_marked_at_the_start(t
 
 
 def test_a_raised_file_level_survives_a_power_cut_despite_an_open_reader(tmp_path):
-    """A backup reads the catalogue for a long time, and SQLite's checkpoint may sync nothing meanwhile."""
+    """The new level must be durable even while a long read, such as a backup, blocks SQLite's checkpoint."""
     live = tmp_path / "live"
     live.mkdir()
     disk = PowerCutDisk(live)

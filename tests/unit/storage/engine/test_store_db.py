@@ -1,4 +1,4 @@
-"""A store's database: rows, tags, counts, chains and digests are written and rolled back together."""
+"""Tests that a store's database writes and rolls back events together with their tags, counts and hashes."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_batched_appends_of_several_entries_keep_their_own_clock_readings(store)
     store.apply(changes, StoreState(4, 1_000))
     store.commit(3, 1)
     readings = store.connection.execute("SELECT reading_us FROM event ORDER BY position").fetchall()
-    assert readings == [(900,), (900,), (None,), (77,)]  # None means that the reading equals the event time.
+    assert readings == [(900,), (900,), (None,), (77,)]  # None is stored if it equals `epoch_us`.
     assert problems(store) == []
 
 
@@ -231,7 +231,7 @@ def test_a_deleted_stream_keeps_its_ids_and_the_end_of_its_hash_chain(store, mon
 @pytest.mark.parametrize("removed", [True, False], ids=["removed", "still there"])
 @pytest.mark.parametrize("level", [1, 2], ids="deleted at level {}".format)
 def test_the_id_of_a_deleted_event_can_be_reused(store, removed, level, monkeypatch):
-    """This holds whether or not the old row was reclaimed. Rows deleted at feature level 1 are never reclaimed."""
+    """Reuse works whether or not the deleted event's row was removed. At feature level 1, such rows always remain."""
     monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 1)
     head = Head(4, 5, deletion=Deletion(1_000, 5, 0) if level > 1 else None)
     state = StoreState(5, 1_000, 5)
@@ -281,7 +281,7 @@ def test_a_permanently_deleted_stream_leaves_no_ids(store):
 
 
 def test_a_small_stream_is_removed_with_its_delete(store):
-    """Separate commits only for reclaiming rows would wear out the flash memory."""
+    """Removing the rows in a later, separate SQLite commit would cause extra flash wear."""
     store.apply([appended("s", 0, 1, 5), deleted("s", 4, 5)], StoreState(5, 1_000, 5))
     assert not store.reclaiming
     assert store.connection.execute("SELECT count(*) FROM event").fetchone() == (0,)

@@ -114,7 +114,7 @@ def test_the_current_segment_is_never_dropped(tmp_path):
 
 
 def test_segments_are_dropped_one_durable_step_after_the_other(tmp_path):
-    """A power cut could reorder two unlinks and leave a gap, and a journal with a gap is refused."""
+    """Without a sync after each unlink, a power cut could leave the journal with a missing segment."""
     files = FailingFiles()
     journal = journal_in(tmp_path / "j", files)
     fill(journal, 200)
@@ -310,7 +310,10 @@ def calls_of_a_rotation(tmp_path, *, spare: bool) -> list[str]:
 @pytest.mark.parametrize("spare", [False, True])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_every_file_call_of_a_rotation_may_fail(tmp_path, spare, code):
-    """A failure is a clean DiskFull or an OSError that stops the node. Durable entries survive both."""
+    """Each failure raises either DiskFull, which is recoverable, or an OSError, which stops the node.
+
+    Durable entries survive in both cases.
+    """
     calls = calls_of_a_rotation(tmp_path, spare=spare)
     assert {"write", "sync_data", "replace", "sync_dir"} <= set(calls)
     for number, name in enumerate(calls, start=1):

@@ -1,4 +1,4 @@
-"""After a Raft snapshot, the journal is reset or keeps the later entries. Each entry's term stays known."""
+"""Tests that installing a Raft snapshot either resets the journal or keeps the entries after the snapshot."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_terms_are_known_for_all_entries_and_for_the_entry_before_them(tmp_path)
 @given(st.lists(st.tuples(st.integers(1, 12), st.integers(0, 2)), max_size=20))
 @settings(max_examples=60)
 def test_the_terms_are_those_of_the_entries_read(tmp_path_factory, changes):
-    """The terms stay correct after appends, replaced tails and a restart."""
+    """`term_at` agrees with the stored entries after appends, after entries are overwritten, and after a restart."""
     directory = tmp_path_factory.mktemp("journal") / "j"
     journal = journal_in(directory)
     term = 1
@@ -110,7 +110,7 @@ def test_a_reset_is_idempotent(tmp_path):
 
 
 def test_every_file_call_of_a_reset_may_fail_and_the_next_start_recovers(tmp_path):
-    """After any failure, the next start finds the vote and either the old log or the reset log."""
+    """After any failure, the reopened journal has the Raft vote, and is either unchanged or fully reset."""
     wanted = {((1, 5), 5): 0, ((10, 9), 3): 0}
     for at in range(1, 40):
         directory = tmp_path / f"j{at}"

@@ -195,7 +195,10 @@ def test_a_record_out_of_order_is_corruption():
 
 
 def test_a_payload_that_looks_like_a_record_proves_nothing():
-    """A client that can only append events cannot make a torn tail look corrupt, because it lacks the salt."""
+    """An event payload cannot pass as a journal record, because clients do not know the checksum salt.
+
+    Otherwise a forged record could make a torn write look like corruption.
+    """
     forged, _ = encode_record(Kind.NORMAL, 9, 1, b"forged", synced_to=2**40, chain=0, salt=0)
     data, starts = segment([BATCHES[0], [(Kind.NORMAL, 2, 1, forged * 3)]])
     assert forged.startswith(RECORD_MAGIC)

@@ -105,7 +105,7 @@ QUERIES = {
     "latest snapshot": lambda c, d: queries.snapshots(c, "s1", 4, True),
 }
 WALKS_ITS_INDEX_IN_ORDER = {"streams", "streams like"}
-"""These queries start at the first name and stop at their limit, so an index scan is the right plan."""
+"""Queries that are allowed to scan an index. They read it in order and stop at their row limit."""
 
 
 @pytest.mark.parametrize("direction", ["forward", "backward"])
@@ -117,18 +117,18 @@ def test_every_query_is_an_index_range(connection, name, direction):
     for step in explained.plans:
         assert "TEMP B-TREE" not in step or name in {"query", "types", "any tag"}, step
         if step.startswith("SCAN"):
-            # These scans cover only the requested positions or the time corrections.
+            # These scans are cheap: they read only a list of requested positions or of clock corrections, not a table.
             is_short = " VIRTUAL TABLE" in step or "CONSTANT ROW" in step
             assert is_short or (name in WALKS_ITS_INDEX_IN_ORDER and "USING INDEX" in step), step
 
 
-def test_the_events_of_a_union_are_fetched_by_position_without_sorting_rows(connection):
-    """At most one page of positions is sorted."""
+def test_the_positions_of_a_union_come_from_the_index_without_a_sort(connection):
+    """A query for several event types may sort only the one page of rows that it fetches by position."""
     explained = Explained(connection)
     queries.event_rows(explained, selection(types=("x", "y")), bounds())
-    assert [step for step in explained.plans if "TEMP B-TREE" in step] == [] or all(
-        "ORDER BY" in step for step in explained.plans if "TEMP B-TREE" in step
-    )
+    fetch = explained.plans.index("SEARCH e USING INTEGER PRIMARY KEY (rowid=?)")
+    assert sum("USING INDEX event_by_type" in step for step in explained.plans[:fetch]) == 2
+    assert [step for step in explained.plans[:fetch] if "TEMP B-TREE" in step] == []
 
 
 def expected_positions(chosen: EventFilter, at: Bounds) -> list[int]:

@@ -24,7 +24,7 @@ from tests.support.fixtures.nodes import commit, opened, small
 
 EVENTS = 12_000
 SLOW = 1_000
-"""The first events are 1,000 microseconds apart; the others are a burst, one microsecond apart."""
+"""The number of initial events that are 1 ms apart. The remaining events are a burst, 1 microsecond apart."""
 VIEW = ScanView(Scope(), EVENTS, {}, [])
 ALL = SeriesQuery("reading", None, Fields(("n",)), None, None, 50)
 
@@ -35,7 +35,10 @@ def time_of(position: int) -> int:
 
 @pytest.fixture(scope="module", params=SCHEMAS, ids="level {}".format)
 def file(request: pytest.FixtureRequest) -> Iterator[apsw.Connection]:
-    """Events rotate through three streams. Every hundredth event is a summary, and `n` is the position."""
+    """A database whose events cycle through three streams.
+
+    Every hundredth event has the type `summary`. The field `n` of each event is its position.
+    """
     with closing(apsw.Connection(":memory:")) as connection:
         migrate(connection, STORE_MIGRATIONS, "main", SCHEMAS[request.param].store)
         streams = [(name, EVENTS // 3 - 1) for name in ("a", "b", "$c")]

@@ -1,4 +1,4 @@
-"""Removing the beginning of a stream: the state of the database afterwards, in copies, and after a replay."""
+"""Tests for removing a stream's oldest events, including the effect on database copies and on journal replay."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def filled_node(path: Path) -> StorageNode:
 
 
 def cut(node: StorageNode, before_version: int, stream_id: str = "long") -> CutStream:
-    """The command that a leader would propose."""
+    """Build the `CutStream` command that a leader would propose to remove the events before `before_version`."""
     connection = node.engine.stores["main"].connection
     found = removable(connection, stream_id, 0, before_version - 1)
     return CutStream("main", stream_id, before_version, found.removed)

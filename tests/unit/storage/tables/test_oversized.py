@@ -45,7 +45,7 @@ def test_configured_limits_are_capped_at_what_a_row_can_hold() -> None:
 
 
 def test_the_largest_row_fits_whatever_else_is_configured() -> None:
-    """Tags are stored as JSON, in which a character may take six bytes."""
+    """With every limit at its maximum, a row fits in SQLite, even if each tag character is a 6-byte JSON escape."""
     tags = 10_000 * (4096 * 6 + 3)
     names = 3 * 4096 + 3 * 255
     assert MOST_BYTES + tags + names < apsw.Connection(":memory:").limit(apsw.SQLITE_LIMIT_LENGTH)

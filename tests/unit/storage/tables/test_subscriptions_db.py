@@ -1,4 +1,7 @@
-"""Subscriptions in a store's database: their state is written once per commit, and parked events at once."""
+"""Tests for how a store's database saves subscriptions.
+
+A subscription's state is written once per SQLite commit. Parked events are written immediately.
+"""
 
 from __future__ import annotations
 
@@ -174,8 +177,8 @@ def test_a_deleted_stream_leaves_nothing_parked_in_any_subscription(store, hard)
     )
     store.apply([StreamDeleted("s", Head(9, 10, tombstoned=hard))], STATE)
     assert (counted(store), positions(store)) == ({"a": 1}, [12])
-    # A park may be applied after a delete. Only position 13 is a readable event of the named stream, so only it is
-    # parked.
+    # A request to park events may be applied after their stream was deleted. Of these four positions, only 13 is still
+    # a readable event of the stream given, so only 13 is parked.
     store.apply([changed("b", park=[parked(5), parked(13, "t"), parked(14), parked(99)])], STATE)
     assert (counted(store), positions(store, "b")) == ({"a": 1, "b": 1}, [13])
     store.commit(1, 1)
@@ -292,7 +295,7 @@ changes = st.one_of(
 
 @given(st.lists(changes, max_size=25))
 def test_the_tables_match_a_model_of_plain_dicts(history):
-    """Commits, rollbacks and flushes come in any order. A delete of stream `t` hides only its first five events."""
+    """After any sequence of changes, commits, rollbacks and flushes, the tables match the model."""
     with tempfile.TemporaryDirectory() as directory:
         store = store_at(Path(directory) / "main-1.db")
         store.apply([appended("s", 1, 10), appended("t", 11, 10)], STATE)

@@ -1,4 +1,4 @@
-"""Queries by time: which events they find, and how little of the store they scan."""
+"""Tests that queries by time find the right events, and scan only a small part of the store."""
 
 from __future__ import annotations
 

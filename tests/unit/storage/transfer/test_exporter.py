@@ -1,4 +1,4 @@
-"""The exporter of a node's databases: when it aborts, what an anonymous export omits, and its cursor."""
+"""Tests for exporting a node's databases: aborted exports, what an anonymous export omits, and the resume cursor."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def source(tmp_path):
 
 
 def test_a_level_that_is_confirmed_meanwhile_ends_the_transfer(source):
-    """A new feature level changes the tables, so they would no longer match the manifest that was sent."""
+    """A new feature level changes the schema, so the tables would no longer match the manifest already sent."""
     exporter = Exporter(source.engine)
     exporter.begin(None)
     assert list(exporter.events())

@@ -163,7 +163,7 @@ def test_a_store_dropped_during_a_transfer_does_not_take_a_similarly_named_one_a
 
 
 def test_the_writer_continues_while_the_rest_is_read(source, make_target):
-    """Nothing that is committed after `hold` is in the copy, in any store."""
+    """A Raft snapshot contains nothing that was written after `Exporter.hold` was called."""
     exporter = Exporter(source.engine)
     target = make_target()
     importer = target.importer()
@@ -256,7 +256,8 @@ def test_another_sender_resumes_only_if_it_has_the_same_events(source, make_targ
         other.apply(append("main", f"o{n}", 7))
     other.engine.commit()
     exporter = Exporter(other.engine)
-    # The first two stores restart from position 0. The new sender has no events in the third store.
+    # The other sender has different events in the first two stores, so these restart from position 0. It has no events
+    # in the third store.
     assert [store.after for store in exporter.begin(cursor).stores] == [0, 0, 12]
     exporter.close()
     exporter = Exporter(source.engine)
@@ -290,7 +291,7 @@ def shared(source, target, *, term=1):
 
 
 def test_entries_that_follow_the_snapshot_stay(source, make_target):
-    """Paper, figure 13, rule 6: the journal has the snapshot's last entry with the same term."""
+    """If the journal has the snapshot's last entry, later entries are kept (Raft paper, figure 13, rule 6)."""
     target = make_target()
     shared(source, target)
     target.add(proposal(99, append("main", "kept")), term=2)
@@ -349,7 +350,7 @@ def test_insufficient_space_is_reported_at_the_first_chunk(source, make_target):
 
 
 def test_a_full_disk_is_reported_even_if_sqlite_has_already_rolled_back(source, make_target, monkeypatch):
-    """The second rollback then raises its own error, whose context is the full disk."""
+    """Apsw's own rollback then fails too, so the disk-full error appears only as that error's `__context__`."""
     importer = make_target().importer()
 
     def full(*_):
@@ -386,7 +387,7 @@ def test_a_wrong_cursor_is_refused(source):
 
 
 def test_a_changed_event_is_found_and_the_copy_removed(source, make_target):
-    """The leader's file is damaged. The hash chain reveals the damage, and the receiver keeps its data."""
+    """The receiver detects a damaged event from the hash chain, discards the snapshot, and keeps its own data."""
     target = make_target()
     target.apply(CreateStore("mine"))
     before = target.rows()
@@ -429,7 +430,7 @@ def test_no_file_of_the_generation_in_use_is_touched_before_the_end(source, make
 
 
 async def test_a_running_node_sends_a_snapshot_and_continues_to_serve(tmp_path, make_target):
-    """With real threads, the export blocks neither the loop nor the writer, and has every acknowledged event."""
+    """Exporting a Raft snapshot does not block appends, and includes all events up to the snapshot point."""
     async with opened(small(tmp_path / "node")) as node:
         main = node.store("main")
         await main.streams.append("s", NO_STREAM, events(50))

@@ -1,4 +1,4 @@
-"""A consumer: how it fetches events, when it sends acks, how it reports errors, and how it exits."""
+"""Tests for a consumer: fetching events, sending acks, and handling errors and shutdown."""
 
 from __future__ import annotations
 
@@ -134,13 +134,14 @@ def pace(**options: int) -> BatchSizer:
 @pytest.mark.parametrize(
     ("got", "took_ms", "count"),
     [
-        (32, 100, 64),  # at most a tenth of the ack timeout
+        (32, 100, 64),  # handling took at most a tenth of the ack timeout, so the batch doubles
         (32, 101, 32),
         (32, 250, 32),
         (32, 251, 16),  # more than a quarter of the ack timeout
-        (31, 0, 32),  # no more events were available
+        (31, 0, 32),  # the batch was not full, so its size stays the same
         (1, 7, 32),
-        (1, 8, 16),  # a full batch at this rate would take more than a quarter of the ack timeout
+        # A full batch at this rate would take over a quarter of the ack timeout, so the batch size is halved.
+        (1, 8, 16),
         (0, 9_999, 32),
     ],
 )
@@ -149,7 +150,7 @@ def test_the_batch_grows_for_a_fast_consumer_and_shrinks_for_a_slow_one(got, too
     measured.fetched(got, 5_000)
     measured.consumed(5_000 + took_ms)
     assert measured.count == count
-    measured.consumed(99_000)  # nothing was fetched in between
+    measured.consumed(99_000)  # no effect without a fetch since the last call
     assert measured.count == count
 
 

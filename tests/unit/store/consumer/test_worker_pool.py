@@ -18,7 +18,7 @@ SECOND = next(f"s{n}" for n in range(100) if partition_hash(f"s{n}".encode(), 2)
 
 
 class RecordingHandler:
-    """A handler that records versions. It raises for those in `failing` and blocks on those in `gates`."""
+    """A handler that records event versions. It raises for versions in `failing`, and blocks for those in `gates`."""
 
     def __init__(self, failing=(), error: BaseException | None = None) -> None:
         self.versions: list[int] = []
@@ -135,7 +135,7 @@ async def test_an_ordered_subscription_skips_the_rest_of_a_stream_after_a_failur
     "error", [LeaseExpired("gone", leases=["l2"]), NotFound("an old board"), TooBusy("later")]
 )
 async def test_an_event_whose_lease_cannot_be_extended_is_not_handled(error):
-    """The handler blocks the event loop, so no lease is extended and other consumers may get the events."""
+    """A slow handler lets the next event's lease expire, so another consumer may already have that event."""
     subscriptions, handler = ScriptedSubscriptions(batch(1, 2), ack_timeout_ms=1_000), RecordingHandler()
     subscriptions.ack_responses = [LeaseExpired("gone", leases=["l1"])]
     subscriptions.extend_responses = [error]
@@ -158,7 +158,7 @@ async def test_all_leases_of_the_pool_are_extended_while_handlers_run():
     handler.gates = {1: asyncio.Event(), 4: asyncio.Event()}
     subscriptions.extend_responses = [None, LeaseExpired("gone", leases=["l2"])]
     async with running(subscriptions, handler):
-        while len(subscriptions.asked("extend")) < 3:  # noqa: ASYNC110 - the script has no event for it
+        while len(subscriptions.asked("extend")) < 3:  # noqa: ASYNC110 - the fake has no asyncio.Event to await
             await asyncio.sleep(0)
         assert subscriptions.asked("extend")[:3] == [["l1", "l2", "l4"], ["l1", "l2", "l4"], ["l1", "l4"]]
         handler.gates[1].set()
@@ -225,7 +225,7 @@ async def test_a_deleted_subscription_ends_the_run():
 
 
 async def test_cancelling_the_run_leaves_no_unretrieved_exception(caplog):
-    """Otherwise a program would print a traceback after Ctrl-C."""
+    """An unretrieved task exception would make a program print a traceback after Ctrl-C."""
     subscriptions, handler = ScriptedSubscriptions(batch(1)), RecordingHandler()
     handler.gates = {1: asyncio.Event()}
     async with running(subscriptions, handler):

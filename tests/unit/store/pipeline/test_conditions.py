@@ -1,4 +1,4 @@
-"""Append conditions are evaluated before the proposal, block no other command, and replay with the same result."""
+"""Tests that an append condition is checked without blocking other commands, and gives the same result on replay."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CONDITION = Condition(QUERY)
 
 @pytest.fixture
 async def node():
-    """A node whose database holds ten positions."""
+    """A node whose database holds events up to position 10."""
     node = SequencerHarness()
     node.memory.state.position = node.memory.base = 10
     return node
@@ -48,7 +48,7 @@ async def appended(node, stream_id="s", count=1):
 
 
 def commit(node):
-    """Simulates a database commit of all decided entries."""
+    """Simulates committing all applied entries to SQLite."""
     node.sequencer.decider.flush()
     node.sequencer.committed(node.index, {"main": node.memory.state.position})
 
@@ -96,7 +96,7 @@ async def test_a_condition_beyond_the_head_is_refused_before_it_is_proposed(node
 
 
 async def test_a_condition_after_a_committed_but_undecided_position_waits_for_that_position(node):
-    """A follower may decide the entry and respond to its client before the leader has synced the entry."""
+    """A client can learn a position from a follower before the leader has synced and applied that entry."""
     node.read_at = 1
     first, condition = node.append("s"), node.append(condition=Condition(QUERY, 11), lane=1)
     await node.turn()
@@ -270,7 +270,7 @@ async def test_a_storage_failure_cancels_searches(node):
 
 
 async def test_a_search_is_repeated_if_its_store_was_recreated(node):
-    """The node loses leadership with an append queued, and the store is recreated in the meantime."""
+    """An append's condition must be checked again if the store is recreated while the append is queued."""
     node.found = [None, None]
     accepted = node.append(condition=CONDITION)
     node.serves, node.leader, node.role = False, None, "follower"
@@ -288,7 +288,7 @@ async def test_a_search_is_repeated_if_its_store_was_recreated(node):
 
 
 async def test_a_condition_is_searched_in_a_store_created_after_the_append_was_queued(node):
-    """A follower may apply the entry that creates a store before its leader does."""
+    """A follower can apply the entry that creates a store, and forward an append, before the leader applies it."""
     memory = node.sequencer.decider.stores.pop("main")
     pending = Pending(Append("main", [], CONDITION), 10, 10_000, asyncio.get_running_loop().create_future())
     node.serves = False

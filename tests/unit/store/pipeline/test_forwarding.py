@@ -183,7 +183,7 @@ async def test_commands_refused_by_a_closing_leader_keep_their_order(pair):
 
 
 async def test_a_condition_is_forwarded_unchanged(pair):
-    """The leader does the search, because the follower's store may have been recreated by then."""
+    """Only the leader checks the condition, because the store may be recreated before the command arrives."""
     pair.follower.memory.state.position = pair.follower.memory.base = 10
     condition = Condition(Query((QueryItem(types=("e",)),)), after=3)
     pair.follower.append(condition=condition)
@@ -232,7 +232,7 @@ async def test_a_leader_ignores_commands_forwarded_in_another_term(pair):
 
 
 async def test_a_command_is_resent_to_the_new_leader_after_an_entry_of_a_later_term(pair):
-    """A proposal of an earlier term can be applied only before that entry, never after it."""
+    """Once an entry of the new term is applied, the old proposal can no longer commit, so resending is safe."""
     future = pair.follower.append()
     await pair.follower.turn()
     pair.wire.clear()
@@ -285,7 +285,7 @@ async def test_the_outcome_is_not_applied_without_a_leader(pair):
 
 @pytest.mark.parametrize("outcome", ["late", "failed"])
 async def test_the_outcome_is_unknown_if_the_follower_cannot_decide_the_entry(pair, outcome):
-    """Once its entry arrives, a command leaves the table of forwarded commands. Its caller must still get an error."""
+    """The follower receives the entry with its forwarded command, but cannot apply it. The caller must get an error."""
     future = pair.follower.append(expected=NO_STREAM, timeout_ms=100)
     await pair.follower.turn()
     await pair.deliver()
@@ -375,7 +375,7 @@ async def test_a_deposed_leader_keeps_its_own_commands_for_the_next_leader(pair)
 
 
 async def test_a_deposed_leader_drops_commands_that_were_forwarded_to_it(pair):
-    """Otherwise both the follower and the deposed leader would resend them."""
+    """Otherwise both the follower and the deposed leader would send the commands to the new leader."""
     pair.follower.append()
     await pair.follower.turn()
     await pair.deliver()

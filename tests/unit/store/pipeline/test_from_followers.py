@@ -115,7 +115,7 @@ async def test_closing_does_not_wait_for_an_entry_whose_callers_have_timed_out()
 
 
 async def test_a_command_that_reached_the_log_gets_no_response_from_the_leader() -> None:
-    """The follower decides the entry itself, and so learns of every result and error."""
+    """The follower applies the entry itself, and so computes the command's result or error locally."""
     node, refused = SequencerHarness(), []
     node.sequencer.followers.refuse = lambda *message: refused.append(message)
     commands = [DeleteSubscription("main", "missing"), CreateStore("new")]

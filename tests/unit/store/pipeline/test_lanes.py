@@ -110,7 +110,10 @@ async def test_a_condition_waits_behind_a_delete_of_its_store_only(lanes):
 
 @pytest.mark.parametrize("store_command", [CreateStore("main"), DropStore("main")])
 async def test_commands_after_the_creation_or_drop_of_their_store_go_into_another_entry(lanes, store_command):
-    """The read set of an entry is fetched from the store as it was before the entry."""
+    """The data that a log entry needs is read before the entry is applied.
+
+    That data would be wrong for a command that follows the creation or drop of its store in the same entry.
+    """
     before, change = put(lanes), put(lanes, store_command)
     after, elsewhere = put(lanes), put(lanes, Append("other", []))
     other_lane = put(lanes, lane=1)

@@ -1,4 +1,4 @@
-"""A consistent read runs concurrently with its read index request, and is repeated if it may be stale."""
+"""Tests that a consistent read runs while its read index is being fetched, and is repeated if it may be stale."""
 
 from __future__ import annotations
 

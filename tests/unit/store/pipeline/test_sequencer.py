@@ -288,7 +288,10 @@ async def test_evicted_heads_are_fetched_again_correctly(node, monkeypatch):
 
 
 async def test_the_tail_stays_while_an_entry_is_undecided(node):
-    """Committed rows stay in memory, because the pending entry may have read SQLite before the commit."""
+    """Rows stay in memory after they are committed to SQLite, until the pending log entry is applied.
+
+    The data for that entry may have been read from SQLite before those rows were committed.
+    """
     node.append("a")
     await node.through()
     node.append("b")
@@ -332,7 +335,7 @@ async def test_commands_for_a_dropped_store_never_reach_the_recreated_store(node
 
 
 async def test_a_retry_after_a_full_disk_waits_for_entries_committed_by_another_leader(node):
-    """The node lost and regained leadership while it fetched the read set from a slow card."""
+    """The node loses and regains leadership while it is still reading the command's data from a slow SD card."""
     delete = node.sequencer.submit(DeleteStream("main", "s", ANY_VERSION, False), 10)
     await node.turn()
     node.sync(DiskFull("full"))

@@ -1,4 +1,4 @@
-"""The sequencer batches entries for the writer under load, and one bad command does not fail the others."""
+"""Tests that the sequencer batches entries for the writer thread, and that a bad command fails alone."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def node():
 
 
 async def decide_under_load(node, entries):
-    """Decides entries one after another, always with the next command already waiting."""
+    """Commits and applies log entries one after another, always with the next command already waiting."""
     node.append()
     await node.through()
     node.flushes.clear()
@@ -101,7 +101,7 @@ async def test_a_concurrent_configuration_entry_is_decided_in_log_order(node):
 
 
 async def test_cached_heads_that_an_entry_needs_stay_in_memory_until_it_is_decided(node, monkeypatch):
-    """A membership change that commits before the entry must not evict the heads that the entry needs."""
+    """A membership change commits before the entry. It must not evict the cached stream heads that the entry needs."""
     monkeypatch.setattr(memory, "HEADS_CACHED", 10)
     for number in range(12):
         node.append(f"s{number}")

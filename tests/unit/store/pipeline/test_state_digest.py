@@ -69,7 +69,7 @@ async def test_a_diverged_member_stops_before_it_applies_the_entry(node: Sequenc
 
 
 async def test_a_digest_for_another_index_is_ignored(node: SequencerHarness) -> None:
-    """A membership change takes the index that the digest was made for. The following entry carries a new digest."""
+    """A state digest is computed for the next log index, but a membership change then takes that index."""
     await digests(node, 4)
     node.append()
     await node.turn()

@@ -135,7 +135,8 @@ def test_matching_applies_filter_count_and_direction():
         2,
     ]
     assert positions(memory.matching(EventFilter(tags=("t",)), 1, 4, 9, backward=False)) == [1]
-    assert memory.first_match(Query((QueryItem(("x",)),)), 1) == 2  # conditions see system streams too
+    # Append conditions also match system streams.
+    assert memory.first_match(Query((QueryItem(("x",)),)), 1) == 2
     assert memory.first_match(Query((QueryItem(("x",)),)), 4) is None
 
 
@@ -143,7 +144,7 @@ def test_trimming_keeps_the_heads_of_uncommitted_streams(memory, monkeypatch):
     monkeypatch.setattr(module, "HEADS_CACHED", 1)
     memory.cache_head("cold", Head(9))
     memory.cache_head("a", Head(0))
-    assert memory.heads["a"] == Head(3)  # the cached head is newer than the fetched one
+    assert memory.heads["a"] == Head(3)  # the stale Head(0) did not replace the newer head
     memory.apply(7, StreamDeleted("deleted", Head(-1, 0, tombstoned=True)))
     memory.forget(4, 4)
     memory.trim()
@@ -185,8 +186,9 @@ def test_an_event_is_readable_until_a_delete_may_have_hidden_it(memory):
     memory.apply(7, StreamDeleted("a", Head(3, 4)))
     assert memory.deletes == 1
     assert not memory.is_readable("a", 3, 0)
-    assert memory.is_readable("b", 1, 0)  # another stream, whose head is known
-    assert not memory.is_readable("elsewhere", 3, 0)  # the head of this stream is unknown
+    # This stream's head is in memory, which shows that it was not deleted.
+    assert memory.is_readable("b", 1, 0)
+    assert not memory.is_readable("elsewhere", 3, 0)  # not in memory, so the delete may have affected it
     assert memory.is_readable("elsewhere", 3, 1)
 
 

@@ -1,4 +1,4 @@
-"""The tail's indexes return the same result as a full scan, and visit only candidate rows."""
+"""Tests that the indexes of in-memory events give the same results as a full scan, but visit fewer rows."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_the_selected_rows_match_the_filter_after_any_appends_and_commits(
     ],
 )
 def test_only_rows_found_in_an_index_are_examined(selection: EventFilter, examined: list[int]) -> None:
-    """The cost of a condition or a read must not grow with the number of uncommitted events."""
+    """The cost of a read or an append condition must not grow with the number of events not yet committed to SQLite."""
     tail = MemoryTail()
     for n in range(1, 1_001):
         kind = "common" if n % 500 else "rare"
@@ -112,7 +112,7 @@ def test_only_rows_found_in_an_index_are_examined(selection: EventFilter, examin
 
 
 def test_the_later_of_two_events_with_one_id_is_found_after_the_earlier_is_committed() -> None:
-    """A deleted event may have been stored again."""
+    """Two events can share an id if the first was deleted and then stored again."""
     tail = MemoryTail()
     first, second = ((*row(n, n)[:3], "again", *row(n, n)[4:]) for n in (1, 2))
     tail.extend([first])

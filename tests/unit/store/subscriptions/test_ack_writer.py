@@ -1,4 +1,4 @@
-"""Writing acks to the log: a waiting caller gets the outcome, and an error without a waiter is not logged."""
+"""Tests that a waiting caller gets the outcome of writing acks, and that no error is logged if nobody waits."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from tests.support.fixtures.subscription_changes import subscription
 
 
 class Receiver:
-    """The extensions that a node receives, with a fake clock and an ack timeout of 100 ms."""
+    """Tracks the lease extensions that a node receives. Uses a fake clock and an ack timeout of 100 ms."""
 
     def __init__(self) -> None:
         self.now_ms = 0

@@ -56,7 +56,7 @@ def _add_routes(kind: Kind, body: type, view: type, views: type) -> None:
 
     @ROUTES.add("GET", f"/{kind}s", "read", f"List {kind}s", Response(f"The {kind}s", views))
     async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
-        """Respond with each definition and its current state."""
+        """Respond with the definition and the current state of each connector."""
         connectors = await _connectors(call)
         return call.respond_with_data(views(await connectors.views(kind)))
 
@@ -70,7 +70,7 @@ def _add_routes(kind: Kind, body: type, view: type, views: type) -> None:
 
     @ROUTES.add("GET", one, "read", f"Get an {kind}", shown)
     async def show(call: Call, query: NoQuery) -> web.StreamResponse:
-        """Respond with the definition and its current state."""
+        """Respond with the connector's definition and its current state."""
         connectors = await _connectors(call)
         return call.respond_with_data(await connectors.get(kind, call.ids["name"]).view())
 

@@ -1,4 +1,4 @@
-"""Routes for operation: liveness, readiness, metrics, versions, the health of the board, and verification."""
+"""Routes for operators: liveness, readiness, metrics, versions, board health and data verification."""
 
 from __future__ import annotations
 

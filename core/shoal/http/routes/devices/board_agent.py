@@ -32,7 +32,7 @@ _READ_S: Final = 20
 
 
 async def forward_to_agent(call: Call, query: object) -> web.StreamResponse:
-    """Forward the request to the agent, and return the agent's response."""
+    """Forward the request to the board agent over its socket, and return the agent's response."""
     socket, method = call.context.config.agent_socket, call.route.method
     if socket is None:
         raise NotFound(

@@ -57,7 +57,7 @@ async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResp
 async def register(call: Call, query: NoQuery) -> web.StreamResponse:
     """Register a microcontroller, or change its streams and its target (which selects the release that it gets)."""
     name, wanted = _name(call, "device"), await call.decoded(DeviceRegistration)
-    # The schema has validated the target's name, but its regex lets a trailing line break through.
+    # The schema already checks the target's name, but its regex accepts a trailing newline.
     _check_name(wanted.target, "/target")
     fleet = await _current_fleet(call)
     await fleet.registry.register(name, wanted)
@@ -143,7 +143,7 @@ def _check_name(name: str, pointer: str) -> None:
 
 def _fleet(call: Call) -> Fleet:
     if call.context.fleet is None:
-        raise NotFound("this server has no microcontrollers: only shoald serves them")
+        raise NotFound("this server does not support microcontrollers: only shoald does")
     return call.context.fleet
 
 

@@ -1,4 +1,4 @@
-"""The route for independent appends that share one request, which saves most of the work that HTTP costs for each."""
+"""The route that accepts many independent appends in one request, to reduce the HTTP overhead per append."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from shoal.store.local import LocalStore
 from shoal.types import ANY_VERSION, JSON, AppendedMany
 
 _ENVELOPE_DEPTH: Final = 5
-"""The number of JSON levels around a payload in the body."""
+"""The number of JSON objects and arrays that enclose an event's payload in the request body."""
 
 _log = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ class SentAppend(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SentAppends(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Appends that succeed or fail independently. Those to the same stream are decided in the given order."""
+    """Appends that succeed or fail independently. Appends to the same stream run in the given order."""
 
     appends: Annotated[list[SentAppend], Meta(min_length=1)]
 
@@ -81,7 +81,8 @@ async def append_each(call: Call, query: NoQuery) -> web.StreamResponse:
         while started:
             outcomes.append(await _finish(call, *started.popleft()))
     finally:
-        # If the handler is cancelled, the other appends are cancelled too. Each reports that once it is awaited.
+        # If the handler is cancelled, cancel the remaining appends too. Each is started as a task first, so that it
+        # sees the cancellation.
         for _, result in started:
             if not isinstance(result, ShoalError):
                 waiting = asyncio.ensure_future(result)
@@ -138,7 +139,7 @@ async def _finish(
 
 
 def _failed(call: Call, sent: SentAppend, error: ShoalError) -> AppendOutcome:
-    """Count and log a failure like an error response, so that monitoring sees it, and return its outcome."""
+    """Return the outcome of one failed append. Count and log the failure as if it were an HTTP error response."""
     status = problems.status_of(error)
     call.context.requests[status] += 1
     if status == 500:

@@ -98,7 +98,10 @@ class CausationChain(_Outcome, frozen=True):
 
 
 class CausationGraph(_Outcome, frozen=True):
-    """Events, the edges from causes to effects, and the id of the root. The other fields are those of a chain."""
+    """A causation graph: events, edges from each cause to its effects, and the id of the root event.
+
+    The other fields mean the same as in a causation chain.
+    """
 
     nodes: list[EventInTrace]
     edges: list[Edge]
@@ -111,7 +114,7 @@ ROUTES: Final = RouteTable(problems=_PROBLEMS)
 
 
 def _causation(call: Call, stream_id: str | None = None) -> LocalCausation:
-    """Return the store's causation as the token may see it. Raises Forbidden and InvalidRequest."""
+    """Return the causation API, limited to the token's streams. Raises Forbidden and InvalidRequest."""
     call.check_stream(stream_id)
     return call.store.causation.within(call.access.patterns)
 

@@ -1,4 +1,4 @@
-"""The route that receives the events of another store's output."""
+"""The route on which a store receives the events that another store's output connector sends."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ ROUTES: Final = RouteTable()
     problems=(BodyTooLarge,),
 )
 async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Store the events in the order of the list, and skip those whose id their stream already has.
+    """Store the events in list order, skipping any event whose id is already in its stream.
 
-    Outputs of other stores use this route. The body may be compressed with gzip. An event that cannot be stored is
-    named in the response, and does not stop the others.
+    The output connectors of other stores use this route. The body may be compressed with gzip. An event that cannot be
+    stored is named in the response, and does not stop the others.
     """
     context = call.context
     raw = await context.bodies.read_inflated(call.request)
@@ -54,7 +54,7 @@ async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 def _validate(raw: bytes, limits: Limits, access: Access) -> tuple[list[Copy], dict[int, str]]:
-    """Return the valid events, and the reason for each other event. Raises Forbidden, InvalidRequest."""
+    """Return the valid events, and an error message for each invalid one. Raises Forbidden, InvalidRequest."""
     events = bodies.decode(raw, JSON, Copies, bodies.deeper(limits, _DEPTH)).events
     check_event_count(len(events), limits, "/events")
     copies: list[Copy] = []

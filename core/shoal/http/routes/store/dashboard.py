@@ -41,13 +41,17 @@ ROUTES: Final = RouteTable()
 
 @ROUTES.add("GET", "/dashboard", "read", "Get the dashboard", _DASHBOARD)
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
-    """Respond with the charts. A limited token gets only those whose stream or whole pattern it may read."""
+    """Respond with the charts that the token may see.
+
+    A token that is limited to some streams sees a chart only if it may read the chart's stream or its whole stream
+    pattern.
+    """
     charts = [each for each in await load_charts(call.store) if _may_see(call.access, each.query)]
     return call.respond_with_data(Dashboard(charts, revision_of(charts)))
 
 
 def _may_see(access: Access, query: ChartQuery) -> bool:
-    # A wider pattern is hidden, because its title and field may describe other streams.
+    # Hide a chart whose pattern is wider than the token's access, because its title and field may reveal other streams.
     return access.covers(query.stream_pattern or "*") if query.stream is None else access.allows(query.stream)
 
 

@@ -30,9 +30,9 @@ _MEDIA: Final = {
 
 
 class ExportQuery(ReadQuery, frozen=True, kw_only=True):
-    """Returns the file that `shoal export` writes. A file without its end line is incomplete.
+    """Returns the same file as `shoal export`. The file is complete only if it has its closing line.
 
-    Without `format`, the header `Accept` chooses the compression.
+    Without `format`, the `Accept` header chooses the compression.
     """
 
     format: Literal["jsonl", "jsonl.zst", "jsonl.lz4"] | None = None

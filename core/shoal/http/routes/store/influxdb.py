@@ -47,7 +47,7 @@ METHODS: Final = {
 """The paths, and the methods that each supports."""
 
 _VERSION: Final = "1.8.0+shoal"
-"""Clients expect a version of InfluxDB. Version 1.8 is the one that has both write routes."""
+"""The InfluxDB version reported to clients. Version 1.8 supports the write routes of both InfluxDB 1 and 2."""
 _HEADERS: Final = {"X-Influxdb-Version": _VERSION, "X-Influxdb-Build": "shoal"}
 _CODES: Final = {
     400: "invalid",
@@ -57,7 +57,7 @@ _CODES: Final = {
     413: "request too large",
     415: "unsupported media type",
 }
-"""InfluxDB 2's codes for the statuses that blame the request. All other errors become 503, so that clients retry."""
+"""Maps the HTTP statuses of client errors to InfluxDB 2's codes. Other errors become 503, so that clients retry."""
 _INLINE_BYTES: Final = 16 * 1024
 """A larger body is parsed in a thread, because it would block the event loop for milliseconds."""
 _QUERY_BYTES: Final = 16 * 1024
@@ -155,7 +155,7 @@ class InfluxApi:
             _log.warning(message, *arguments)
 
     async def _append(self, store: LocalStore, streams: dict[str, Lines], points: Points) -> None:
-        """Store the events that are new. If the store refuses the append, repeat it without the events at fault."""
+        """Append the new events. If the store refuses some events, drop them and retry with the rest."""
         level = store.feature_level
         while writes := [
             Write(stream_id, ANY_VERSION, [event for _, event in lines.values()])

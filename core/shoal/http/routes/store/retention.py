@@ -36,7 +36,10 @@ class SentPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PolicyList(msgspec.Struct, frozen=True):
-    """All retention policies, sorted by name. `archives` maps the name of a policy to its archive, if any."""
+    """All retention policies, sorted by name.
+
+    For each policy that archives events, `archives` maps the policy's name to the archive's name.
+    """
 
     policies: list[RetentionPolicy]
     archives: dict[str, str]
@@ -55,7 +58,7 @@ ROUTES: Final = RouteTable(all_streams=True)
     "Create or replace a retention policy",
     _PLAN,
     Body(SentPolicy),
-    by_leader=True,  # age limits apply only while the leader's clock is reliable
+    by_leader=True,  # only the leader knows if its clock is reliable enough to apply age limits
 )
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create or replace a retention policy.

@@ -38,7 +38,7 @@ from shoal.types import MAX_VERSION, Direction, Limits, timestamp
 
 MAX_POINTS: Final = 500
 RESPONSE_POINTS: Final = 50_000
-"""The most intervals in one response, for all of its streams together."""
+"""The maximum number of time series points in one response, summed over all streams."""
 SEARCHED_STREAMS: Final = 1_000
 """The most streams that one request examines."""
 MAX_LATEST: Final = 200
@@ -108,10 +108,13 @@ class PreviousValue(msgspec.Struct, frozen=True):
 
 
 class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
-    """The intervals that have values. If `sampled` is true, only a sample of the events was read.
+    """A time series, with a point for each interval that has values.
 
-    With `stream_pattern`, `series` replaces `points`. It has an item with `stream_id` and `points` for each stream that
-    has values, and all items have the same intervals. `next` is then the `after` of the next page, or null.
+    If `sampled` is true, only a sample of the events was read.
+
+    With `stream_pattern`, `series` replaces `points`. `series` has an item with `stream_id` and `points` for each
+    stream that has values, and all items have the same intervals. To get the next page, pass `next` as `after`. On the
+    last page, `next` is null.
 
     Two more fields appear if no event in the range has a value in the requested field. `events_without_value` is the
     number of events in the range. `numeric_fields` suggests alternatives, taken from the last event.
@@ -131,7 +134,7 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
 class LatestRead(ReadQuery, frozen=True, kw_only=True):
     """Returns the streams that meet all given conditions, in the order of their ids, beginning after the id `after`.
 
-    `search` is a part of the id, in upper or lower case. `with_values` leaves out the streams that have no fields.
+    `search` matches any part of the stream id, ignoring case. `with_values` leaves out the streams that have no fields.
     """
 
     stream: Text | None = None
@@ -175,7 +178,7 @@ ROUTES: Final = RouteTable()
     Response("One series, or one for each stream", SeriesPoints, (*PLAIN, CSV), ("Link",)),
 )
 async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
-    """Respond with a field over time."""
+    """Respond with a time series of one field's values."""
     checked = _checked(query, call.context.limits)
     call.check_stream(query.stream)
     scope = Scope(call.access.patterns, call.access.names_system(query.stream or query.stream_pattern))
@@ -188,7 +191,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     if not in_csv:
         return call.respond_with_data(page, headers=headers)
     if page.next and query.limit is None:
-        # A file cannot say that it is incomplete.
+        # Refuse, because the reader of a CSV file could not tell that some streams are missing.
         raise InvalidRequest(
             "the pattern matches too many streams for one file: narrow it, ask for fewer `points`, "
             "or set `limit` and follow the header `Link`",
@@ -236,7 +239,8 @@ async def _series_of_streams(
     following = names[SEARCHED_STREAMS - 1] if len(names) > SEARCHED_STREAMS else None
     queries = [query._replace(stream_id=name) for name in names[:SEARCHED_STREAMS]]
     limit = min(requested.limit or SEARCHED_STREAMS, RESPONSE_POINTS // query.points)
-    # The range must also cover the first stream of the next page, or that page would not be noticed.
+    # Include one extra stream in the time range. Otherwise that stream might have no points, and the next page would go
+    # undetected.
     span = await _shared_span(call, query, queries, scope, limit + 1)
     previous = requested.previous and query.since_us is not None
     found: list[SeriesPoints] = []
@@ -262,9 +266,10 @@ async def _series_of_streams(
 async def _shared_span(
     call: Call, query: SeriesQuery, queries: list[SeriesQuery], scope: Scope, limit: int
 ) -> Span | None:
-    """Return the requested range. A missing bound is taken from the first `limit` of `queries` that have values.
+    """Return the time range that several series share, which is the requested range if it has both bounds.
 
-    Returns None if a bound is missing and none has values.
+    Otherwise take the missing bound from the data of the first `limit` non-empty series in `queries`. Returns None if
+    all those series are empty.
     """
     times = [time for time in (query.since_us, query.until_us) if time is not None]
     for each in queries if len(times) < 2 else ():
@@ -290,7 +295,7 @@ def _next_link(call: Call, after: str) -> str:
 async def _csv(
     call: Call, found: list[SeriesPoints], stream_id: str | None, headers: dict[str, str]
 ) -> web.StreamResponse:
-    """Respond with a row for each stream and interval. `stream_id` is used for a series that has none."""
+    """Respond with one CSV row per stream and interval. `stream_id` is the default for unnamed series."""
     rows: dict[int, list[tuple[object, ...]]] = defaultdict(list)
     for one in found:
         name, sampled = escape_formulas(one.stream_id or stream_id or ""), str(one.sampled).lower()
@@ -310,7 +315,7 @@ async def _csv(
 
 
 def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
-    """Validate the query and convert it to the store's type. Raises InvalidRequest."""
+    """Validate the query parameters and convert them to a `SeriesQuery`. Raises InvalidRequest."""
     if query.type is None and query.stream is None and query.stream_pattern is None:
         raise InvalidRequest(
             "specify which events to read: add type=..., stream=... or stream_pattern=...", pointer="type"
@@ -324,7 +329,7 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
     elif query.after is not None or query.limit is not None:
         name = "limit" if query.after is None else "after"
         raise InvalidRequest(
-            f"`{name}` selects among the streams of a pattern: add stream_pattern=...", pointer=name
+            f"`{name}` pages through the streams of a pattern: add stream_pattern=...", pointer=name
         )
     if query.after is not None:
         check_text(query.after, limits.stream_id_bytes, "after")

@@ -285,7 +285,7 @@ async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     problems=_MISSING,
 )
 async def aggregate(call: Call, query: Folding) -> web.StreamResponse:
-    """The stream folded into one state."""
+    """Respond with the state that results from folding the stream's events."""
     result = await call.store.aggregate(
         call.stream_id,
         finalize=query.finalize,

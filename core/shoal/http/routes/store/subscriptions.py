@@ -269,7 +269,10 @@ async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
     by_leader=True,
 )
 async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Hold the request open while the consumer runs. If the connection closes early, treat the consumer as dead."""
+    """Hold the request open to show that a consumer is alive.
+
+    If the connection closes early, the consumer counts as dead.
+    """
     sent = await call.decoded(bodies.SentKeepAlive)
     bodies.check_consumer(sent.consumer, call.context.limits)
     attending = (await _own(call)).keep_alive(call.subscription, sent.consumer, sent.wait_ms)

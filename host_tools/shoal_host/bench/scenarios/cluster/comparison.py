@@ -56,7 +56,8 @@ async def appends(bench: Bench) -> list[Row]:
         for phase in range(bench.sizes.phases):
             for name, (servers, job, connections) in _LOADS.items():
                 if servers in ports:
-                    # A single connection goes to another node in each phase, so no product is lucky with its leader.
+                    # Rotate the nodes in each phase. Otherwise a single connection might always reach the leader for
+                    # one product, and a follower for another.
                     turned = ports[servers][phase:] + ports[servers][:phase]
                     done = await call(Load, job, turned, connections, seconds, f"{name}-{phase}")
                     found.setdefault(name, []).append(done)

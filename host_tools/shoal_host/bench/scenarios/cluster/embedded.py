@@ -40,7 +40,7 @@ _numbers = count(1 << 40)  # ping numbers, starting far above those that the tra
 
 
 class Shape(msgspec.Struct, frozen=True):
-    """An append workload: the member's role, the number of writers, the batch size and the targets to meet."""
+    """An append workload: where it runs (leader or follower), its size, and the throughput it must reach."""
 
     name: str
     side: Side
@@ -208,7 +208,7 @@ async def take_role(member: ClusterNode, places: list[Place], side: Side) -> Non
     wanted = own if side == "leader" else places[1].node_id
     async with asyncio.timeout(_TIMEOUT_S):
         while (leader := member.node.driver.core.leader) is None or (leader == own) != (side == "leader"):
-            # A transfer may be refused because the leader has changed. The next turn tries again.
+            # A transfer may be refused because the leader has changed. The loop then retries.
             if leader == own:
                 with suppress(ShoalError):
                     await member.members.transfer(wanted)

@@ -47,15 +47,16 @@ async def appends(bench: Bench) -> list[Row]:
 
 
 def rate_row(name: str, what: str, pairs: Pairs, against: str, share: float) -> Row:
-    """Build a row whose target is `share` of the baseline. Each phase is compared with its own baseline."""
+    """Build a result row that passes if the event rate is at least `share` of the baseline's rate."""
     return compared(name, f"JetStream, {what}", "events/s", pairs, against).ratio_at_least(share)
 
 
 @on_best_loop
 async def embedded_rates(directory: str, urls: list[str], port: int, seconds: float) -> list[Pairs]:
-    """Return the rates of single events and of batches, alternating with their baselines. Runs in a child process.
+    """Measure the append rates of single events and of batches, each paired with a baseline rate.
 
-    The baseline of single events has no readers, so the followers start only for the batches.
+    Runs in a child process. The followers start only for the batches, because the baseline for single events publishes
+    to NATS without any readers.
     """
     own, *others = await shoal_nodes.places(Path(directory, "jetstream"))
     lan = await shoal_nodes.places(Path(directory, "raft"))
@@ -81,7 +82,7 @@ async def _append_rate(seconds: float, store: LocalStore, writers: int, batch: i
 
 @asynccontextmanager
 async def _embedded_leader(place: Place, urls: list[str]) -> AsyncIterator[LocalStore]:
-    """Run the first node of a new log in this process, and yield its store."""
+    """Run the first node of a new JetStream cluster in this process, and yield its default store."""
     from shoal.jetstream.service import JetStreamNode  # needs the optional NATS client
 
     values = {"data_dir": str(place.data_dir), "mode": "jetstream", "nats.servers": urls}
@@ -93,7 +94,7 @@ async def _embedded_leader(place: Place, urls: list[str]) -> AsyncIterator[Local
 
 
 async def http(bench: Bench) -> list[Row]:
-    """Compare appends over HTTP with a Raft cluster. Then measure the CPU time for events that outputs send."""
+    """Compare HTTP append rates on JetStream and on Raft. Then measure the CPU cost of receiving an output's events."""
     seconds = bench.sizes.phase_s
 
     async def rate(places: list[Place], prefix: str) -> float:
@@ -113,7 +114,7 @@ async def http(bench: Bench) -> list[Row]:
 
 
 async def _cpu_row(cluster: LocalCluster, servers: NatsServers, seconds: float, batch: int) -> Row:
-    """Measure CPU time per event, which depends less on the machine's other work than a rate does."""
+    """Measure CPU time per event, which is less sensitive than throughput to other load on the machine."""
     nodes = [psutil.Process(node.child.process.pid) for node in cluster.nodes.values()]
     brokers = [psutil.Process(server.process.pid) for server in servers.servers if server.process]
     ports = shoal_nodes.ports_of(list(cluster.places))
@@ -143,7 +144,7 @@ async def killed(bench: Bench) -> list[Row]:
 
 
 async def new_node(bench: Bench) -> list[Row]:
-    """Restore the large store into a new log, and start three nodes on it, one after the other."""
+    """Measure how long a new node takes to become ready when JetStream already holds a large store."""
     large, pairs = await bench.large(), []
     async with AsyncExitStack() as stack:
         directory = stack.enter_context(bench.scratch("jetstream-new-node"))
@@ -163,7 +164,7 @@ async def new_node(bench: Bench) -> list[Row]:
 
 @on_best_loop
 async def download(directory: str, url: str) -> backup.Saved:
-    """Download the databases of the only copy into one file, and sync it. Runs in a child process."""
+    """Download the one database copy in NATS into a single file, and sync the file. Runs in a child process."""
     from nats import connect
 
     from shoal.jetstream.names import Names

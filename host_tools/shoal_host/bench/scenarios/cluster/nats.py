@@ -57,7 +57,7 @@ async def servers(bench: Bench) -> AsyncIterator[list[int]]:
 
 @asynccontextmanager
 async def publisher(port: int) -> AsyncIterator[Append]:
-    """Create the stream, and yield a function that publishes one event without a condition. Raises JobFailed."""
+    """Create the NATS stream, and yield a function that publishes one event to it. Raises JobFailed."""
     import nats
 
     await _make_stream(port)

@@ -54,7 +54,7 @@ async def kill_leaders(bench: Bench, trials: int, options: Options) -> tuple[lis
 
 
 def killed_row(took: list[float], errors: list[str]) -> Row:
-    """Build the result row, with targets for the median and the worst trial."""
+    """Build the result row of the killed-leader benchmark, with time limits for the median and the slowest trial."""
     what = f"leader killed: next acknowledged append, {len(took)} trials"
     row = measured("cluster-killed", what, "s", took, trials_s=took, errors=errors)
     return row.at_most(0.5).must(at_most("worst under 1.5 s", max(took), 1.5))
