@@ -156,6 +156,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         store: str,
         **rest: Any,
     ) -> Any:
+        store.encode()  # the command group explains a UnicodeError, which the client would report as a bad name
         source = click.get_current_context().get_parameter_source
         if (source("token_file"), source("token")) == (
             ParameterSource.COMMANDLINE,

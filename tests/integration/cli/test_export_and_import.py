@@ -282,7 +282,7 @@ async def test_an_archive_does_not_continue_events_that_were_deleted_before_it(
     await new.shoal("import", file)
     await old.store.streams.delete("s")
     await old.count_to("s", 2)
-    writer = Writer(Header("archive", {"stream_id": "s", "life_from": 2}), None)
+    writer = Writer(Header("archive", {"stream_id": "s", "recreated_from": 2}), None)
     await asyncio.to_thread(file.write_bytes, writer.encode(await old.store.streams.read("s")) + writer.end())
     assert "deleted and began again at version 2" in await new.shoal("import", file, code=3)
 

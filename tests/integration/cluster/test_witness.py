@@ -193,13 +193,12 @@ async def test_a_witness_that_is_far_behind_receives_no_databases(cluster: InPro
 
 
 def drop(member: Member) -> None:
-    """Truncates a node's journal up to the last applied entry."""
+    """Drops all entries from a node's journal."""
     node = member.node.node
     journal = node._journal
 
     def roll() -> None:
-        with journal._spare_lock:
-            journal._roll_to_next(1, use_reserve=True)
+        journal._roll(1, use_reserve=True)
         journal.drop_through(journal.last_index)
 
     node._threads.journal.submit(roll, node._retention._dropped)

@@ -82,7 +82,7 @@ async def test_a_slash_in_an_id_is_explained(server: HttpNode, method: str, path
     [
         (b"/v1/streams/s", b"Origin", 403),
         (b"/write", b"Origin", 403),
-        (b"/v1/streams/s", b"Shoal-History", 409),
+        (b"/v1/streams/s", b"Shoal-History", 400),
     ],
 )
 async def test_an_error_can_quote_a_header_that_is_not_utf_8(

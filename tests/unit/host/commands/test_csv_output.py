@@ -56,7 +56,7 @@ def test_each_field_of_any_event_is_a_column(shoal: Shell) -> None:
 def test_all_events_are_written_unless_a_count_is_given(
     shoal: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(csv_export, "TEXT_AT_ONCE", 100)
+    monkeypatch.setattr(csv_export, "CHUNK_CHARACTERS", 100)
     monkeypatch.setattr(csv_export, "MEMORY_BYTES", 100)
     shoal("append", "bed", "measured", "-", stdin="".join(f'{{"n": {n}}}\n' for n in range(2_500)))
     assert [row["n"] for row in table(shoal, "read", "bed")] == [str(n) for n in range(2_500)]

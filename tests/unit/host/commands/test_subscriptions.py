@@ -116,7 +116,7 @@ def test_events_lost_to_a_broken_pipe_are_redelivered(shoal: Shell, monkeypatch:
 
     with monkeypatch.context() as patch:
         patch.setattr(module, "_show", show)
-        patch.setattr("shoal_host.group._discard_stdout", lambda: None)
+        patch.setattr("shoal_host.group.discard_stdout", lambda: None)
         shoal("subscribe", "sub", "a")
     assert [e["position"] for e in shoal.events("subscribe", "sub", "--count", "2")] == [3, 4]
 

@@ -17,7 +17,7 @@ from tests.support.fixtures.cli import run
 def test_an_empty_stream_pattern_is_refused(tmp_path: Path) -> None:
     result = run("tokens", "create", "--role", "read", "--stream", "", "--data-dir", str(tmp_path))
     assert (result.exit_code, result.stdout) == (2, "")
-    assert not TokenFile(tmp_path).guards()
+    assert not TokenFile(tmp_path).requires_token()
 
 
 def test_a_token_that_the_cluster_cannot_store_is_not_created(tmp_path: Path) -> None:
