@@ -13,7 +13,7 @@ import pytest
 from blockbuster import BlockBuster, BlockBusterFunction, blockbuster_ctx
 from hypothesis import settings
 
-# These need other stores, an emulator or a browser, and have make targets of their own.
+# The tests in these folders need other event stores, an emulator or a browser. Each folder has its own make target.
 collect_ignore = ["bench", "firmware", "page"]
 
 OURS = ["shoal", "shoal_device"]
@@ -21,7 +21,8 @@ OURS = ["shoal", "shoal_device"]
 # Calls that the journal makes and that BlockBuster does not check by default.
 DISK_CALLS = ["fsync", "fdatasync", "pread", "pwrite", "ftruncate", "posix_fallocate"]
 
-# Collecting 8,000 tests creates almost no garbage, and garbage collection would cost each worker two seconds.
+# Disable the garbage collector while pytest collects the tests. It would free almost nothing, and cost each worker two
+# seconds.
 gc.disable()
 
 # A shell starts background jobs with SIGINT ignored, and every process that a test starts would inherit that.
@@ -31,7 +32,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # aiohttp, and many tests start such processes.
 os.environ["SSL_CERT_FILE"] = os.devnull
 
-# Test directories are kept in memory if there is enough free space. Power cuts are tested on simulated disks.
+# Keep test directories on a RAM disk if it has enough space. No test needs a real disk for durability, because power
+# cuts are simulated.
 MEMORY = Path("/dev/shm")
 if MEMORY.is_dir() and shutil.disk_usage(MEMORY).free > 4 * 2**30:
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(MEMORY))
@@ -78,12 +80,12 @@ def nothing_blocks_the_loop() -> Iterator[BlockBuster]:
             call = BlockBusterFunction(None, name, scanned_modules=OURS)
             call.can_block_in("shoal/testing/inline_worker.py", {"submit"})
             blockbuster.functions[name] = call.activate()
-        # The kernel serves this file from memory.
+        # `bytes_written` reads a file in /proc, which never waits for a disk.
         blockbuster.functions["io.TextIOWrapper.read"].can_block_in(
             "shoal/observe/metrics.py", {"bytes_written"}
         )
-        # `shoal.connect` is not a coroutine. It reads the CA file at once, so that it can refuse a file without
-        # certificates.
+        # Allow `shoal.connect` to read the CA file. It is a plain function, and reads the file immediately to report an
+        # invalid one early.
         blockbuster.functions["io.BufferedReader.read"].can_block_in(
             "shoal/client/http_request.py", {"tls_context_for"}
         )

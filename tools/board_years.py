@@ -38,7 +38,7 @@ HOUR_S: Final = 3_600
 AT_ONCE: Final = 900
 """The number of readings per append.
 
-Only a limited number of old rows is removed between two appends, so with much larger batches removal would fall behind.
+Retention deletes only a limited number of old rows between two appends. With much larger appends, it could not keep up.
 """
 STREAM: Final = Settings("n1").stream_id
 
@@ -56,7 +56,7 @@ class Plan:
 
 @dataclass(frozen=True)
 class Month:
-    """The measurements at the end of a month."""
+    """The simulated board's event counts and disk usage at the end of one month."""
 
     day: int
     readings: int
@@ -79,7 +79,7 @@ class Readings:
         self.count = 0
 
     def take(self, count: int) -> list[NewEvent]:
-        """Return the next readings, and advance the clock past them."""
+        """Return the next `count` readings, and advance the fake clock by the time that they span."""
         return [self._next() for _ in range(count)]
 
     def _next(self) -> NewEvent:
@@ -173,11 +173,11 @@ async def _one_by_one(store: Store, readings: Readings, summaries: Summaries, in
 
 
 async def _month(store: Store, readings: Readings, day: int, data_dir: Path, written_a_day: int) -> Month:
-    """Check the aggregates, and measure the files."""
+    """After a simulated month, check the aggregated readings, and report event counts and disk usage."""
     folded = await store.aggregate(STREAM)
     expected = readings.state()
     del folded.state[MARK]
-    # Besides the readings, the stream holds one event that marks its retention policy as set.
+    # Versions start at 0, but the stream has one extra marker event, so its version equals the number of readings.
     assert folded.version == readings.count, (folded.version, readings.count)
     assert folded.state == expected, (folded.state, expected)
     thin = await store.aggregate(minutes_stream(STREAM))

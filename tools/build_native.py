@@ -33,7 +33,7 @@ def build(sources: Path, target: Path, compiler: list[str], headers: Path) -> st
         return f"there is no C compiler {compiler[0]!r} (Debian: apt install gcc libc6-dev)"
     if not (headers / "Python.h").exists():
         return "Python's headers are missing (Debian: apt install python3-dev)"
-    # Renaming the finished file keeps other processes from loading half of it.
+    # Compile to a temporary name and rename afterwards, so that no other process loads a partly written file.
     unfinished = target.with_suffix(f".{os.getpid()}")
     units = [file for file in files if file.suffix == ".c"]
     command = [*compiler, f"-I{headers}", f'-DSOURCE_DIGEST="{digest}"', *units, *FLAGS, "-o", unfinished]

@@ -23,9 +23,9 @@ MODULES = {
     "causation.py": (api.Causation,),
 }
 WRAPPERS = {"tail": "Tail", "subscribe": "Consumer"}
-"""For each method whose result is asynchronous, the hand-written class that makes its result blocking."""
+"""Maps each method that returns an async iterator to the hand-written blocking wrapper for that iterator."""
 
-# Ruff removes the imports that a module does not use.
+# The header imports everything that a generated module may need. Ruff then removes the unused imports.
 HEADER = '''"""{title}, with blocking calls. `make sync` generates this file from `shoal.store.api`."""
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def method_source(method, target: str) -> str:
 
 
 def class_source(protocol: type) -> str:
-    """The blocking class for a protocol."""
+    """Generate the source code of the blocking wrapper class for an async `Protocol`."""
     target = protocol.__name__.lower()
     names = [name for name in vars(protocol) if not name.startswith("_")]
     methods = [method_source(getattr(protocol, name), target) for name in names]

@@ -159,7 +159,7 @@ SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("cli.md", "commands"): commands,
     **{("python.md", name): part for name, part in python_reference.PARTS.items()},
 }
-"""The generator of each part, by page and part name."""
+"""Maps (page, section name) to the function that generates that section of the manual."""
 
 
 def parts(page: str, name: str) -> tuple[str, str, str]:

@@ -180,4 +180,4 @@ PARTS: Final[dict[str, Callable[[], str]]] = {
         "ParkedEvent RetentionPolicy RetentionPlan Scavenged ScavengedStreams",
     ),
 }
-"""The generated parts of the page, by name."""
+"""The generated sections of the Python reference page: each name maps to a function that renders it."""

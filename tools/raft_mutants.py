@@ -1,7 +1,8 @@
-"""Mutation tests for the rules of consensus: each mutant must be killed by the test that its rule names.
+"""Mutation tests for Raft: each mutant breaks one rule, and the test listed for that rule must detect it.
 
 `make mutants` tries all mutants in tests/mutants/*.toml, each in a copy of the package, and prints the score. A mutant
-is killed if its test fails an assertion. It is not killed if it hangs, cannot run, or does not apply exactly once.
+is killed only if its test fails an assertion. It survives if the test hangs or cannot run, or if the code to mutate
+does not occur exactly once.
 """
 
 from __future__ import annotations
@@ -124,7 +125,7 @@ class Copy:
 
 
 def verdict(code: int, output: str) -> str:
-    """Interpret pytest's result for a mutant. An empty string means that the mutant was killed."""
+    """Return "" if pytest's result shows that the tests detected the mutant, or else describe the problem."""
     if code == 0:
         return "survives"
     errors = re.findall(r"^\S+:\d+: (\w+)", output, re.MULTILINE)
@@ -172,7 +173,7 @@ def table(outcomes: dict[Mutant, str]) -> Iterable[str]:
 
 
 def main() -> int:
-    """Run the mutants whose rule, name or test contains all the words on the command line."""
+    """Test the Raft mutants (injected bugs). Arguments select those whose description contains every given word."""
     wanted = sys.argv[1:]
     outcomes = try_all([m for m in read_mutants() if all(word in f"{m} {m.test}" for word in wanted)])
     sys.stdout.writelines(line + "\n" for line in table(outcomes))

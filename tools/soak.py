@@ -27,7 +27,10 @@ ROUND_LIMIT_S: Final = 900
 
 @dataclass(frozen=True)
 class LongSet:
-    """A set of tests that is worth repeating with new seeds. `tries` describes one run, for display."""
+    """A set of tests that is worth repeating with new seeds.
+
+    `tries` is a description for the report, which says what one run of the set tests.
+    """
 
     name: str
     share: int
@@ -35,7 +38,7 @@ class LongSet:
     tests: Sequence[str]
     environ: Mapping[str, str] = field(default_factory=dict)
     expected_s: int = 0
-    """The estimated duration of a round on two cores. A slow set is not started if less time than this is left."""
+    """The estimated time for one run of this test set on two cores. The set is skipped if less time remains."""
 
 
 SETS: Final = (
@@ -212,9 +215,9 @@ def take_turns(
     run: Callable[[LongSet, int], bool],
     now: Callable[[], float],
 ) -> Iterator[Round]:
-    """Run rounds until `budget_s` is used up. A round that has begun always runs to its end.
+    """Run rounds of tests until `budget_s` seconds have passed. A round is never interrupted.
 
-    The seed decides which test set goes first, because a short run does not reach every set.
+    A short run has no time for every test set, so the set that goes first varies with the seed.
     """
     first = first_seed // SEEDS_A_ROUND % len(sets)
     sets = [*sets[first:], *sets[:first]]

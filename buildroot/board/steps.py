@@ -26,7 +26,8 @@ from shoal_host.image.system_files import add_directory, add_file, add_system_fi
 from shoal_host.terminal.exits import Failure
 
 QEMU: Final = "qemu-virt-arm64"
-# These board names differ from the names of the U-Boot images, so that RAUC refuses an update built for U-Boot.
+# The Pi firmware files for each board type. The `-tryboot` suffix makes RAUC refuse updates that were built for the
+# U-Boot variant of the same board.
 PI_FIRMWARE: Final = {
     "rpi3-tryboot": ("bootcode.bin", "start.elf", "fixup.dat"),
     "rpi4-tryboot": ("start4.elf", "fixup4.dat"),
@@ -48,7 +49,7 @@ PI_MODULES: Final = (
 
 def post_build(root: Path, release: Release, keyring: str) -> None:
     """Add init and its configuration to Buildroot's root file system."""
-    listed = root / "etc/modules"  # from the user's overlay, or from an earlier run of this step
+    listed = root / "etc/modules"  # may exist already, from the user's overlay or an earlier run
     lines = listed.read_text().splitlines() if listed.exists() else []
     own = [name for line in lines for name in line.partition("#")[0].split()]
     modules = MODULES if release.board == QEMU else (*MODULES, *PI_MODULES)
@@ -99,7 +100,7 @@ def _add_u_boot(images: Path, bootloader: Path, boot: Path) -> None:
 
 def _add_tryboot(images: Path, bootloader: Path, boot: Path, board: str) -> None:
     layout, config = card_layout(), Path(__file__).with_name("config.txt").read_text()
-    # A Pi only starts from a partition that has its firmware or, on the Pi 5, a config.txt.
+    # A Pi boots only from a partition that contains the Pi's firmware files. For a Pi 5, config.txt is enough.
     for name in PI_FIRMWARE[board]:
         shutil.copy(images / "rpi-firmware" / name, bootloader)
         shutil.copy(images / "rpi-firmware" / name, boot)
@@ -111,9 +112,9 @@ def _add_tryboot(images: Path, bootloader: Path, boot: Path, board: str) -> None
     for file in device_trees:
         shutil.copy(file, boot)
     add_directory(boot, images / "rpi-firmware/overlays", "overlays")
-    # Old Pi firmware does not know the `boot_partition` filter, and applies either no section of config.txt or all of
-    # them. It must still boot slot A, which holds a new card's system. So slot A uses the default cmdline.txt, and its
-    # section comes last.
+    # A new card has its system in slot A, so even old Pi firmware must boot slot A. Old firmware does not know the
+    # `boot_partition` filter. If it ignores the filtered sections of config.txt, it uses cmdline.txt, so that file is
+    # for slot A. If it applies all sections, the last one wins, so slot A comes last.
     for slot in reversed(SLOTS):
         name = "cmdline.txt" if slot == "A" else "slot-b.txt"
         (boot / name).write_text(

@@ -18,7 +18,7 @@ from shoal.store.local import LocalStore
 from shoal.store.pipeline.context import RETRY_INTERVAL_S
 
 _NAME_BYTES: Final = 230
-"""A file name has at most 255 bytes, and a store's files add a suffix to its name."""
+"""The maximum length of a store's name. With a suffix added, it must fit the 255-byte limit of a file name."""
 
 
 class _Opening(AbstractAsyncContextManager[LocalStore]):
@@ -41,9 +41,10 @@ class _Opening(AbstractAsyncContextManager[LocalStore]):
 
 
 def _require_file_name(name: str) -> None:
-    """Refuse a store name that cannot be a file name. In the journal, such a name would break every later start.
+    """Refuse a store name that is not a valid file name.
 
-    This is more lenient than `valid_store_name`, because existing embedded stores have names such as "my store".
+    Once written to the journal, such a name would make every later start fail. This check is more lenient than
+    `valid_store_name`, because existing embedded stores have names such as "my store".
     """
     try:
         encoded = os.fsencode(name).removeprefix(b"./")

@@ -152,7 +152,10 @@ class ConditionFailed(ShoalError):
 
 
 class EventIdReused(ShoalError):
-    """An event id is already in the stream with different content, or only part of the append is already stored."""
+    """An append contains an event id that is already in the stream, and is not an exact retry.
+
+    Either the stored event has different content, or only some of the append's events are already stored.
+    """
 
     code = "event-id-reused"
     title = "The event id is already used"
@@ -176,7 +179,8 @@ class EventIdReused(ShoalError):
 class OtherHistory(ShoalError):
     """The position dates from before the store was restored, recovered or recreated.
 
-    Each of these operations gives the store a new history id, because positions may then be reused for other events.
+    After any of these operations, the same position may refer to a different event. The store therefore gets a new
+    history id, by which this case is detected.
     """
 
     code = "other-history"

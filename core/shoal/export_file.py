@@ -1,7 +1,8 @@
 """The lossless format of exports and archives: JSON Lines, optionally in Zstandard or LZ4 frames.
 
-A file has a header line, a line for each event, and an end line. Each line ends with the field `check`, the CRC-32 of
-all lines so far without that field. So a reader finds the first changed line before it uses the line's event.
+A file has a header line, a line for each event, and an end line. Each line ends with the field `check`, a running
+CRC-32 of the file up to that point, excluding the `check` fields. A reader therefore detects a corrupted line before
+using it.
 """
 
 from __future__ import annotations
@@ -84,7 +85,10 @@ def compression_of(name: str) -> Compression | None:
 
 
 class Writer:
-    """Encodes an export file in parts. Each is compressed separately, so no compressor state stays in memory."""
+    """Encodes an export file in parts.
+
+    Each part is compressed separately, so the compressor uses no memory between parts.
+    """
 
     def __init__(self, header: Header, compression: Compression | None) -> None:
         self.events = 0
@@ -109,7 +113,10 @@ class Writer:
             raise InvalidRequest(str(error), pointer="format") from error
 
     def end(self) -> bytes:
-        """Return the last part. Without it, readers refuse the file as cut off."""
+        """Return the file's final bytes, which include the end line.
+
+        Without them, readers refuse the file as truncated.
+        """
         self._lines.append(self._line(_End(self.events)))
         return self.encode(())
 
@@ -118,7 +125,8 @@ class Writer:
         fields = _encode(value)[:-1].replace(b"\n", b" ").replace(b"\r", b" ")
         if len(fields) + _CHECK_BYTES > LINE_BYTES:
             raise InvalidRequest(
-                f"an event or snapshot exceeds the {LINE_BYTES:,} bytes of a line: use `shoal backup` instead"
+                f"an event or snapshot exceeds the {LINE_BYTES:,} bytes that a line of an export may have: "
+                "use `shoal backup` instead"
             )
         self._check = crc32(fields, self._check)
         return _LINE % (fields, self._check)

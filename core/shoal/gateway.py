@@ -301,7 +301,10 @@ class Gateway:
         source_uuid: str,  # noqa: ARG002 - part of the erl-esdb signature
         stream_id: str,
     ) -> list[Snapshot]:
-        """Return the stream's snapshots ordered by version, using `snapshots.list`. `source_uuid` is ignored."""
+        """Return the stream's snapshots in version order.
+
+        This calls `snapshots.list`. `source_uuid` is ignored, and exists only for compatibility with erl-esdb.
+        """
         return await self.store(store_id).snapshots.list(stream_id)
 
     # -- the cluster -----------------------------------------------------------------------------

@@ -122,9 +122,10 @@ def attach(handler_id: str, events: Handler, fn: Any = None) -> None: ...
 def attach(
     handler_id: str, events: Iterable[EventName] | Handler | None, fn: Any = None, config: Any = None
 ) -> None:
-    """Call `fn` for each of `events` (None: all). Raises AlreadyExists, and InvalidRequest for an unknown event.
+    """Register `fn` to be called for each of the telemetry `events`, or for all events if `events` is None.
 
-    `attach(handler_id, fn, config)` also attaches the handler to all events.
+    The short form `attach(handler_id, fn, config)` also registers `fn` for all events. Raises AlreadyExists, and
+    InvalidRequest for an unknown event.
     """
     if callable(events):
         events, fn, config = None, events, config if fn is None else fn
@@ -253,7 +254,10 @@ def span(
 
 
 def attach_default_handler(logger: logging.Logger | None = None) -> None:
-    """Attach a handler that logs the events whose level `logger` currently enables. Raises AlreadyExists."""
+    """Attach a handler that writes telemetry events to `logger`. Raises AlreadyExists.
+
+    The handler receives only the events whose log level is enabled at the time of this call.
+    """
     target = _log if logger is None else logger
     wanted = [name for name, declared in EVENTS.items() if target.isEnabledFor(declared.level)]
     attach(DEFAULT_HANDLER, wanted, _log_event, target)

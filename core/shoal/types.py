@@ -14,7 +14,7 @@ NO_STREAM: Final = -1
 ANY_VERSION: Final = -2
 STREAM_EXISTS: Final = -4
 MAX_VERSION: Final = 2**53 - 1
-"""The highest version or position. Every JSON parser keeps integers exact up to this value."""
+"""The highest allowed version or position. Up to this value, every JSON parser represents integers exactly."""
 
 JSON: Final = "application/json"
 CBOR: Final = "application/cbor"
@@ -24,10 +24,10 @@ Direction = Literal["forward", "backward"]
 Moment = int | str | datetime
 """Microseconds since 1970, RFC 3339 with a time zone, or an aware datetime."""
 Consistency = Literal["local", "leader", "linearizable"]
-"""How current a read must be.
+"""How up to date a read must be.
 
-"local" reads this node's data as it is. "leader" is as current as the leader's data. "linearizable" is also confirmed
-by a quorum.
+A "local" read uses this node's data, which may be stale. A "leader" read is as up to date as the leader's data. A
+"linearizable" read also has a quorum confirm that the leader is still the leader.
 """
 
 
@@ -424,9 +424,9 @@ class RetentionPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ArchivingPolicy(RetentionPolicy, frozen=True):
-    """A retention policy that names an `archive`. Its streams lose events only after the events are stored there."""
+    """A retention policy that copies events to the archive named `archive` before removing them."""
 
-    # `archive` is declared in this subclass because earlier releases refuse a `RetentionPolicy` with an unknown field.
+    # The field is in a subclass because earlier releases would refuse a `RetentionPolicy` that had it.
     archive: str | None = None  # type: ignore[misc]
 
 
@@ -547,7 +547,7 @@ class Delivered(Event):
 
 
 class ParkedEvent(Event):
-    """An event that a subscription has set aside as a dead letter. `replaying` is true during its redelivery."""
+    """An event that a subscription has parked (set aside). `replaying` is true while it is being redelivered."""
 
     reason: str = ""
     attempts: int = 0

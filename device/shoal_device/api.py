@@ -33,7 +33,7 @@ from shoal_device.uploads import Uploads
 
 _LIMITS: Final = Limits(body_bytes=CHUNK_BYTES)
 _APP_STOP_S: Final = 20
-"""How long to wait for the user's program to stop. Init kills the program before this time is up."""
+"""How long to wait for the user's program to stop. The init process kills the program sooner than this."""
 
 
 class Request(NamedTuple):
@@ -49,7 +49,7 @@ Handler = Callable[[Request], Awaitable[msgspec.Struct | None]]
 
 
 async def system_status(paths: BoardPaths) -> SystemStatus:
-    """Return the most recent status that init has published. Raises Unavailable."""
+    """Return the latest status that the board's init process has published. Raises Unavailable."""
     try:
         return msgspec.json.decode(await asyncio.to_thread(paths.status.read_bytes), type=SystemStatus)
     except (OSError, msgspec.DecodeError) as error:
@@ -85,7 +85,7 @@ class DeviceApi:
         }
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Respond to a request. Errors become problem documents."""
+        """Respond to a request. Errors are sent as JSON problem details."""
         try:
             return await self._respond(request)
         except ShoalError as error:
@@ -219,7 +219,10 @@ def _require_same_boot(request: Request, system: SystemStatus) -> None:
     This keeps a late duplicate of a restart request from restarting the board again, in the middle of a firmware trial.
     """
     if request.query.boot_id not in {None, system.boot_id}:
-        raise InvalidRequest("the board has restarted meanwhile: see `shoal ota status`", pointer="boot_id")
+        raise InvalidRequest(
+            "the board has restarted meanwhile, so this request is outdated: see `shoal ota status`",
+            pointer="boot_id",
+        )
 
 
 def _upload_handlers(path: str, uploads: Uploads) -> dict[tuple[str, str], Handler]:

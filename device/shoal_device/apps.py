@@ -40,11 +40,11 @@ def installed(paths: BoardPaths) -> str | None:
 
 
 def compiled_packages(paths: BoardPaths) -> dict[str, str]:
-    """Map each package of the user's program that is tied to one Python version to that Python version."""
+    """Find the user program's compiled packages, and map each to the Python version that it requires."""
     return _compiled_packages(paths.current_app.resolve()) if paths.current_app.exists() else {}
 
 
-@lru_cache(maxsize=1)  # each installation has a new directory, whose files never change
+@lru_cache(maxsize=1)  # safe to cache: each installation gets its own directory, which never changes
 def _compiled_packages(directory: Path) -> dict[str, str]:
     found = {}
     for folder, _, names in os.walk(directory):
@@ -55,9 +55,10 @@ def _compiled_packages(directory: Path) -> dict[str, str]:
 
 
 def install(paths: BoardPaths, archive: Path, sha256: str) -> None:
-    """Unpack a ZIP archive, and make it the current program. Raises InvalidRequest, DiskFull."""
+    """Unpack a ZIP archive, and make it the user program that the board runs. Raises InvalidRequest, DiskFull."""
     remove_old_versions(paths)
-    # Always use a new directory. Init restarts the program when its directory changes, even if the files are the same.
+    # Use a new directory even for identical files, because the init process restarts the program only when the
+    # directory changes.
     directory = Path(tempfile.mkdtemp(prefix=f"{sha256}-", dir=paths.apps))
     link = paths.apps / "next"
     try:
@@ -75,13 +76,13 @@ def install(paths: BoardPaths, archive: Path, sha256: str) -> None:
 
 
 def uninstall(paths: BoardPaths) -> None:
-    """Remove the link to the current program."""
+    """Uninstall the user's program by removing the link to its current version."""
     paths.current_app.unlink(missing_ok=True)
     sync_directory(paths.apps)
 
 
 def remove_old_versions(paths: BoardPaths) -> None:
-    """Delete everything but the current program, including what an interrupted installation left."""
+    """Delete all versions of the user's program except the current one, including partly installed versions."""
     empty_directory(paths.apps, kept=(paths.current_app.name, paths.current_app.resolve().name))
 
 
@@ -142,7 +143,8 @@ def _checked_size(entries: list[ZipInfo]) -> int:
         created.update("/".join(parts[: depth + 1]) for depth in range(len(parts)))
         if size > UNPACKED_BYTES or len(created) > MAX_ENTRIES:
             raise BodyTooLarge(
-                f"a program may have {MAX_ENTRIES} files with {UNPACKED_BYTES // 2**20} MiB in all"
+                f"a program may have at most {MAX_ENTRIES} files, "
+                f"with a total size of {UNPACKED_BYTES // 2**20} MiB"
             )
     return size + len(created) * _BLOCK_BYTES
 

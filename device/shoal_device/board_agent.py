@@ -106,7 +106,7 @@ class BoardAgent:
 
 
 def _bind(path: Path) -> socket.socket:
-    """Bind a Unix socket that only the store's user may use. The socket is returned before it starts listening."""
+    """Return a bound Unix socket that is not listening yet. Only the system user that runs shoald may connect."""
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(path))

@@ -38,10 +38,10 @@ class BrokerInput:
         self._done = False
 
     async def ensure(self) -> None:
-        """Create, update or remove the broker's MQTT input. Does nothing once a call has succeeded.
+        """Create, update or remove the input connector that stores messages from the board's MQTT broker.
 
-        The store refuses inputs below feature level 3. This method does not raise the level, because that would prevent
-        a rollback to the previous release. Raises ShoalError, OSError, ValueError.
+        Does nothing once a call has succeeded. Inputs need feature level 3, but this method never activates that level,
+        because doing so would prevent a rollback to the previous release. Raises ShoalError, OSError, ValueError.
         """
         if self._done:
             return
@@ -50,7 +50,7 @@ class BrokerInput:
             try:
                 await self._apply(settings, applied)
             except Unavailable:
-                raise  # expected while a cluster starts; a longer outage appears in the board's health report
+                raise  # normal while the cluster starts, and the board's health report shows longer outages
             except ShoalError as error:
                 problem = f"The messages of the MQTT broker are not stored: {error}."
                 await asyncio.to_thread(write_durably, self._paths.broker_problem, problem.encode())
@@ -80,7 +80,7 @@ class BrokerInput:
 
 
 async def _define(store: RemoteStore, name: str, url: str, *, url_changed: bool) -> None:
-    """Create the input if it is missing. An existing input keeps the options that the operator gave it."""
+    """Create the MQTT input for the board's broker. If the input already exists, only its URL is updated."""
     listed = await store.inputs.list()
     assert isinstance(listed, InputList)  # noqa: S101 - for the type checker
     found = next((each for each in listed.inputs if each.name == name), None)

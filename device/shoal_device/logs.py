@@ -36,8 +36,8 @@ def log_tail(paths: BoardPaths, service: str, size: int = 2048) -> str:
 def read_log(paths: BoardPaths, service: str, cursor: str | None) -> LogText:
     """Return the service's log output after `cursor`. Does blocking I/O.
 
-    The init process may write or rotate the log meanwhile. A cursor consists of an inode number and an offset, because
-    log rotation changes neither.
+    The init process may write or rotate the log during the call. A cursor is an inode number and an offset, so it stays
+    valid when rotation renames the file.
     """
     files: dict[str, bytes] = {}
     # Read the current file first. If it is rotated between the two reads, it is read twice rather than missed.

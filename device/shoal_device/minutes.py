@@ -23,9 +23,9 @@ from shoal_device.readings import COUNTERS, GAUGES, LAST_VALUES, MEASURED
 SUMMARISED: Final = "board_minute_summarised"
 MINUTE_US: Final = 60_000_000
 MAX_READINGS: Final = 600
-"""The maximum number of readings in one summary: one minute's worth at the shortest interval.
+"""The maximum number of readings in a one-minute summary: a minute's worth at the fastest sampling rate.
 
-This limit ends a summary even if the clock stands still.
+The limit ensures that a summary is completed even if the clock stops.
 """
 
 Reading = Mapping[str, Any]
@@ -61,10 +61,10 @@ class Minutes:
         return completed
 
     def _summary(self) -> NewEvent:
-        """Build the summary event, with the `occurred_at` of the last reading.
+        """Build the minute's summary event, copying `occurred_at` from the last reading.
 
-        If that reading has no `occurred_at`, neither has the summary. A later clock correction then applies to the
-        summary as it does to the reading.
+        If that reading has no `occurred_at`, the summary gets none either. A later clock correction then shifts both
+        alike.
         """
         data = {
             "minute_epoch_us": self._minute * MINUTE_US,
@@ -74,7 +74,7 @@ class Minutes:
         return NewEvent(SUMMARISED, data, event_id=self._event_id(), occurred_at=self._occurred_us)
 
     def _event_id(self) -> str:
-        """Return a deterministic UUIDv7, made from the minute, the stream id and the first reading's version."""
+        """Return a deterministic UUIDv7 for the event that summarises this minute's readings."""
         digest = blake2b(f"{self._first} {self._stream_id}".encode(), digest_size=10).digest()
         milliseconds = self._minute * MINUTE_US // 1000 % 2**48
         number = milliseconds << 80 | int.from_bytes(digest)

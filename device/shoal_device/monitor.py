@@ -30,13 +30,13 @@ from shoal.types import ANY_VERSION, NewEvent
 from shoal_device.readings import MEASURED, STARTED, Board, measured
 
 FATAL_ERRORS = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned, EventIdReused)
-"""Errors that a retry cannot fix. The agent exits, and its supervisor or an operator decides what to do."""
+"""Errors that a retry cannot fix. The monitoring agent exits on any of them."""
 
 BACKOFF_FIRST_S = 0.25
 BACKOFF_MAX_S = 10.0
 FINAL_FLUSH_S = 2.0
 RETRY_OCCURRED_AT_MS = 3_600_000
-"""How long to omit `occurred_at` after a refusal by a store whose feature level is too low for that field."""
+"""If the store refuses `occurred_at` because of its feature level, the agent omits that field for this long."""
 FIRST_READING_MS = 100
 """The delay before the first reading. It is shorter than an interval, but long enough to measure CPU usage."""
 
@@ -76,10 +76,12 @@ class Dependencies:
 
 
 class Outbox:
-    """A queue of events. When it exceeds `capacity`, the oldest unsent event is dropped.
+    """A queue of events waiting to be sent to the store. Beyond `capacity`, the oldest waiting event is dropped.
 
-    The first event after the gap reports the number of dropped events in its field `measurements_dropped`.
-    A batch stays unchanged until it is acknowledged, because the store deduplicates a retry only if it is identical.
+    The next event that is sent reports the number dropped in its field `measurements_dropped`.
+
+    A batch that was sent is not changed until it is acknowledged. The store only recognises a retry as a duplicate if
+    it is identical.
     """
 
     def __init__(self, capacity: int, batch_events: int) -> None:
@@ -122,9 +124,9 @@ class Outbox:
 
 
 class OccurredAtFallback:
-    """Appends events with `occurred_at`, and omits the field while the store does not accept it.
+    """Appends events with `occurred_at`, and falls back to omitting that field if the store refuses it.
 
-    A batch that was sent without the field is retried without it too, so that the store recognises the duplicate.
+    Once a batch was sent without the field, its retries omit it too, so that the store recognises them as duplicates.
     """
 
     def __init__(self, sink: Sink, clock: Clock) -> None:
@@ -195,7 +197,10 @@ class Monitor:
             )
 
     async def _sample(self) -> None:
-        """Take readings at fixed intervals, skipping any missed ones. The first is only a baseline for counters."""
+        """Take readings at fixed intervals, skipping any missed ones.
+
+        The first reading is not stored. It only provides the starting values of the counters.
+        """
         interval_ms = round(self._settings.interval_s * 1000)
         clock, board = self._dependencies.clock, self._dependencies.board
         before = await board.read()

@@ -43,7 +43,7 @@ class BoardPaths:
         self.notify_socket = self.run / "notify"
         self.agent_socket = self.run / "agent"
         self.broker_problem = self.run / "broker-problem"
-        """If the store refuses to create the input connector for the board's MQTT broker, the agent writes why here."""
+        """The file in which the agent records why the store refused an input connector for the MQTT broker."""
         self.reboot_request = self.run / "reboot"
         """Creating this file makes init reboot the board, with the file's content as the reboot argument."""
 

@@ -26,7 +26,7 @@ GAUGES = ("cpu_percent", "load_1m", "memory_used_percent", "processes")
 """Fields of `board_measured` whose minimum, maximum and sum are kept for each minute."""
 COUNTERS = ("disk_read_bytes", "disk_written_bytes", "network_received_bytes", "network_sent_bytes")
 LAST_VALUES = ("memory_total_bytes", "memory_available_bytes", "disks", "measured_epoch_us")
-"""Fields for which a summary keeps only the minute's last value."""
+"""Fields of `board_measured` for which each minute's summary event keeps only the last value."""
 
 _READ_ONLY = frozenset({"squashfs", "erofs", "cramfs", "iso9660"})
 """Read-only file systems that are always full, so that their usage is meaningless."""

@@ -1,4 +1,7 @@
-"""The repair port: a fallback listener for the agent's API, used while the store cannot proxy that API."""
+"""The repair port, on which the agent serves its API directly when the store is not working.
+
+Normally the store receives the agent's API requests, and forwards them to the agent.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,10 @@ def public_reason(status: SystemStatus) -> str:
 
 
 class RepairPort:
-    """The repair port's server. It uses the same host address, certificate and admin tokens as the store."""
+    """Serves the agent's API while the board needs repair, or its store stays unready.
+
+    It uses the same host address, certificate and admin tokens as the store.
+    """
 
     def __init__(self, paths: BoardPaths, api: Handler, report: Callable[[str], None]) -> None:
         self._paths = paths
@@ -87,7 +93,10 @@ class RepairPort:
         self._report(f"{self._reason} The agent listens at {'http' if tls is None else 'https'}://{address}")
 
     def _store_settings(self) -> config.Config:
-        """Load the store's configuration. On failure, listen on all addresses with the board's certificate."""
+        """Load the store's configuration, or fall back to default settings if it is missing or invalid.
+
+        The fallback listens on all addresses, and uses the board's certificate if there is one.
+        """
         try:
             return config.load({}, {}, self._paths.store_config.read_text("utf-8"))
         except (FileNotFoundError, ConfigError) as error:

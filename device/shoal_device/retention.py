@@ -16,10 +16,10 @@ KEPT_BYTES: Final = 1_000_000_000
 It is enough for two weeks of readings at one per second, or for more than a year of per-minute summaries.
 """
 LARGE_EVENT_BYTES: Final = 2_000
-"""A high estimate of an event's size, used to estimate the size of an existing stream.
+"""A generous estimate of one event's size, used to estimate the size of an existing stream.
 
-If the stream's estimate exceeds `KEPT_BYTES`, the default retention policy is not set, because it could remove events
-immediately.
+If a stream may already be larger than `KEPT_BYTES`, it does not get the default retention policy. That policy could
+remove some of its events immediately.
 """
 POLLS_AFTER_REFUSAL: Final = 60
 
@@ -31,8 +31,8 @@ MARK: Final = "default_retention_bytes"
 class DefaultRetention:
     """Sets the default retention policy, once, for each of `stream_ids` that has no policy yet.
 
-    A marker event in the first of these streams records that this was done. Retention may remove that event later, but
-    the stream's snapshots preserve the marker.
+    To remember that this was done, it appends a marker event to the first stream. If retention later removes that
+    event, the stream's snapshots still contain the marker.
     """
 
     def __init__(
@@ -50,9 +50,9 @@ class DefaultRetention:
         self._polls_to_wait = 0
 
     async def ensure(self) -> bool:
-        """Set the default policy if necessary, and return whether nothing is left to do.
+        """Set the default retention policy if necessary, and return True if no further call is needed.
 
-        If the node refuses, the next attempt is made `POLLS_AFTER_REFUSAL` calls later.
+        If the node refuses the policy, this method tries again only after `POLLS_AFTER_REFUSAL` more calls.
         """
         self._polls_to_wait -= 1
         if self._done or self._polls_to_wait > 0:
@@ -70,7 +70,7 @@ class DefaultRetention:
         try:
             if MARK in (await self._store.aggregate(readings)).state:
                 return True
-        except BeginningRemoved:  # a user removed old readings, so leave retention to that user
+        except BeginningRemoved:  # a user has already removed old readings, so set no default policy
             return True
         except StreamNotFound:  # the agent has not run yet
             pass

@@ -34,7 +34,7 @@ READINGS_PER_SNAPSHOT: Final = 3_600
 SUMMARIES_PER_SNAPSHOT: Final = 1_440
 
 REFUSED: Final = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned)
-"""Errors that retrying cannot fix. After one of them, the agent still records readings but writes no summaries."""
+"""Errors that retrying cannot fix. After one, the board still records readings but stops summarising them."""
 
 
 def minutes_stream(stream_id: str) -> str:
@@ -52,7 +52,10 @@ class PeriodicSnapshots:
         self._last: int | None = None
 
     async def advance(self, version: int) -> None:
-        """Save the snapshots that are due up to `version`, except those whose source events were already removed."""
+        """Save the periodic snapshots that are due up to `version`.
+
+        If events needed to compute a snapshot were already removed, skip ahead to `version`.
+        """
         if self._last is None:
             self._last = await self._find()
         while version - self._last >= self._every:
@@ -66,7 +69,7 @@ class PeriodicSnapshots:
             self._last = at
 
     async def _find(self) -> int:
-        """Return the version of the latest snapshot. If there is none, return the version before the first event."""
+        """Return the version of the stream's latest snapshot, or the first event's version minus 1 if it has none."""
         try:
             return (await self._store.snapshots.load(self._stream_id)).version
         except NotFound:
@@ -96,14 +99,14 @@ class Summaries:
         self._reset()
 
     def _reset(self) -> None:
-        """Discard the state in memory. The next poll resumes after the last stored summary."""
+        """Discard the in-memory state. The next poll resumes after the last stored one-minute summary of readings."""
         self._next: int | None = None
         self._minutes = Minutes(self._readings_id)
         self._readings_saved = PeriodicSnapshots(self._store, self._readings_id, READINGS_PER_SNAPSHOT)
         self._minutes_saved = PeriodicSnapshots(self._store, self._minutes_id, SUMMARIES_PER_SNAPSHOT)
 
     async def run(self) -> None:
-        """Append the per-minute summaries until cancelled, or until the store refuses them with a permanent error."""
+        """Append per-minute summaries of the readings, until cancelled or until an append fails permanently."""
         while True:
             more = False
             try:
@@ -122,10 +125,10 @@ class Summaries:
             await self._sleep(PAUSE_S if more else POLL_S)
 
     async def poll(self) -> bool:
-        """Summarise the next page of readings. Returns True if more follow, or if the stream does not exist yet.
+        """Summarise the next page of readings, and return whether to poll again for more.
 
-        The default retention policy is set only after the last page, so that it cannot remove readings that have no
-        summary yet.
+        The result is True if more readings follow, or if the stream does not exist yet. The default retention policy is
+        set only after the last page. Otherwise it could remove readings that have not been summarised.
         """
         if self._next is None:
             self._next = await self._resume()

@@ -22,7 +22,7 @@ def require_space(directory: Path, size: int) -> None:
     """Raise DiskFull if writing `size` more bytes would leave less than `RESERVE_BYTES` free."""
     missing = size + RESERVE_BYTES - shutil.disk_usage(directory).free
     if missing > 0:
-        raise DiskFull(f"the board needs {missing // 2**20 + 1} MiB more free space for this")
+        raise DiskFull(f"the board needs {missing // 2**20 + 1} MiB more free space for this upload")
 
 
 class Uploads:
@@ -62,7 +62,8 @@ class Uploads:
                 file.truncate(start)
                 file.write(chunk)
                 file.flush()
-                os.fsync(file.fileno())  # a backlog of unwritten chunks would delay the store's own syncs
+                # Sync each chunk, or unsynced chunks would pile up and delay the store's syncs.
+                os.fsync(file.fileno())
             if start + len(chunk) == total:
                 self._finish(sha256)
             return self.state(sha256)

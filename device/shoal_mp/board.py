@@ -14,18 +14,19 @@ if False:  # for the type checker: MicroPython has no such module
 
 _RP2 = sys.platform == "rp2"
 _CONTROL = 0x400D8000 if "RP2350" in sys.implementation._machine else 0x40058000  # noqa: SLF001
-# This register tells a watchdog timeout from a software reset. The RP2 SDK sets it when enabling the watchdog, and
-# clears it before a software reset.
+# This register shows whether a reset came from a watchdog timeout or from software. The RP2 SDK sets the register when
+# it enables the watchdog, and clears it before a software reset.
 _SCRATCH = _CONTROL + 0x1C
-_paused: dict[str, int] = {}  # the time until which a host name is not looked up; "" stands for all names
+# Maps a host name to the time until which its DNS lookups are paused. The key "" pauses all lookups.
+_paused: dict[str, int] = {}
 
 
 def hung() -> bool:
     """Return whether a watchdog timeout caused the last reset.
 
-    WDT_RESET alone does not prove this. The RP2 also reports it after a software reset or deep sleep, so a scratch
-    register is checked too. Some ESP32 boards report WDT_RESET after a power cut, which is recognised by a clock that
-    has just restarted at 1970 or 2000.
+    The reset cause WDT_RESET alone does not prove this. An RP2 also reports it after a software reset or deep sleep, so
+    a scratch register is checked too. Some ESP32 boards report it after a power cut. A power cut also resets the clock
+    to 1970 or 2000, so the clock is checked too.
     """
     ran = machine.mem32[_SCRATCH] if _RP2 else time.time() % 946_684_800 > 30
     return bool(ran and machine.reset_cause() == machine.WDT_RESET)
@@ -72,29 +73,30 @@ def reset(sleep_s: float) -> None:
 async def look_up(device: "Device", host: str) -> "Any":
     """Resolve `host` with DNS, and return its socket address or None.
 
-    A lookup blocks all tasks, for 7 seconds per name server that does not respond. After a slow lookup, this function
-    therefore returns None at once: for ten minutes for the same host, and for one minute for other hosts.
+    A lookup blocks all tasks, for 7 seconds per name server that does not respond. A slow lookup therefore suspends
+    further lookups, which return None at once. The suspension lasts ten minutes for the same host, and one minute for
+    other hosts.
     """
     import network
 
     await asyncio.sleep(0.1)  # let the application run between two lookups
     began_ms = device.clock.now()
     station = _RP2 and hasattr(network, "WLAN") and network.WLAN(network.STA_IF)
-    # Before MicroPython 1.28, a lookup on an RP2 never ends while the link is down.
+    # Skip the DNS lookup while Wi-Fi is down. On an RP2, it would hang in MicroPython before 1.28.
     unlinked = station and station.active() and not station.isconnected()
     if unlinked or began_ms < max(_paused.get(host, 0), _paused.get("", 0)):
         return None
     device.sync()
     timer = None
     if _RP2:
-        # Stop the watchdog, because a DNS lookup can take longer than its timeout. If the lookup hangs, a timer
-        # restarts the watchdog after 30 s.
+        # Stop the watchdog, which would otherwise reset the board during a slow DNS lookup. In case the lookup hangs, a
+        # timer re-enables the watchdog after 30 s.
         if hasattr(machine, "Timer"):
             timer = machine.Timer(mode=machine.Timer.ONE_SHOT, period=30_000, callback=_arm)
         stop()
     try:
         return socket.getaddrinfo(host, 80, socket.AF_INET)[0][-1]
-    except OSError:  # the failed connection attempt has already reported an error for this node
+    except OSError:  # the caller has already reported that it cannot connect to this host
         return None
     finally:
         _arm().feed()

@@ -20,7 +20,7 @@ _CPYTHON = not hasattr(sys, "print_exception")
 if _CPYTHON:
     import traceback
 
-    sys.dont_write_bytecode = True  # stale bytecode in a slot could be run in place of a newer release
+    sys.dont_write_bytecode = True  # cached bytecode of an old release could run after an update
 else:
     # Collect garbage early: a small heap would otherwise become too fragmented for an update.
     gc.threshold(gc.mem_free() // 16)  # type: ignore[attr-defined]
@@ -70,7 +70,8 @@ class Supervisor:
                 self.spawn(board.keep_connected(device))
         update_first = self.state.pop("update_first", False)
         slots.report(self.state, device)
-        # Update before loading the application, so that even one that hangs or exhausts memory can be replaced.
+        # Update before loading the application, so that an application that hangs or exhausts memory can still be
+        # replaced.
         if update_first:
             await self.send()
             if await self.update(alone=True):
@@ -100,9 +101,9 @@ class Supervisor:
         self.sleep_s = min(max(0, sleep_s), 2_000_000)  # MicroPython rejects much longer sleeps
 
     def crash(self, error: BaseException) -> None:
-        """Report the first error since boot, and schedule a restart.
+        """Report an error and schedule a restart, unless an earlier error has already scheduled one.
 
-        The device still accepts updates while it waits.
+        The device still accepts updates until it restarts.
         """
         if self.restart_ms:
             return
@@ -114,8 +115,8 @@ class Supervisor:
             sys.print_exception(error, file)  # type: ignore[attr-defined]
         text = file.getvalue()
         print(text)  # noqa: T201
-        # Report the end of the traceback, and shorten it until the event is small enough. The shortest size always
-        # fits, even if each character takes 12 bytes when escaped.
+        # Send the last `size` characters of the traceback, trying smaller sizes until the event is within the size
+        # limit. 70 characters always fit, even if each is escaped to 12 bytes.
         for size in (800, 400, 70):
             try:
                 device.emit(
@@ -159,12 +160,16 @@ class Supervisor:
             if not (sleep_s and device.error) and await self.update(alone=False):
                 return 0
             if state["report"]:
-                slots.report(state, device)  # the next iteration sends the report before sleeping
+                # The next iteration sends this update report before the device sleeps.
+                slots.report(state, device)
             elif sleep_s or restart:
                 return sleep_s
 
     async def send(self) -> None:
-        """Send the logged events. To spare the battery, give up after `send_within_s` without progress."""
+        """Send the events that are queued in flash.
+
+        To spare the battery, give up if no event is acknowledged for `send_within_s`.
+        """
         device = self.device
         connection, log, began_ms = device.connection, device.log, device.clock.now()
         within_ms = self.deadline("send_within_s", max(15, device.config.get("timeout_s", 0))) - began_ms
@@ -200,14 +205,15 @@ class Supervisor:
         if state["trial"] or version in (0, state["rejected"]) or device.clock.now() < self.retry_ms:
             return False
         try:
-            # If the download exhausts memory, this flag makes the next boot update before it loads the application.
+            # Set `update_first` in case the download runs out of memory. The next boot then installs the update before
+            # it loads the application.
             slots.save(state, update_first=not alone)
             from . import ota
 
             await ota.install(device, state, version)
         except (OSError, MemoryError) as error:
             self.retry_ms = self.deadline("retry_s", 60)
-            reason = repr(error)  # search the text, as the client wraps a MemoryError in an OSError
+            reason = repr(error)  # check the text, since a MemoryError may be wrapped in an OSError
             if "MemoryError" in reason:
                 if alone:
                     slots.reject(state, version, "out of memory")

@@ -1,4 +1,4 @@
-"""A CBOR encoder (RFC 8949) for the values of JSON and for bytes."""
+"""A CBOR encoder (RFC 8949) that supports the JSON data types and bytes."""
 
 from struct import pack, unpack
 

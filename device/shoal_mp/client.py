@@ -1,4 +1,4 @@
-"""The device's side of the protocol: signed requests to whichever node responds."""
+"""The device's client: it sends signed requests to whichever node responds."""
 
 import asyncio
 import json
@@ -13,7 +13,7 @@ from .clock import Clock
 from . import files
 # isort: on
 
-if False:  # for the type checker: MicroPython has no such modules
+if False:  # imports for the type checker only; MicroPython lacks these modules
     from collections.abc import Awaitable, Callable
     from typing import Any
 
@@ -35,8 +35,8 @@ class Client:
         self.connection = Connection(config.get("ca"), config.get("timeout_s", 15))
         self.connection.addresses.update(config.get("addresses", {}))
         self.lock = asyncio.Lock()
-        # If deep sleep interrupts the first attempt to reach a node, the device resumes at this step when it wakes.
-        # Otherwise a device that is awake only briefly might never reach the later steps.
+        # The device tries several ways to reach a node, in order. If deep sleep interrupts the first attempt, it
+        # resumes at this step on waking. Otherwise a device that wakes only briefly might never try the later ways.
         self.first_step: int = config.get("first_step", 0)
         self._attempts = 0
 
@@ -65,7 +65,7 @@ class Client:
             skipped, has_all_time = self.first_step * is_first, True
             for index, place in enumerate(places):
                 url, connection.retry_s = place, 0
-                if index < skipped:  # an attempt before the last deep sleep already tried this address
+                if index < skipped:  # This address was already tried before the last deep sleep.
                     if "/" in url and url not in tried:
                         tried.append(url)
                         places.append(url)
@@ -88,12 +88,13 @@ class Client:
                     result = await work(*arguments)
                 except (OSError, ValueError, MemoryError, asyncio.TimeoutError) as error:
                     connection.close()
-                    # Report a node's refusal in preference to a node's error, and either one before a failed probe.
+                    # Keep the most useful failure reason. A refusal by a node ranks first, then an error from a known
+                    # URL, and last a failed discovery probe.
                     if not self.retry_s and ("/" in url or len(tried) < 2):
                         reason = "%s: %r" % (url, error)
                     self.retry_s = max(self.retry_s, connection.retry_s)
-                    # The first attempt uses the open connection, which may just be stale. Its node may therefore be
-                    # tried again, unless the node itself refused the request.
+                    # The first attempt may have failed only because the open connection was stale. Do not count that
+                    # node as tried, unless it refused the request.
                     if index or self.retry_s:
                         tried.append(url)
                         if index < searched and "/" in url:
@@ -132,8 +133,9 @@ class Client:
         """Send the records that are in the log now. Does not wait for records that are added meanwhile."""
         log, clock, earlier_error = self.log, self.clock, self.config.get("last_error")
         last, flash = log.last, (log.dropped, log.error and repr(log.error))
-        # Send `hello` if the connection is new, the last acknowledged record is unknown, there is nothing to send, or
-        # the flash status changed. A `hello` is not stored on flash, so it can report flash failures.
+        # A `hello` message reports the device's status without using flash, so it works even if the flash has failed.
+        # Send one if the connection is new, or if the flash status has changed. Also send one if there are no records
+        # to send, or if the device does not know which records the node has.
         if not self.connection.writer or log.mark in (0, last) or flash != self._reported:
             report = {
                 "start_ms": clock.start_ms,
@@ -153,8 +155,8 @@ class Client:
                 break
             await self.exchange("events", struct.pack("<IHI", first, count, previous), data)
             if log.mark < first:
-                # Tolerate one batch that the node does not store. This happens when the device's log no longer matches
-                # what the node has, and the log restarts under a new id.
+                # The node did not store this batch. That is expected once if the device's log has diverged from the
+                # node's copy, because the log then continues under a new id.
                 setbacks += 1
                 if setbacks > 1:
                     raise OSError("batch not stored")
@@ -183,7 +185,7 @@ class Client:
             answer = await asyncio.wait_for(
                 self.connection.post(path, head, *parts, signature), config.get("timeout_s", 15)
             )
-        except BaseException:  # close even on cancellation, since a late response could still arrive
+        except BaseException:  # close even if cancelled, or the next request could read this one's response
             self.connection.close()
             raise
         if len(answer) < 48 or not authentic(key, b"ack" + signature, answer):
@@ -203,7 +205,7 @@ class Client:
     def save(self, name: str, value: object) -> None:
         """Change a setting, first on flash and then in memory. If the write fails, the old value stays in use.
 
-        That is safe even for a rotated key, since the node still accepts the old key.
+        Keeping the old value is safe even during a key rotation, because the node still accepts the old key.
         """
         if self.config.get(name) != value:
             try:

@@ -26,13 +26,14 @@ class Device(Client):
         self.inherited = self.log.last  # the last record number written before this boot
         self._unsynced: list[bytes] = []
         self._due_ms = 0  # the deadline for writing the oldest unsynced event to flash
-        # Later records are timestamped with time from a node; 0 until a node has sent its time.
+        # Records after this record number are timestamped with the time that a node sent. It is 0 until a node has sent
+        # the time.
         self._dated = 0
         self._wake = asyncio.Event()
         clock = self.clock
         if not clock.woke:
-            # Two devices with cloned flash share a log id. The random bytes make their logs differ, so that a node can
-            # tell them apart.
+            # Devices with cloned flash have the same log id. Add random bytes to this event, so that their logs differ
+            # and a node can detect the clone.
             boot = {"reset_cause": clock.reset_cause, "version": version, "random": os.urandom(6).hex()}
             self.emit("device.booted", boot, urgent=True)
 
@@ -79,7 +80,8 @@ class Device(Client):
 
         Returns True if a node has acknowledged every event that was stored before the call.
         """
-        # A second round sends the `device.dropped` event, once the first has freed space for it.
+        # A full log drops events, and reports that in a `device.dropped` event. The first pass frees space for this
+        # report, and the second pass sends it.
         for _ in range(2):
             self.sync()
             if not await self.attempt(self.push):
@@ -139,12 +141,13 @@ class Device(Client):
     def _save_clock(self, sleep_ms: int) -> None:
         """Save the clock's state to flash.
 
-        Saving also reads the clock, so that tick counter wraparounds are noticed.
+        This also reads the clock, which must happen regularly to detect wraparounds of the tick counter.
         """
         log = self.log
         self._dated = self._dated or (self.clock.offset_ms and log.last)
         try:
-            # Keep the old clock until the node has converted all its readings.
+            # Records written before the real time was known have timestamps relative to this clock. Keep the clock
+            # until the node has acknowledged them all.
             self.clock.save(sleep_ms, renew=0 < self._dated <= log.mark)
         except OSError as error:
             log.error = error
@@ -163,7 +166,8 @@ class Device(Client):
             body = dumps(data)
         else:
             text = json.dumps(data, separators=(",", ":"))
-            if "nan" in text.lower() or "inf" in text.lower():  # `_finite` copies, so call it only if needed
+            # `_finite` copies the data, so avoid it if possible.
+            if "nan" in text.lower() or "inf" in text.lower():
                 text = json.dumps(_finite(data), separators=(",", ":"))
             body = text.encode()
         type_bytes, stream_bytes = len(type.encode()), len(stream.encode())

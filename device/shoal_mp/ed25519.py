@@ -53,7 +53,7 @@ async def verify(key: bytes, signature: bytes, message: bytes) -> bool:
         return False
     k = _number(await sha512(message, signature[:32] + key)) % _ORDER
     base = _decode(_divide(4, 5))
-    # The first half of the signature has to be the point s * base - k * key.
+    # Compute the curve point s * base - k * key. In a valid signature, the first 32 bytes encode this point.
     point: tuple[int, ...] = (0, 1, 1, 0)
     for bit in range(252, -1, -1):
         point = _add(point, point)
@@ -90,7 +90,7 @@ async def sha512(message: bytes, prefix: bytes = b"") -> bytes:
 
     This may take seconds on a board, so it yields often.
     """
-    # The constants are computed because a table would be larger than this code.
+    # Compute the SHA-512 constants, because a table of them would take more space than this code.
     state: list[int] = []
     constants = b""
     for number in range(2, 410):
@@ -100,7 +100,8 @@ async def sha512(message: bytes, prefix: bytes = b"") -> bytes:
             constants += struct.pack(">Q", _root_bits(number, 3))
             await asyncio.sleep(0)
     size = len(prefix) + len(message)
-    # Pad block by block. A fragmented heap may lack the room for a copy of the whole message.
+    # Process the message in 128-byte blocks, and pad only the end. A padded copy of the whole message might not fit in
+    # the heap.
     pending = prefix
     for offset in range(0, size + 17, 128):
         pending += message[offset : offset + 128]

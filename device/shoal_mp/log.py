@@ -9,7 +9,7 @@ from struct import pack, unpack_from
 
 from . import files
 
-if False:  # imports for the type checker only, which MicroPython lacks
+if False:  # for the type checker: MicroPython has no such module
     from collections.abc import Iterator
 
 
@@ -40,9 +40,9 @@ def _scan(data: memoryview, seq: int, stop: int) -> "Iterator[tuple[int, int, in
             intact_end = end
             yield seq, previous, crc, start, end
         elif start == intact_end:
-            # This record is damaged, so search every offset for the next record. CRCs are chained, so test each
-            # candidate against both the stored and the recomputed CRC of the damaged record. To save time, only the
-            # first of consecutive damaged records gets this search.
+            # This record is damaged, so its length is unreliable: try each offset as the start of the next record. The
+            # next record's CRC depends on this record's CRC, so try both the stored and the recomputed value. To save
+            # time, skip the search if the previous record was damaged too.
             computed = _chain(previous, seq, b"")
             for candidate in range(start + 7, start + 1031):
                 computed = crc32(data[candidate - 1 : candidate], computed)
@@ -83,17 +83,17 @@ class Log:
             self.last = first - 1
             for record in _scan(data, first, first + 4096):
                 self.last, _, self.crc, _, self._size = record
-            # Damaged bytes at the end may have held records. Skip one record number per 7 bytes (the smallest record),
-            # so that no number is reused. Empty `data` means that the read failed, because segments are never empty. In
-            # that case, assume a full segment.
+            # Damaged bytes at the end of the segment may have held records, whose numbers must not be reused. Skip one
+            # number for every 7 damaged bytes, the size of the smallest record. If the read failed, `data` is empty:
+            # assume that a whole segment is damaged.
             self.last += ((len(data) or 4096) - self._size + 6) // 7
         self._saved = state = bytes(self._load("id"))
         if state[20:] != pack("<I", crc32(state[:20])):
-            # There is no valid saved log id, so create one. Existing records may already have been sent under the lost
-            # id. If there are any, also set `parent` (the log's previous id) to a random value, so that the node checks
-            # those records for duplicates.
+            # No valid log id was saved, so create one. Any existing records may already have been sent under the old
+            # id. In that case, also set `parent` (the log's previous id) to a random value. This makes the node check
+            # the records for duplicates.
             state = os.urandom(16 if self.last else 8) + bytes(12)
-        # `dropped` counts lost events that never got a record number. Only losses not yet reported are counted.
+        # `dropped` counts the events that were lost before they got a record number, and are not yet reported.
         self.id, self.parent, self.dropped = unpack_from("<8s8sI", state)
 
     def append(self, payloads: list[bytes]) -> int:
@@ -108,8 +108,8 @@ class Log:
                         self._size = 0
                         raise
                     if len(self._firsts) < 2 and self._size:
-                        # Other files have filled the flash, so start a new segment. littlefs stores a small new file
-                        # inside its directory, without needing a free block.
+                        # The flash is full, and there is no older segment to drop. A new segment may still fit, because
+                        # littlefs stores a small file in its directory's block.
                         self._size = 0
                     elif self.full == "refuse" or len(self._firsts) < 2:
                         raise
@@ -120,7 +120,7 @@ class Log:
         return self.last - before
 
     def save(self) -> None:
-        """Write the log's id and the `dropped` count to flash if they have changed."""
+        """Write the log's id and the number of dropped records to flash, if either has changed."""
         state = pack("<8s8sI", self.id, self.parent, self.dropped)
         state += pack("<I", crc32(state))
         if state != self._saved:
@@ -149,10 +149,10 @@ class Log:
         return first, count, chain, self.buffer[begin:stop]
 
     def acknowledge(self, mark: int, crc: int) -> None:
-        """Process a node's acknowledgement of the records up to number `mark`, and delete the covered segments.
+        """Handle a node's acknowledgement of the records up to number `mark`, and delete fully acknowledged segments.
 
-        If `mark` and `crc` match no local record, this log has diverged from the node's copy. The log then keeps its
-        records and takes a new id.
+        If no local record matches `mark` and `crc`, this log has diverged from what the node stored. The log then keeps
+        its records and takes a new id.
         """
         if not self._agrees(mark, crc):
             self.id, self.parent, self.mark = os.urandom(8), self.id, 0
@@ -176,8 +176,8 @@ class Log:
                 yield _scan(self._load(first), first, stop)
 
     def _agrees(self, mark: int, crc: int) -> bool:
-        # If `mark` is older than every intact record, its CRC cannot be checked. Accept it, since doing so discards no
-        # records.
+        # `mark` is the last record number that the node has stored. If it precedes every intact record here, `crc`
+        # cannot be checked. Accepting it is then harmless, because no record is discarded.
         older = True
         for segment in self.read(0):
             for seq, previous, own, _, _ in segment:
@@ -208,8 +208,9 @@ class Log:
             files.write(self._path(self._firsts[-1]), "ab", *parts)
         else:
             if len(self._firsts) >= self.segments:
-                raise OSError(28)  # as if the file system were full
-            # Stop appending to the old segment now, because even a failed write may create the new segment.
+                raise OSError(28)  # ENOSPC: the log has reached its maximum number of segments
+            # Stop appending to the old segment before the write below, which may create the new segment even if it
+            # fails.
             self._size = 0
             files.replace(self._path(self.last + 1), pack("<I", self.crc), *parts)
             self._firsts.append(self.last + 1)

@@ -1,4 +1,7 @@
-"""Downloads a signed release into the idle slot. This module is imported only when a node offers a release."""
+"""Downloads a signed application release into the slot (directory) that is not in use.
+
+This module is imported only when a node offers a release.
+"""
 
 import json
 import os
@@ -23,19 +26,22 @@ def is_file_name(name: str) -> bool:
 
 
 async def install(device: "Device", state: "slots.State", version: int) -> None:
-    """Download release `version` and schedule its trial for the next start, or reject the release.
+    """Download release `version`, and schedule it to run on trial at the next start.
 
-    Raises OSError for a failure that is worth a retry.
+    A release that is invalid or does not fit in flash is rejected instead. Raises OSError for a failure that is worth a
+    retry.
     """
     slot = slots.other(state["slot"])
     try:
         wanted = (await _manifest(device, state, version))["files"]
-        # The state on flash may still list an abandoned trial of this slot. Clear it before overwriting the slot.
+        # The state on flash may still say that this slot holds a version on trial. Save the current state before
+        # overwriting the slot.
         slots.save(state)
         _clear(slot, wanted)
         for name, (size, digest) in wanted.items():
             path = slot + "/" + name
-            # A missing file gives b"", and comparing that with a string prints a warning on an ESP32.
+            # A missing file gives b"". The next line tests for that first, because an ESP32 prints a warning when bytes
+            # are compared with a string.
             found = files.retry(_hash, path)
             if not found or found != digest:
                 await _download(device, version, name, size, path)
@@ -44,7 +50,7 @@ async def install(device: "Device", state: "slots.State", version: int) -> None:
         if error.args[0] != 28:  # ENOSPC
             raise
         reason = "flash full"
-    # These errors also cover a malformed manifest.
+    # A malformed manifest raises any of these errors, and the release is then rejected.
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         reason = str(error)
     else:

@@ -37,7 +37,7 @@ def other(slot: str) -> str:
 
 
 def save(state: "State", **changes: object) -> None:
-    """Change the state on flash, and then in memory. Raises OSError."""
+    """Apply `changes` to the saved update state, first on flash and then in memory. Raises OSError."""
     files.replace(STATE_FILE, json.dumps(dict(state, **changes)).encode())
     state.update(changes)
 
@@ -54,22 +54,22 @@ def start(*, hung: bool) -> "State":
                 update_first=True,
                 report=["device.crashed", {"version": state["version"], "reason": "watchdog"}],
             )
-        elif state.get("update_first"):  # clear the saved flag, so that it affects only this boot
+        elif state.get("update_first"):  # clear the flag on flash, so that only this boot updates first
             save(state.copy(), update_first=False)
-        # Limit the number of boots on trial. Otherwise the trial of a new version might never end, because brown-outs
-        # and deep sleep restart the device without counting as failures.
+        # Reject a version that is still unconfirmed after 30 boots. Brown-outs and deep sleep restart the device
+        # without counting as failures, so the trial might otherwise never end.
         version = state["trial"]
         if version and state["starts"] >= 30:
             reject(state, version, "unconfirmed")
         elif version:
             save(state, starts=state["starts"] + 1, report=["device.update_trying", {"version": version}])
-    except (OSError, ValueError) as error:  # skip the trial boot: without a boot count it might never end
+    except (OSError, ValueError) as error:  # this boot could not be counted, so do not run the trial version
         state.update(trial=0, report=["device.boot_error", {"reason": repr(error)}])
     return state
 
 
 def fail(state: "State", reason: str) -> None:
-    """Count a failure of the version on trial. The third failure rejects the version."""
+    """Count a failure of the newly installed application version. At the third failure, reject that version."""
     if state["failures"] >= 2:
         reject(state, state["trial"], reason)
     else:
@@ -83,7 +83,7 @@ def reject(state: "State", version: int, reason: str) -> None:
 
 
 def confirm(state: "State") -> None:
-    """Confirm the newly installed version, which is on trial, and make its slot the active one."""
+    """Mark the newly installed version as working, which ends its trial and makes its slot the active one."""
     version = state["trial"]
     save(
         state,

@@ -36,14 +36,14 @@ class Connection:
         # A node that is switched off never responds, so connecting gets less time than a whole request.
         self.connect_s = max(5, timeout_s / 3)
         self.writer: Any = None
-        self.retry_s = 0  # how long to wait, if the node has refused a request
+        self.retry_s = 0  # seconds to wait before retrying a refused request
         self.addresses: dict[str, str] = {}  # the last known IP address of each host name
         self.offline: str | None = None  # why Wi-Fi is down; "" while connecting; None if it is up
-        # The DNS lookup function, set only on a microcontroller, where lookups block.
+        # The blocking DNS lookup function of a microcontroller. None on other platforms.
         self.look_up: Any = None
 
     async def post(self, path: str, *parts: bytes | memoryview) -> bytes:
-        """Send the concatenated parts and return the body of the response, which is not yet authenticated."""
+        """POST the concatenated parts, and return the response body. The caller must authenticate that body."""
         scheme, _, address = self.url.split("/")[:3]
         if not self.writer:
             await self.open(scheme, address)
@@ -94,7 +94,7 @@ class Connection:
     async def resolve(self, url: str) -> bool:
         """Look up the host name of `url`, and return whether its address has changed."""
         host = _host(url)
-        # `look_up` is not set on a computer, where asyncio resolves the name when it connects.
+        # Only microcontrollers set `look_up`. On a desktop, asyncio resolves the name when it connects.
         return self.learn(host, await self.look_up(host) if self.look_up and _is_name(host) else host)
 
     def learn(self, host: str, address: "Any") -> bool:
@@ -145,8 +145,8 @@ async def probe(
 ) -> str:
     """Send a discovery datagram, and return the URL of the first node that responds with a valid MAC.
 
-    If the URL has a host name, `connection` maps that name to the responder's IP address. A URL in `tried` is ignored,
-    unless its IP address is new. Returns "" if no usable response arrives within a second.
+    If the URL has a host name, `connection` remembers the node's IP address for that name. A URL in `tried` is returned
+    again only if its IP address has changed. Returns "" if no usable response arrives within a second.
     """
     message = b"EVQ1" + os.urandom(8) + name.encode()
     signature = mac(key, message)
@@ -154,7 +154,7 @@ async def probe(
     try:
         udp.setblocking(False)
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
-        # The source address selects the interface, also for multicast and broadcast.
+        # Binding to an address selects the outgoing interface, even for multicast and broadcast.
         udp.bind(socket.getaddrinfo(config.get("interface", "0.0.0.0"), 0)[0][-1])  # noqa: S104 - any interface
         udp.sendto(message + signature, socket.getaddrinfo(address, config.get("port", 4593))[0][-1])
         for _ in range(50):  # poll, because MicroPython's asyncio does not support UDP

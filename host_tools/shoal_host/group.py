@@ -71,9 +71,9 @@ COMMANDS: Final = {
 _WRITE_USERS_FILES: Final = frozenset(
     {"ca", "export", "flash", "image", "keys", "mp", "ota", "provision", "qemu"}
 )
-"""The commands that write only the user's own files, and may therefore write to a network share.
+"""The commands that may write to a network share.
 
-None of them runs a node or writes to a data directory.
+This is safe because they write only the user's files: they never run a node or write to its data directory.
 """
 
 SECTIONS: Final = {
@@ -133,7 +133,7 @@ SECTIONS: Final = {
         "completion": "Complete commands with the Tab key.",
     },
 }
-"""The command list of `shoal --help`. Keeping the summaries here lets the help avoid importing any command."""
+"""The commands and summaries that `shoal --help` lists. They are kept here so that help imports no command module."""
 
 _ARGUMENTS: Final = "shoal.arguments"
 

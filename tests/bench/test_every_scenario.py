@@ -1,4 +1,4 @@
-"""Every scenario of the benchmark runs to completion. At this size, the figures are meaningless."""
+"""Tests that every benchmark scenario runs to completion, with workloads too small to measure anything."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ TINY = Sizes(
 
 @pytest.fixture(scope="module")
 def bench(pytestconfig: pytest.Config) -> Iterator[Bench]:
-    """A benchmark on a real disk, because `tmp_path` may be in memory, where no writes are counted."""
+    """A `Bench` whose directory is on a real disk. `tmp_path` may be a tmpfs, which has no disk write counters."""
     (build := pytestconfig.rootpath / "build").mkdir(exist_ok=True)
     with TemporaryDirectory(prefix="bench-", dir=build) as directory:
         yield Bench(Path(directory), TINY, lambda _: None, build_large, released.build("b6116b1"))

@@ -64,7 +64,7 @@ async def small_page_shoald(tmp_path_factory: pytest.TempPathFactory) -> AsyncIt
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def jetstream_follower(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Shoald]:
-    """A node that follows a log in JetStream, so that writes and subscriptions are forwarded through NATS."""
+    """A follower in a JetStream cluster, which forwards writes and subscription calls to the leader via NATS."""
     async with jetstream_cluster(tmp_path_factory.mktemp("jetstream")) as cluster:
         await cluster.grow(2, **{"storage.segment_bytes": 16 * 1024 * 1024})
         yield cluster.up["n2"].shoald
@@ -110,7 +110,7 @@ def small_pages(shoald: Shoald, name: str) -> Store:
 
 
 def jetstream(shoald: Shoald, name: str) -> Store:
-    """A remote store on a follower in the mode `jetstream`."""
+    """Returns a remote store that connects to a follower of a cluster in JetStream mode."""
     return http(shoald, name)
 
 
@@ -120,7 +120,10 @@ _SERVERS = {small_pages: "small_page_shoald", jetstream: "jetstream_follower"}
 
 @pytest.fixture(params=FACTORIES, ids=lambda factory: factory.__name__)
 def served(request: pytest.FixtureRequest) -> tuple[StoreFactory, Shoald]:
-    """An implementation and its server. This fixture is synchronous, so that it can start just that server."""
+    """Returns a store factory and the server that it needs.
+
+    The fixture is synchronous so that it can call `getfixturevalue` and start only that server.
+    """
     return request.param, request.getfixturevalue(_SERVERS.get(request.param, "shoald"))
 
 

@@ -33,7 +33,7 @@ from tests.support.servers.nats import shared_nats
 
 async def until(condition):
     async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 - the conditions span several adapters
+        while not condition():  # noqa: ASYNC110 - no single event covers all the conditions
             await asyncio.sleep(0.002)
 
 
@@ -81,7 +81,7 @@ class Group:
         self.clock, self.electing = FakeClock(), False
 
     async def keep_time(self):
-        """Advance the clock only while the event loop runs, so that a stalled machine causes no election."""
+        """Advance the fake clock in small steps, so that a pause of the test machine cannot trigger an election."""
         while True:
             await asyncio.sleep(0.005)
             self.tick()
@@ -288,7 +288,7 @@ async def test_the_next_leader_has_a_later_term_and_all_committed_entries(group,
 
 async def test_a_replica_whose_next_entry_is_gone_asks_for_a_copy(group):
     leader, _ = await group.leader()
-    for _ in range(12):  # more than Raft keeps in memory
+    for _ in range(12):  # write more data than Raft's in-memory log holds
         written = await leader.propose(bytes(900_000))
     await group.delivered(written.index)
     await group.purge(written.index - 1)

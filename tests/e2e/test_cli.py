@@ -1,4 +1,4 @@
-"""`shoal` as a process against a real node: pipes, Ctrl-C, tokens and files on disk."""
+"""Tests that run `shoal` as a process against a real node, with pipes, Ctrl-C, tokens and files on disk."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ async def test_a_failed_check_keeps_its_exit_code_if_the_pipe_is_closed(node: Sh
 
 
 async def test_a_pipe_that_is_closed_before_any_output_is_not_an_error() -> None:
-    """`shoal bench` parses its own options, but handles a closed pipe like every other command."""
+    """The test uses `shoal bench`, because it parses its own options and so differs from the other commands."""
     reading, writing = os.pipe()
     os.close(reading)
     process = await asyncio.create_subprocess_exec(

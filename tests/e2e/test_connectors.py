@@ -1,4 +1,7 @@
-"""The examples of docs/connectors.md, run against Mosquitto and PostgreSQL, and the messages of the commands."""
+"""Runs the examples in docs/connectors.md against Mosquitto and PostgreSQL.
+
+Also checks the messages that the connector commands print.
+"""
 
 from __future__ import annotations
 

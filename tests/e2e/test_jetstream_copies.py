@@ -1,6 +1,7 @@
 """Tests that no acknowledged event is lost if nodes fail during JetStream log compaction.
 
-Real nodes are killed while they copy their databases to NATS, and paused while the log is purged.
+The tests kill node processes that are copying their databases to NATS. They also pause nodes while old log entries are
+purged.
 """
 
 from __future__ import annotations

@@ -28,7 +28,10 @@ Event = dict[str, Any]
 
 @dataclass
 class Ledger:
-    """The events that were sent and acknowledged. A key identifies an event; a group is one atomic append."""
+    """Records which events the test has sent, and which of those were acknowledged.
+
+    Each event has a unique `key`. The events of one atomic append form a `group`.
+    """
 
     acknowledged: set[str] = field(default_factory=set)
     unknown: set[str] = field(default_factory=set)
@@ -50,7 +53,7 @@ class Ledger:
         return events
 
     def sent(self, events: list[Event]) -> None:
-        """Record that the events may be in the store from now on."""
+        """Record that the events are being sent, so that the store may or may not have them."""
         self.unknown.update(event["data"]["key"] for event in events)
 
     def acknowledge(self, events: list[Event]) -> None:
@@ -123,7 +126,7 @@ async def in_batches(client: Client, number: int) -> None:
 
 
 async def without_ids(client: Client, number: int) -> None:
-    """Append events with generated ids to a stream that several writers share."""
+    """Append events without ids, so that the node generates them, to a stream that several writers share."""
     while True:
         events = client.ledger.events(1 + number % 3, own_ids=False)
         if (await client.post("streams/shared", events, events))[0] == 0:
@@ -169,7 +172,7 @@ WRITERS: tuple[Writer, ...] = (
 
 @asynccontextmanager
 async def under_load(node: Shoald, ledger: Ledger) -> AsyncIterator[None]:
-    """Run all writers until the node stops. The block starts once enough events are acknowledged."""
+    """Run all writers until the node stops. Enter the `with` body once enough events are acknowledged."""
     ledger.enough.clear()
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
         client = Client(session, node.url, ledger)
@@ -192,7 +195,7 @@ async def read_and_check(node: Shoald, ledger: Ledger) -> list[Event]:
 
 
 async def check_versions_after_restart(node: Shoald, ledger: Ledger) -> None:
-    """Check, before any other read, that versions are correct and that existing streams are known to exist."""
+    """Check that the very first requests after a restart see the existing streams at their correct versions."""
     async with aiohttp.ClientSession() as session:
         for stream_id in ("batch-3", "shared", "contested"):
             async with session.head(f"{node.url}/v1/streams/{stream_id}") as response:
@@ -215,7 +218,7 @@ async def retry_unacknowledged(node: Shoald, ledger: Ledger) -> None:
     async with aiohttp.ClientSession() as session:
         client = Client(session, node.url, ledger)
         for group in sorted(open_groups):
-            if ledger.groups[group] != 7:  # only the batches of seven, which have client-chosen ids
+            if ledger.groups[group] != 7:  # only the seven-event batches have client-chosen ids
                 continue
             keys = [f"{group}.{at}" for at in range(7)]
             stream_id = stored[keys[0]]["stream_id"] if keys[0] in stored else "batch-3"
@@ -317,7 +320,10 @@ def change(path: Path, offset: int, data: bytes) -> None:
 
 
 async def killed_after_load(node: Shoald) -> Ledger:
-    """Kill the node under load, while all events are still in its journal. Return the clients' record of appends."""
+    """Kill the node under load, and return the clients' record of their appends.
+
+    At that point, the node's journal still contains every event.
+    """
     ledger = Ledger(target=1_000)
     await node.start()
     async with under_load(node, ledger):

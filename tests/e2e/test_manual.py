@@ -137,7 +137,7 @@ async def test_a_node_accepts_a_token_that_was_created_before_it_started(tmp_pat
 
 @pytest.mark.soak
 async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(tmp_path: Path) -> None:
-    """Here the nodes have loopback addresses, and use seeds instead of multicast."""
+    """Runs the manual's steps, but with loopback addresses, and with seed addresses instead of multicast."""
     port, peer_port = free_ports(2)
     peers = {number: f"127.0.0.1{number}:{peer_port}" for number in (1, 2, 3)}
     seeds = " ".join(f"--seed {peer}" for peer in peers.values())
@@ -200,7 +200,8 @@ async def test_readings_of_the_unix_port_reach_the_node(tmp_path: Path) -> None:
         await node.start()
         for block in (TITLED["sensor"], TITLED["readings"]):
             script = f"export SHOAL_URL={node.url}\n{block.text}"
-            # On a failure, `timeout` ends the whole process group, and so the device in the background too.
+            # If the script hangs, `timeout` kills its whole process group, including the device that runs in the
+            # background.
             command = ("timeout", str(PATIENCE_S // 2), "bash", "-ec", f"trap wait EXIT; {script}")
             assert_printed(block.expected_output, await output_of(*command, cwd=tmp_path))
     finally:

@@ -1,4 +1,4 @@
-"""Counts what an MQTT input has stored after its node, the leader or the broker was killed at random moments."""
+"""Tests how many messages an MQTT input connector stores when nodes or the broker are killed at random."""
 
 from __future__ import annotations
 

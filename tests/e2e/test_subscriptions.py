@@ -1,7 +1,7 @@
-"""`kill -9` of consumers and of the node: no acknowledged event is missed, and no checkpoint runs ahead.
+"""Tests that killing consumers or the node never skips an acknowledged event.
 
-The consumer is `shoal subscribe --json` with its output in a file. It acks only what it has written, so the files
-of all sessions show what was processed before each ack.
+A subscription's checkpoint must never pass an unprocessed event. Each consumer is a `shoal subscribe --json` process
+that writes an event to its output file before acking it. The files therefore show what was processed before each ack.
 """
 
 from __future__ import annotations
@@ -67,7 +67,10 @@ class Session:
     _events: list[Event] = field(default_factory=list)
 
     def events(self) -> list[Event]:
-        """Return the events of all complete lines. A kill may truncate the last line, whose event is not acked."""
+        """Return the events printed so far, ignoring a last line that is incomplete.
+
+        Killing the process can truncate the last line. The event on that line has not been acked.
+        """
         with self.out.open("rb") as file:
             file.seek(self._offset)
             whole, newline, _ = file.read().rpartition(b"\n")
@@ -225,7 +228,7 @@ async def test_consumers_killed_in_the_middle_miss_nothing(
 async def test_a_killed_consumer_is_replaced_immediately(
     node: Shoald, session: aiohttp.ClientSession, consumers: Consumers
 ) -> None:
-    """The timeouts are set to an hour, so the test passes only if the node notices the kill itself."""
+    """The timeouts are set to an hour, so the node must detect the consumer's death without waiting for them."""
     async with session.patch(
         f"{node.url}/v1/subscriptions/sub",
         json={"consumer_timeout_ms": 3_600_000, "ack_timeout_ms": 3_600_000},
@@ -380,6 +383,6 @@ async def test_a_closed_pipe_ends_the_consumer_quietly(node: Shoald, session: ai
     out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
     assert (process.returncode, out.count(b"\n"), err) == (0, 1, SETTLING_NOTE)
     now = await stats(session, node)
-    # Events that were written to the pipe but never read are acked too. The 64 KiB pipe holds 16 events, and `head`
-    # reads a few more.
+    # An event is acked once it is written to the pipe, even if nobody reads it. The pipe holds 16 events (64 KiB), and
+    # `head` reads a few more.
     assert (1 <= now["checkpoint"] <= 40, now["in_flight"]) == (True, 0)

@@ -62,7 +62,7 @@ async def test_real_readings_arrive_and_ctrl_c_leaves_nothing_behind(tmp_path: P
 
 @pytest.mark.soak
 async def test_a_node_survives_unwritable_output_and_sighup_under_nohup(tmp_path: Path) -> None:
-    """The terminal is closed, and the output goes to a full disk."""
+    """SIGHUP simulates closing the terminal, and writing to /dev/full simulates a full disk."""
     listen = f"127.0.0.1:{free_port()}"
     command = (
         "trap '' HUP; exec \"$@\" >/dev/full 2>&1",
@@ -111,7 +111,7 @@ async def test_json_lists_the_nodes_and_a_restart_keeps_the_data(tmp_path: Path)
 
 @pytest.mark.soak
 async def test_a_node_with_tokens_shows_its_readings_too(tmp_path: Path) -> None:
-    """`shoal up` creates a token for its agent, and removes that token on exit. Other tokens remain."""
+    """`shoal up` creates a token for its board agent, and on exit removes only that token."""
     file = TokenFile(tmp_path / "data")
     await asyncio.to_thread(file.add, "admin", name="mine")
     async with up(tmp_path / "data", "--agent", "--interval", "0.2") as process:
@@ -125,7 +125,7 @@ async def test_a_node_with_tokens_shows_its_readings_too(tmp_path: Path) -> None
 
 @pytest.mark.soak
 async def test_the_first_token_of_a_running_node_does_not_end_its_agent(tmp_path: Path) -> None:
-    """Once tokens are required, `shoal up` creates its own token and restarts its agent and display with it."""
+    """When the node starts to require tokens, `shoal up` creates one for itself and keeps showing readings."""
     file = TokenFile(tmp_path / "data")
     async with up(tmp_path / "data", "--agent", "--interval", "0.2") as process:
         assert process.stderr is not None
@@ -135,7 +135,7 @@ async def test_the_first_token_of_a_running_node_does_not_end_its_agent(tmp_path
         assert stderr == b"shoal: the node now requires tokens; the agent continues with its own token\n"
         first_number = number(await line_of(process, having="cpu"))
         while number(await line_of(process, having="cpu")) < first_number + 10:
-            pass  # Wait for enough readings that some must come from the restarted agent.
+            pass  # Skip ten readings, so that the last ones must come from the restarted agent.
         assert {token.name for token in await asyncio.to_thread(file.tokens)} == {"mine", "shoal up"}
         process.send_signal(signal.SIGINT)
         assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
@@ -164,7 +164,8 @@ async def test_a_damaged_directory_ends_with_7(tmp_path: Path, *, missing: bool,
     await node.start()
     events = [{"event_type": "t", "data": f"reading {number}"} for number in range(9)]
     async with aiohttp.ClientSession() as session:
-        # Append several events: damage to the last journal record would look like a torn write.
+        # Append the events one by one, so that the damaged record is not the journal's last. Damage to the last record
+        # would pass for a torn write.
         for event in events:
             async with session.post(f"{node.url}/v1/streams/s", json=[event]) as response:
                 assert response.status == 201
@@ -250,7 +251,7 @@ async def measurements(node: Shoald, at_least: int) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("taken", quick_first([True, False]))
 async def test_a_node_that_cannot_start_reports_why_and_exits_with_2(tmp_path: Path, *, taken: bool) -> None:
-    """Either the port is taken, or the directory is in use."""
+    """Startup fails in two ways: if `taken`, the port is in use; otherwise the data directory is in use."""
     node = Shoald(tmp_path / "data")
     await node.start()
     try:

@@ -33,7 +33,7 @@ MAX_OUTAGE_S = 2.0
 
 
 def free_block() -> str:
-    """Return an address from which three consecutive client ports and their peer ports are free."""
+    """Return the first node's address for a cluster of three, such that all six of its ports are free."""
     while True:
         (port,) = free_ports(1)
         taken = {connection.laddr.port for connection in psutil.net_connections("tcp") if connection.laddr}
@@ -119,7 +119,7 @@ async def test_leader_and_follower_soon_show_a_frozen_node_as_unreachable(tmp_pa
 async def test_the_url_of_the_page_is_printed_first_and_opened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: str
 ) -> None:
-    """The fake browser blocks until the test has seen a reading, which shows that `shoal up` does not wait for it."""
+    """`shoal up` must not wait for the browser, so the fake browser blocks until a board reading has been printed."""
     opened, listen = tmp_path / "opened", free_block()
     os.mkfifo(opened)
     monkeypatch.setenv("BROWSER", f"sh -c 'echo %s > {opened}'")
@@ -249,7 +249,7 @@ async def terminal(data_dir: Path, *options: str) -> AsyncIterator[Terminal]:
 
 @pytest.mark.soak
 async def test_readings_continue_while_keys_kill_and_restart_nodes(tmp_path: Path) -> None:
-    """Once the nodes require tokens, `shoal up` uses its own tokens to keep recording and showing readings."""
+    """`shoal up` keeps recording and showing readings, even after the nodes start to require access tokens."""
     async with terminal(tmp_path / "data", "--agent", "--interval", "0.2") as screen:
         assert screen.process.stderr is not None
         assert b"starting 3 nodes" in await asyncio.wait_for(screen.process.stderr.readline(), PATIENCE_S)

@@ -20,9 +20,9 @@ _WAIT_S = 20
 
 
 class SlowToPickle:
-    """A part of the state that blocks pickling in pysyncobj's forked dump process until the test releases it.
+    """An object that blocks when pysyncobj's forked process pickles it, until the test unblocks it.
 
-    Stands in for a state so large that its dump is still being written when the node is killed.
+    It simulates a large state whose dump is still being written when the node is killed.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -32,7 +32,7 @@ class SlowToPickle:
     def __reduce__(self) -> tuple[Any, ...]:
         if os.getpid() != self._node_pid:
             (self._directory / "dumping").write_text(str(os.getpid()))
-            (self._directory / "go-on").read_bytes()  # a FIFO: returns when the test has opened and closed it
+            (self._directory / "go-on").read_bytes()  # this FIFO blocks until the test opens and closes it
         return SlowToPickle, (self._directory,)
 
 
@@ -46,7 +46,7 @@ class Numbers(SyncObj):
             **({"fullDumpFile": str(directory / "dump")} if dumps else {}),
         )
         super().__init__(own, others, conf)
-        # The thread of SyncObj is already running and may have loaded the dump, so keep any loaded numbers.
+        # SyncObj's background thread may already have restored `numbers` from the dump file. Do not overwrite it.
         self.numbers: list[int] = self.__dict__.setdefault("numbers", [])
         if dumps:
             self.slow = SlowToPickle(directory)

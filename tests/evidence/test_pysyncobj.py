@@ -66,12 +66,12 @@ class Node:
             pass
 
     def applied(self) -> set[int]:
-        """Wait until this node has applied everything committed so far, and return the applied numbers."""
+        """Wait until this node has caught up, and return the numbers that the test has added to its state."""
         until(lambda: self.request("add", BARRIER, 1) == [BARRIER])
         return {number for number in self.request("state")["numbers"] if number < BARRIER}
 
     def finish_dump(self) -> None:
-        """Let the forked process write its dump, and wait until it is gone."""
+        """Let PySyncObj's forked child finish writing its snapshot (dump), and wait until the child exits."""
         pid = int((self.directory / "dumping").read_text())
         (self.directory / "go-on").write_bytes(b"")
         until(lambda: not is_ours(pid))
@@ -85,7 +85,7 @@ class Node:
 
 
 def is_ours(pid: int) -> bool:
-    """Return whether the pid belongs to a node. An ended process has no command line, even before it is reaped."""
+    """Return whether `pid` is a running node. A zombie does not count, because its command line is empty."""
     try:
         return str(NODE).encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
     except FileNotFoundError:
@@ -144,11 +144,11 @@ def test_with_a_journal_and_no_dump_file_compaction_loses_what_was_acknowledged(
     committed = nodes[0].request("state")["committed"]
     kill_all_and_start_again(nodes)
     for node in nodes:
-        # Wait until the new leader commits its first entry. After that, the node will recover no more old entries.
+        # Wait until this node learns of a commit by the new leader. By then it has recovered all that it ever will.
         until(lambda node=node: node.request("state")["committed"] > committed)
         state = node.request("state")
         assert state["numbers"] == []
-        assert state["first_index"] > COMPACT_AT  # the compacted entries are not on disk either
+        assert state["first_index"] > COMPACT_AT  # the journal has lost the compacted entries too
 
 
 @pytest.mark.soak
@@ -181,7 +181,7 @@ def test_with_both_files_a_kill_during_a_dump_loses_what_was_acknowledged(nodes:
 @pytest.mark.soak
 @pytest.mark.parametrize("dumps", [True], indirect=True)
 def test_without_a_compaction_the_same_kill_loses_nothing(nodes: list[Node]) -> None:
-    """A control: the losses in the other tests are not caused by the test harness."""
+    """A control experiment: it shows that the test harness does not cause the data loss seen in the other tests."""
     acked = set(nodes[0].request("add", 0, COMPACT_AT - 50))
     assert acked
     kill_all_and_start_again(nodes)

@@ -14,7 +14,7 @@ from tests.support.processes.emulated_board import shoal_command
 
 FIGURES: list[str] = []
 
-os.environ.pop("SSL_CERT_FILE", None)  # unlike other tests, these download packages
+os.environ.pop("SSL_CERT_FILE", None)  # these tests download packages, so use the default CAs
 
 
 def pytest_terminal_summary(terminalreporter) -> None:

@@ -97,7 +97,7 @@ def test_an_idle_board_writes_its_readings_and_little_else(board: EmulatedBoard,
 
 
 def test_a_message_to_the_boards_broker_becomes_an_event(board: EmulatedBoard) -> None:
-    # The message is retained, so the input gets it even if it has not connected yet.
+    # Publish a retained MQTT message, so that the input connector receives it even if it connects later.
     auth = "{'username': 'shoal', 'password': 'correct horse'}"
     publish = f"single('tele/plug/SENSOR', '42', qos=1, retain=True, hostname='127.0.0.1', auth={auth})"
     board.ssh(f'python3 -c "from paho.mqtt.publish import single; {publish}"')
@@ -165,7 +165,7 @@ def test_a_damaged_data_partition_is_reported_and_not_formatted(board: EmulatedB
     board.machine.cut_power()
     card, damage = CardFile(board.card), b"damage" * 1000
     card.write(LAYOUT.data.offset, damage)
-    UBootSelector(card, LAYOUT).confirm("B")  # slot B is empty, as if its kernel had been destroyed too
+    UBootSelector(card, LAYOUT).confirm("B")  # prefer the empty slot B, which simulates a damaged kernel
     board.power_on()
     board.expect("The other slot is damaged")
     board.expect("The data partition cannot be mounted")

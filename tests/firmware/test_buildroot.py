@@ -106,8 +106,8 @@ def test_the_scripts_make_a_card_whose_boot_image_has_arguments_for_both_slots(t
                 rf"boot_partition={LAYOUT.boot(slot).number}]\ncmdline=(.*)", read("config.txt")
             )
             arguments = read(file)
-            # Pi firmware that does not support the `boot_partition` filter reads either cmdline.txt or the last
-            # `cmdline=` file. These must be the same file.
+            # Old Pi firmware does not support the `boot_partition` filter. It reads either cmdline.txt, or the file
+            # named by the last `cmdline=` line. So that line must name cmdline.txt too.
             assert re.findall(r"cmdline=(.*)", read("config.txt"))[-1] == "cmdline.txt"
             assert "rauc.slot=A" in read("cmdline.txt")
         else:

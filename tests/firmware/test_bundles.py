@@ -133,7 +133,7 @@ def test_boards_accept_all_later_keys_and_no_earlier_ones():
         assert [own.trusted_by(each.keyring) for each in published] == expected
         small_bundle(BUNDLE, keys)
         assert [accepts(each.keyring, BUNDLE) for each in published] == expected
-        # Certificates are public, so whoever has an old key can attach the certificates of newer keys to a signature.
+        # Attaching the public certificates of newer keys must not make an old key's signature acceptable.
         padded = msgspec.structs.replace(own, chain=tuple(dict.fromkeys(everything)))
         (keys / CERTIFICATES_FILE).write_bytes(msgspec.json.encode(padded))
         assert accepts(published[-1].keyring, small_bundle(BUNDLE, keys)) == expected[-1]

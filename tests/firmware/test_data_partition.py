@@ -1,4 +1,4 @@
-"""Growing and formatting the data partition of a real partition table, with a power cut at every step."""
+"""Tests that growing and formatting the data partition survives a power cut at any step."""
 
 from __future__ import annotations
 

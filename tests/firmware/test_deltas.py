@@ -1,4 +1,4 @@
-"""Deltas between small images, with the real RAUC and zstd."""
+"""Tests for delta updates between small firmware images, using the real RAUC and zstd programs."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _own_directory(tmp_path, monkeypatch):
 
 
 def delta_between(old: bytes, new: bytes) -> bytes:
-    """Return the delta between two builds that have the same version number, like builds without `--version`."""
+    """Return the delta update from `old` to `new`. Both builds get the same version number."""
     cache_delta_base(small_image(Path("old.img"), KEYS, root=old))
     cache_delta_base(small_bundle(BUNDLE, KEYS, root=new).with_suffix(".img"))
     assert make_delta(BUNDLE, "1", DELTA)

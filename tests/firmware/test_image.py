@@ -73,8 +73,8 @@ def test_the_card_for_a_raspberry_pi_3_boots_without_network_or_clock(tmp_path: 
     board = EmulatedBoard(tmp_path / "build/rpi3.img", tmp_path)
     # QEMU does not run the Raspberry Pi's firmware, so U-Boot and the device tree are passed in. UART 1 is the console.
     u_boot, tree = (bootloader_file(board.card, name) for name in ("u-boot.bin", "bcm2837-rpi-3-b.dtb"))
-    # QEMU's watchdog has no timer, so starting it resets the board at once. Disable it in the device tree of boot slot
-    # A.
+    # QEMU's emulated watchdog resets the board as soon as it is started. Disable the watchdog in the device tree of
+    # boot slot A.
     slot, name = f"{board.card}@@{LAYOUT.boot('A').offset}", "::bcm2837-rpi-3-b.dtb"
     changed, unchecked = tmp_path / "slot.dtb", {"MTOOLS_SKIP_CHECK": "1"}
     run("mcopy", "-i", slot, name, changed, env=unchecked)

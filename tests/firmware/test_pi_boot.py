@@ -1,4 +1,4 @@
-"""The boot files of the Raspberry Pi boards, checked against Debian's kernel and run by Debian's U-Boot."""
+"""Tests that the Raspberry Pi boot files match Debian's kernel and work with Debian's U-Boot."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ BOARDS = recipe().boards
 PIS = [name for name, board in BOARDS.items() if board.bootloader_files]
 PI_3, PI_3_PLUS, PI_4 = "bcm2837-rpi-3-b.dtb", "bcm2837-rpi-3-b-plus.dtb", "bcm2711-rpi-4-b.dtb"
 TREE_ADDRESS = BOARDS["rpi3"].scratch_address + 31 * MIB
-# Drivers of USB and SDIO devices are matched by the numbers that the device reports, not by the device tree.
+# Linux picks the driver of a USB or SDIO device by the ids that the device reports, not from the device tree.
 FOUND_ON_THE_BUS = {
     "usb424,9514": b"usb_hub_wq",
     "usb424,7800": b"alias=usb:v0424p7800",
@@ -46,7 +46,7 @@ Bases = Callable[[str], Path]
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory: pytest.TempPathFactory) -> Bases:
-    """Return a function that gives a board's base system, without Python's packages."""
+    """Return a function that builds the firmware's base system for a board model, without Python packages."""
     with locked(default_cache()):
         inputs = (recipe().suite, recipe().packages)
         debian = cached(default_cache(), "debian", inputs, partial(unpack_debian, recipe()))
@@ -144,7 +144,8 @@ def test_u_boot_reads_no_input_and_does_not_scan_usb(base: Bases, board):
 def test_the_initramfs_loads_the_driver_that_restarts_the_board_first(base: Bases, board):
     initramfs = gzip.decompress((base(board) / "boot/initrd.gz").read_bytes())
     assert b"modules/00-bcm2835_wdt.ko\0" in initramfs
-    # The driver's `max_hw_heartbeat_ms` lets the init script set a watchdog timeout above the hardware's limit.
+    # Check that the driver declares the hardware's longest timeout (`max_hw_heartbeat_ms`). Only then can the init
+    # script set a longer watchdog timeout.
     assert struct.pack("<3I", 0, 0, 15_999) in initramfs
 
 
@@ -175,7 +176,7 @@ class UBoot:
         compile_script(prefix + boot_script(LAYOUT, BOARDS["rpi3"]), self.first / "boot.scr")
 
     def run(self, until: str | None = "Starting kernel", **variables: str) -> str:
-        """Boot U-Boot, and return its console output up to the text `until` or a reset.
+        """Boot U-Boot, and return its console output. Stop when `until` appears in the output or the board resets.
 
         Ctrl-C is sent to the serial port throughout, to simulate noise.
         """

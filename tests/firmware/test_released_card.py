@@ -18,7 +18,7 @@ from tests.support.fixtures.firmware import LAYOUT
 from tests.support.processes.emulated_board import EmulatedBoard, shoal_command, until
 from tests.support.released.build import NoHistory, build, environ_of
 
-# Asia/Calcutta is a legacy time zone name, which Debian 13 ships in a separate package.
+# The settings use the legacy time zone name Asia/Calcutta. Debian 13 ships such names in a separate package.
 SETTINGS = """
 cluster = "barn"
 time_zone = "Asia/Calcutta"
@@ -40,7 +40,8 @@ def board(tmp_path: Path) -> EmulatedBoard:
         release = build("b6116b1")
     except NoHistory as error:
         pytest.skip(str(error))
-    for script in ("sbin/init", "usr/lib/shoal/network"):  # unlike pip, zipfile does not restore modes
+    # The release was unpacked with zipfile, which drops the execute bit.
+    for script in ("sbin/init", "usr/lib/shoal/network"):
         (release / "shoal_host/image/files/overlay" / script).chmod(0o755)
     old = {"env": environ_of(release), "cwd": tmp_path}
     shoal_command(
@@ -72,7 +73,8 @@ def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
     def visit() -> tuple[str, list[str], str]:
         """Append an event that names the board's Python version.
 
-        Returns that version, all versions appended so far, and the board's time zone and key hashes.
+        Returns three values: that Python version, the Python versions in all events so far, and a text with the board's
+        time zone and key hashes.
         """
         python, unchanged = board.ssh("python3 -V; date +%z; sha256sum /data/keys/*").split("\n", 1)
         python = python.rpartition(".")[0]

@@ -1,4 +1,4 @@
-"""Tests for `shoal ota` with real stores and agents, but no emulator. The cluster tests depend on their order."""
+"""Tests for `shoal ota` with real stores and board agents, but no emulator. The cluster tests must run in order."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Fleet:
             shutil.copytree(places[0].data_dir, place.data_dir, dirs_exist_ok=True)
 
     def run(self, *arguments) -> subprocess.CompletedProcess[str]:
-        """Run `shoal` with the URL of only one board."""
+        """Run the `shoal` command, giving it only the first board's URL."""
         environ = clean_environ() | {"SHOAL_URL": self.boards[0].url, "SHOAL_TOKEN": self.token}
         command = (Path(sys.executable).with_name("shoal"), *map(str, arguments))
         return subprocess.run(command, env=environ, capture_output=True, text=True, check=False, timeout=300)

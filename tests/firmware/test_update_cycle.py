@@ -1,4 +1,7 @@
-"""Updates of a real image in the emulator, with RAUC and U-Boot. Each test continues from the previous one."""
+"""Tests firmware updates of a real image in QEMU, with RAUC and U-Boot.
+
+Each test continues from the state that the previous test left.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ def state(board: EmulatedBoard) -> UpdateStatus:
 
 
 def install(board: EmulatedBoard, bundle: Path) -> None:
-    """Install a bundle without `shoal ota push`, which refuses some bundles before the board sees them."""
+    """Install a firmware bundle through the board's API, bypassing the checks that `shoal ota push` makes."""
     sha256 = with_client(board, lambda client: client.upload("/bundles", bundle, lambda done, total: None))
     with_client(board, lambda client: client.change("POST", "/install", InstallBundle(sha256)))
 

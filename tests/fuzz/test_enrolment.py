@@ -1,4 +1,4 @@
-"""In enrolment, both the signer and the applicant must handle arbitrary input from the other side."""
+"""Fuzz tests for enrolment: both the server and the joining node must cope with arbitrary input."""
 
 from __future__ import annotations
 

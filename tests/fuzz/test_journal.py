@@ -55,7 +55,7 @@ def test_damage_never_produces_entries_that_were_not_written(tmp_path_factory, d
     found = entries(again)
     again.close()
     if path == segments(directory)[-1] and kind in {"cut", "zero", "garbage"} and at < used - 1:
-        # Damage that reaches the end of the last segment can erase several batches undetectably.
+        # Damage at the end of the last segment looks like a shorter journal, so several batches may be missing.
         assert found == written[: len(found)]
     else:
         assert found == written[: len(found)]

@@ -25,7 +25,10 @@ PIECES = [
 
 
 def read(raw: bytes) -> tuple[list[tuple[str, str, Any, Any, int | None]], str]:
-    """The stream, type, metadata, data and time of each event, and the message about refused lines."""
+    """Parses line protocol. Returns the events, and the error message about refused lines ("" if none).
+
+    Each event is a tuple of stream, type, metadata, data and time.
+    """
     points = Points(line_protocol.decode(raw), 1000, Limits(), EVERYTHING, EventIds(now_ms=lambda: 0))
     events = [
         (stream, one.event_type, json.loads(one.metadata or b"{}"), json.loads(one.data), one.occurred_us)

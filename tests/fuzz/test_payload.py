@@ -57,7 +57,7 @@ class Refused(Exception):
 
 
 def second_reader(raw: bytes) -> Any:
-    """Decodes with the standard library, and refuses everything that a strict reader must refuse."""
+    """A reference JSON decoder, built on the standard library. Refuses duplicate keys, NaN and too deep nesting."""
 
     def members(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         if len(pairs) != len(dict(pairs)):

@@ -1,4 +1,4 @@
-"""Messages between nodes survive a round trip, and other input is refused."""
+"""Tests that messages between nodes decode to what was encoded, and that invalid input is refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fuzzes a node's `TokenRecord` file: any content is parsed or refused, and a refused file grants no access."""
+"""Fuzzes a node's `TokenRecord` file. Invalid content must be refused, and must never grant access."""
 
 from __future__ import annotations
 

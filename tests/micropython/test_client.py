@@ -1,4 +1,7 @@
-"""The client against nodes that refuse requests, forge responses or do not respond. All sockets are on loopback."""
+"""Tests the MicroPython client against nodes that refuse requests, forge responses or stay silent.
+
+All sockets are on loopback.
+"""
 
 import asyncio
 import json
@@ -42,7 +45,7 @@ async def running(device):
 
 
 async def arrival(node, count):
-    async with asyncio.timeout(4):  # less than the sync interval
+    async with asyncio.timeout(4):  # expires before the device's next periodic sync
         while len(node.payloads) < count:
             node.stored.clear()
             await node.stored.wait()
@@ -50,7 +53,10 @@ async def arrival(node, count):
 
 @contextmanager
 def responder(responses):
-    """Reply to probes with `responses(probe's MAC, destination)`. Yields the device's discovery settings."""
+    """Run a fake node that answers discovery probes, and yield the settings that a device needs to find it.
+
+    `responses` takes a probe's authentication code and destination address, and returns the replies.
+    """
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
         udp.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)

@@ -1,4 +1,4 @@
-"""The client under MicroPython against a real `shoald`."""
+"""Tests the device client, running under MicroPython, against a real `shoald`."""
 
 import base64
 import json
@@ -72,7 +72,7 @@ def node(tmp_path_factory):
 
 
 def send(directory, *values):
-    """Start the device, send the values, and return its error."""
+    """Run a simulated device that sends `values`, and return the error that it reports, if any."""
     return call("sender", "send", *values, cwd=directory, heap="96k")["error"]  # TLS needs more than 64k
 
 

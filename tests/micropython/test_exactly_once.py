@@ -1,4 +1,4 @@
-"""The real MicroPython process, with a heap of 64 KB, against real nodes: every event is stored once and in order."""
+"""Tests that a real node stores each event from MicroPython (with a 64 KB heap) once and in order."""
 
 from __future__ import annotations
 
@@ -46,7 +46,10 @@ class Sensor:
 
     @contextmanager
     def counting(self, run: int, durable: dict[int, int]):
-        """Run the device, and kill it when the block ends. Yields a function that waits for n more acknowledgements."""
+        """Run the device during the `with` block, then kill it.
+
+        Yields a function that waits until the node has acknowledged a given number of further events.
+        """
         command = micropython.command("-c", f"import counting; counting.count_until_killed({run})")
         environ = micropython.environment(self.library)
         with subprocess.Popen(command, cwd=self.flash, env=environ, stdout=subprocess.PIPE) as process:
@@ -131,7 +134,7 @@ def test_killing_the_device_and_the_leader_loses_and_repeats_nothing(
 
 @contextmanager
 def faulty_proxy(url: str, faults: list):
-    """Forward requests to a node, and apply the next of `faults` to each batch."""
+    """Forward requests to a node. Each request that uploads events suffers the next fault in `faults`."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
@@ -167,9 +170,9 @@ def faulty_proxy(url: str, faults: list):
 
 
 def forged_acknowledgement(request: bytes) -> bytes:
-    """Return an acknowledgement of the batch with a wrong MAC.
+    """Return a forged acknowledgement for the batch of records in `request`. Only its MAC is wrong.
 
-    Its record number and checksum are correct, because anybody on the network can compute them.
+    The record number and checksum are correct, because anybody on the network can compute them.
     """
     first, count = struct.unpack_from("<IH", request, 32)
     offset = 42

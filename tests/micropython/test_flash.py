@@ -1,4 +1,7 @@
-"""The log on a real littlefs2 under MicroPython: power cuts, a full or failing file system, and wear."""
+"""Tests that the device's log survives power cuts and file system errors, and limits flash wear.
+
+They use a real littlefs2 file system under MicroPython.
+"""
 
 # ruff: noqa: T201 - the figures are shown with -s
 

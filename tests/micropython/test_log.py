@@ -1,4 +1,4 @@
-"""The flash log in ordinary files. The checks in `log_checks` run on both CPython and MicroPython."""
+"""Tests for the device's flash log, on ordinary files. `log_checks` runs on both CPython and MicroPython."""
 
 import errno
 import itertools
@@ -46,7 +46,7 @@ def test_truncation_at_any_byte_keeps_the_whole_records(check):
 
 @pytest.mark.parametrize("step", quick_first([7, 1]))
 def test_any_flipped_bit_costs_at_most_one_record(check, step):
-    """Flipping every seventh bit reaches each byte, and each position within a byte."""
+    """A step of 7 bits is enough to damage every byte, and every bit position within a byte."""
     assert check("bit_flips", step) == sum(len(range(0, 8 * size, step)) for size in (46, 46, 24))
 
 
@@ -59,7 +59,7 @@ def test_the_log_follows_its_model(check):
             log_checks.follows_model(directory, full, steps)
         cases.append((full, steps))
 
-    explore()  # runs on CPython to collect cases and shrink failures; MicroPython replays them below
+    explore()  # Hypothesis generates the cases on CPython; the next line replays them on MicroPython
     assert check("all_follow_model", cases[:100]) >= 40
 
 

@@ -1,4 +1,4 @@
-"""Applications with native, viper or assembler code."""
+"""Tests for packaging MicroPython applications that contain native, viper or assembler code."""
 
 import pytest
 

@@ -23,7 +23,7 @@ CLOSED, OPEN = 0, 1
     ],
 )
 def test_each_pulse_is_counted_once(calls):
-    """`calls` has the time in milliseconds and the pin's level for each call of the handler during one pulse."""
+    """`calls` lists the interrupts that one pulse causes, each as (time in milliseconds, level of the pin)."""
     example = {}
     exec((ROOT / "device/examples/pulse_counter/app.py").read_text(), example)  # noqa: S102 - our own example
     for start_ms in (1000, 1180, 1360):

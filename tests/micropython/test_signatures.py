@@ -74,7 +74,8 @@ async def test_other_encodings_and_the_neutral_key_are_refused():
     unreduced = (int.from_bytes(signature[32:], "little") + ed25519._ORDER).to_bytes(32, "little")
     neutral = b"\1" + bytes(31)
     assert not await ed25519.verify(key, signature[:32] + unreduced, message)
-    assert not await ed25519.verify(key, signature[:-1], message)  # Too short, but numerically the same.
+    # The signature's last byte is zero, so dropping it changes only the length.
+    assert not await ed25519.verify(key, signature[:-1], message)
     assert not await ed25519.verify(neutral, neutral + bytes(32), message)
     assert not await ed25519.verify(b"", b"", b"")
 

@@ -32,7 +32,7 @@ def served(contents=FILES, key=KEY, **changes):
 
 
 def install(release, version=1, **config):
-    """Install a release, and return the state at the next start."""
+    """Install an application release, simulate a restart, and return the resulting state of the update slots."""
     device = FakeDevice(PUBLIC, release)
     device.config |= config
     asyncio.run(ota.install(device, slots.start(hung=False), version))

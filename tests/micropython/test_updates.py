@@ -1,4 +1,7 @@
-"""Whole updates: `shoal mp release`, a real node, and the device's process with a heap of 64 KB."""
+"""End-to-end tests of updating a microcontroller's application with `shoal mp release`.
+
+They use a real node, and run the device as a MicroPython process with a heap of 64 KB.
+"""
 
 import asyncio
 import json
@@ -138,7 +141,7 @@ class Site:
                     process.kill()
 
     async def events(self, event_type, at_least=1):
-        """The data of the device's events of a type, once there are enough."""
+        """Waits until the device has stored `at_least` events of this type, and returns their data."""
         for _ in range(400):
             own = [
                 e for e in await all_events(self.session, self.url) if e["stream_id"] == f"device-{self.name}"

@@ -92,5 +92,5 @@ def farm(store) -> None:
 
 @pytest.fixture
 def visit(page, node, store_name):
-    """Opens a view of the test's store."""
+    """Returns a function that opens a named view of the web page for the test's store."""
     return lambda view: page.goto(f"{node.url}/?store={store_name}#/{view}")

@@ -1,4 +1,4 @@
-"""The values that a chart shows, its axes, and its message when it finds no values."""
+"""Tests the values and axes of the web page's charts, and the message shown when a chart has no values."""
 
 from __future__ import annotations
 

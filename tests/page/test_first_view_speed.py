@@ -1,4 +1,4 @@
-"""Tests how fast the web page first draws many sensors, compared with the last release's simpler page."""
+"""Tests how fast the web page first draws the charts of many sensors, compared with the previous release."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def record_board(store) -> None:
 
 
 def drawn_ms(browser, url: str, requests: list[str]) -> float:
-    """The time until a new browser has drawn all the charts on its screen. Adds its requests to `requests`."""
+    """Return how long a new browser takes to draw all visible charts. Requested URLs are added to `requests`."""
     with browser.new_context() as context:
         page = context.new_page()
         page.on("request", lambda request: requests.append(request.url))

@@ -50,7 +50,7 @@ def test_parked_events_are_replayed_and_skipped_after_a_confirmation(
     follow(page, "billing")
     rows = page.locator("tbody tr", has_text="<b>No VAT</b>")
     press(page, "Skip all")
-    page.keyboard.press("Enter")  # the focus is on Cancel
+    page.keyboard.press("Enter")  # Enter dismisses the dialog, because Cancel has the focus
     check_view(page, "subscription")
     expect(rows).to_have_count(2)
     confirm(rows.first, "Skip", "never get the event at position 1")

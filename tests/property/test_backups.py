@@ -51,7 +51,7 @@ class History:
                     await self._take(node, step)
 
     def _config(self, name: str) -> Config:
-        """Uses a long timeout, because a read can be slow while other tests run in parallel."""
+        """Returns a configuration with a long timeout, because tests running in parallel can slow down reads."""
         return structs.replace(small(self.path / name, commit_rows=50), timeout_ms=60_000)
 
     async def _take(self, node: Node, step: str) -> None:
@@ -75,9 +75,9 @@ class History:
             await workload.run(node.store(name), ROUNDS)
 
     async def check_restore(self, count: int) -> None:
-        """Restores the first `count` backups, and checks that the data is as it was at the last of them.
+        """Restores the first `count` backups, and compares the data with what the node held at backup `count`.
 
-        If all backups were restored, the workload then continues on the restored node.
+        If these are all the backups, the workload then continues on the restored node.
         """
         name = f"new-{count}"
         config = await restored(self.chain[:count], self.path / name, self._config(name))

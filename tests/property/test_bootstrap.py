@@ -128,10 +128,9 @@ class BootstrapMachine(RuleBasedStateMachine):
     def nearly_begin(
         self, group: set[str], rounds: int, early: str | None, late: str | None, power: bool
     ) -> None:
-        """Runs some rounds without faults among the nodes in `group`.
+        """Runs a few fault-free rounds of the bootstrap protocol among the nodes in `group`.
 
-        The node `early` is wiped before the rounds, without its peers noticing. The node `late` is wiped after the
-        rounds.
+        The data of node `early` is wiped before the rounds, unnoticed by its peers. Node `late` is wiped afterwards.
         """
         self.see_only(group)
         if early in group:

@@ -33,10 +33,10 @@ class DeliveryMachine(ConsumersMachine):
             event.pending = False
 
     def _passed(self, settlement: Any) -> None:
-        """Updates the model for unacknowledged events that the checkpoint has moved past.
+        """Updates the model when the checkpoint moves past events that are still unacknowledged.
 
-        This happens when an event holds the checkpoint back for too long. The event is not lost: it keeps its lease or
-        backoff, or is read again.
+        The checkpoint does so when an event has blocked it for too long. That event is not lost, and can still be
+        delivered again.
         """
         for event in self.leader.events.values():
             item = self.delivery._window.get(event.position)
@@ -59,7 +59,10 @@ class DeliveryMachine(ConsumersMachine):
         self._decide(outcome)
 
     def _decide(self, outcome: str) -> None:
-        """Finish the proposed settlement. The outcome "lost" means that it was committed, but no response arrived."""
+        """Finish replicating the acks in flight, with the given `outcome`.
+
+        The outcome "lost" means that they were committed, but the response never arrived.
+        """
         if self.proposal_in_flight is None:
             return
         (settlement, positions, leases), self.proposal_in_flight = self.proposal_in_flight, None

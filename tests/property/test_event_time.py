@@ -40,7 +40,7 @@ def test_timestamps_stay_within_twenty_years_of_the_build(
 def test_an_unknown_clock_gains_no_more_than_time_passed_and_a_second(
     history: list[tuple[WallReading, int]], last_us: int
 ) -> None:
-    """With a clock of unknown quality, timestamps gain at most one second on the elapsed time over a whole run."""
+    """With a clock of unknown quality, timestamps never run more than one second ahead of the elapsed time."""
     event_time, now_ms, begin_us, begin_ms = EventTime(), 0, last_us, None
     for reading, passed_ms in history:
         now_ms += passed_ms
@@ -56,7 +56,7 @@ def test_an_unknown_clock_gains_no_more_than_time_passed_and_a_second(
 def test_within_one_boot_the_order_stays_near_the_first_synchronised_reading(
     history: list[tuple[WallReading, int]],
 ) -> None:
-    """After the first trusted NTP reading, no later reading moves the timestamps ahead by more than a day."""
+    """After the first trusted NTP reading, timestamps never gain more than a day on the elapsed time."""
     event_time, now_ms, last_us = EventTime(), 0, 0
     anchor_us = None
     for reading, passed_ms in history:

@@ -1,4 +1,7 @@
-"""Tests that folding events into a state gives the same result in two steps as in one, and that sums ignore order."""
+"""Property tests for folding events into a state.
+
+Folding in two steps gives the same result as folding in one. Sums do not depend on the order of the events.
+"""
 
 from __future__ import annotations
 

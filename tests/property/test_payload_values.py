@@ -34,7 +34,10 @@ CBOR_VALUES = st.recursive(SCALARS | st.binary(max_size=8), containers, max_leav
 
 
 def shuffled(value: Any, whole_below: float = inf) -> Any:
-    """Returns the same value with its keys reversed, and with whole floats below the limit as integers."""
+    """Returns an equivalent value in which the keys of each dict are in reverse order.
+
+    A float without a fraction becomes an int if its magnitude is below `whole_below`.
+    """
     if isinstance(value, dict):
         return {key: shuffled(value[key], whole_below) for key in reversed(list(value))}
     if isinstance(value, list):
@@ -76,7 +79,8 @@ def test_the_serialisation_does_not_change_the_digest(value: Any) -> None:
 @given(st.recursive(SCALARS, containers, max_leaves=12))
 def test_json_and_cbor_have_the_same_digest(value: Any) -> None:
     raw, _ = encode_value(value, LIMITS)
-    other = cbor2.dumps(shuffled(value, 2.0**63))  # cbor2 may encode larger integers as tagged bignums
+    # 2**63, as cbor2 may encode larger integers as tagged bignums.
+    other = cbor2.dumps(shuffled(value, 2.0**63))
     assert digest(raw) == digest(cbor2.dumps(value), CBOR) == digest(other, CBOR)
 
 

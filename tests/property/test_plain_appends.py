@@ -38,7 +38,7 @@ NOW_US = 1_800_000_000_000_000
 
 
 class Member:
-    """A state machine with an in-memory database. It records everything that callers and the database receive."""
+    """A state machine with an in-memory database, which records all command results and database changes."""
 
     backlog = 0
 

@@ -63,7 +63,7 @@ def new_event(random: Random, key: str) -> NewEvent:
 
 
 async def write_history(node: Any, random: Random, key: str) -> None:
-    """Writes appends, deletes, removals and corrections. The most recent ones may be in memory only."""
+    """Makes random appends, deletes, scavenges and time corrections. The last ones may not be in SQLite yet."""
     store = node.store("main")
     for step in range(10):
         stream = random.choice(STREAMS)

@@ -1,4 +1,7 @@
-"""Selectors: the compiled predicate agrees with a naive one, and equal selectors have the same encoding."""
+"""Property tests for the selectors that choose a subscription's events.
+
+A compiled selector must match the same events as a naive implementation. Equal selectors must have the same encoding.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +125,7 @@ def selected(wanted: Any, value: Any) -> bool:
 
 
 def shuffled(draw: st.DrawFn, value: Any) -> Any:
-    """The same selector, written down in another way."""
+    """Returns an equivalent selector, with keys and `$in` values reordered and some ints changed to floats."""
     if isinstance(value, dict):
         members = draw(st.permutations(list(value.items())))
         return {
@@ -185,7 +188,7 @@ def test_selectors_with_the_same_encoding_select_the_same_data(one: Any, other: 
 def test_the_index_filter_and_the_residual_filter_together_equal_the_selector(
     definition: tuple[str, Any], event: Row
 ) -> None:
-    """The indexed conditions and the residual condition together select exactly what `matches` selects."""
+    """A selector is split into an index filter and a residual test. Together they must agree with `matches`."""
     found = selector(*definition)
     tags = [] if event[10] is None else decode_tags(event[10])
     of_stream = found.stream_id in (None, event[0])

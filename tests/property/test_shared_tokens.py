@@ -20,16 +20,16 @@ def token(number: int) -> Token:
 
 
 class ModelNode:
-    """A node's two token files and their updates, as in shoal.cluster.token_sync and TokenFile."""
+    """A model of how one node merges its access tokens with the cluster's, as shoal.cluster.token_sync does."""
 
     def __init__(self) -> None:
         self.held: list[Token] | None = None
         self.record = TokenRecord()
 
     def poll(self, shared: SharedTokens, *, dies: bool = False) -> ChangeTokens | None:
-        """Merges the cluster's shared tokens into this node's tokens once.
+        """Runs one merge of the cluster's tokens into this node's tokens.
 
-        `dies` simulates a power cut after the tokens are saved, but before the record of the merge is saved.
+        `dies` simulates a power cut after the node saves the merged tokens, but before it saves its `TokenRecord`.
         """
         found = merge(self.held, self.record, shared)
         if found.tokens is not None:

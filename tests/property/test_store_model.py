@@ -140,7 +140,10 @@ class Model:
         return [self._store(write) for write in writes]
 
     def _refuse_deleted(self, write: StreamWrite) -> None:
-        """Reject a deleted event's id with EventDeleted, unless `reuse_ids` is the last deleted version."""
+        """Raise EventDeleted if `write` reuses the id of a deleted event.
+
+        The reuse is allowed if `write.reuse_ids` equals the stream's last deleted version.
+        """
         stream = self.streams[write.stream_id]
         readable = {stored.event.event_id for stored in stream.readable}
         deleted = {stored.event.event_id for stored in stream.events} - readable - {None}
@@ -244,8 +247,8 @@ class StoreMachine(RuleBasedStateMachine):
     ) -> None:
         """Appends to the store and to the model, and compares the outcomes.
 
-        `reuse_offset` is added to the version of the stream's last deletion to give `reuse_ids`. 0 allows the ids of
-        deleted events to be reused. -1 simulates a late retry of an append from before that deletion.
+        A `reuse_offset` of 0 passes the `reuse_ids` value of the stream's latest deletion, which allows reusing deleted
+        event ids. An offset of -1 passes an outdated value, as a late retry would.
         """
         deletion = (
             None if reuse_offset is None else self.model.streams[stream_id].visible_from - 1 + reuse_offset
@@ -278,7 +281,7 @@ class StoreMachine(RuleBasedStateMachine):
         change: str | None,
         reuse_offset: int | None,
     ) -> None:
-        """Resends events that may be stored: unchanged, with gaps, reordered or modified."""
+        """Appends already stored events again: unchanged, with some left out, in another order, or modified."""
         stored = self.model.streams[stream_id].events
         known = [*{each.event.event_id: each.event for each in stored if each.event.event_id}.values()]
         events = known[first : first + count][::step]
@@ -419,7 +422,7 @@ class StoreMachine(RuleBasedStateMachine):
 
 
 class HttpStoreMachine(StoreMachine):
-    """Runs the same test over HTTP."""
+    """Runs the `StoreMachine` tests against a store that is accessed over HTTP."""
 
     def _open(self) -> None:
         self.store = sync.Store(lambda: served(Path(self.folder.name)))

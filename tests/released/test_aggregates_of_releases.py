@@ -1,4 +1,4 @@
-"""Tests that the client itself computes exact sums and aggregates up to a time when an older node cannot."""
+"""Tests that the client computes an aggregate itself if the node is too old for `exact` or `until`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def test_an_old_node_gives_exact_sums_from_its_snapshot(release: Path, tmp
             await store.streams.append("s", ANY_VERSION, [NewEvent("t", {"n": {"$sum": 0.2}})])
             assert (await store.aggregate("s", exact=True)).state == {"n": 0.3}
             assert (await store.aggregate("s")).state == {"n": 0.1 + 0.2}
-            if release.name != "d7668b9":  # That release cannot read by time.
+            if release.name != "d7668b9":  # Release d7668b9 cannot read events by time.
                 first = await store.streams.read_event("s", 0)
                 assert (await store.aggregate("s", until=first.clock_time)).state == {"n": 0.1}
     finally:

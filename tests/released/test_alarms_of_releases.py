@@ -1,4 +1,4 @@
-"""Alarms survive an update from the last release of feature level 2, a rollback, and the confirmation of level 3."""
+"""Tests that alarms survive an upgrade, a downgrade, and the switch from feature level 2 to level 3."""
 
 from __future__ import annotations
 

@@ -45,7 +45,10 @@ async def running(data_dir: Path, release: Path | None = None) -> AsyncIterator[
 async def back_up(
     node: Shoald, writer: Writer, path: Path, chain: list[BackupFile], paths: Iterable[str]
 ) -> Responses:
-    """Takes a full backup the first time and an increment afterwards. Returns the node's responses at that time."""
+    """Takes a full backup if `chain` is empty, and an incremental backup otherwise.
+
+    Returns the node's responses to GET requests for `paths`, made right after the backup.
+    """
     query = f"?since={encode_since(chain[-1].since)}" if chain else ""
     async with writer.session.get(f"{node.url}/v1/backup{query}") as response:
         assert response.status == 200, await response.text()
@@ -95,7 +98,8 @@ async def test_a_release_starts_on_a_backup_from_before_a_confirmation(
     for packages in (release, None):
         async with running(before, packages) as (node, writer):
             shown = await get_all(writer.session, node.url, expected_responses)
-            assert list(lost(shown, shown_before)) == []  # today's code may show more fields than the release
+            # The old release may lack some fields, but every field that it returns must match.
+            assert list(lost(shown, shown_before)) == []
             assert (await writer.call("GET", "streams/after"))["version"] == 2
             await writer.append("after", readings(700, 3), 200)
 

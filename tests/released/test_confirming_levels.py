@@ -1,6 +1,6 @@
-"""An earlier release can reopen its data until a higher feature level is confirmed.
+"""Tests that a node can be downgraded until a higher feature level is confirmed.
 
-After that, the release refuses the data and explains why.
+After the confirmation, the older release refuses to open the data, and explains why.
 """
 
 from __future__ import annotations
@@ -68,7 +68,8 @@ async def test_what_the_first_release_deleted_is_stored_again_once_the_level_is_
             await today.start()
             writer = Writer(session, today.url)
             for stream_id in ("deleted", "begun-anew"):
-                await writer.append(stream_id, again, 200)  # a duplicate, as in the first release
+                # Until the new feature level is confirmed, deleted events count as duplicates.
+                await writer.append(stream_id, again, 200)
                 refused = await writer.call("POST", f"streams/{stream_id}?reuse_ids=1", again, 400)
                 assert "shoal cluster confirm" in refused["detail"]
             await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
@@ -111,7 +112,8 @@ async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older
             await replace_release([last], None, members)
             await last.node.stop()
             await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
-            await last.run(release).launch()  # This node's data does not record the new level yet.
+            # The old release still starts, because this node was down when the level was confirmed.
+            await last.run(release).launch()
             await last.until_logged("old-release")
             assert (await last.get_json("/v1/cluster"))["leader"] is None
         finally:

@@ -1,4 +1,4 @@
-"""Tests that inputs and outputs are refused below feature level 3, with an error that says how to upgrade."""
+"""Tests that creating a connector is refused below feature level 3, with an error that says how to upgrade."""
 
 from __future__ import annotations
 

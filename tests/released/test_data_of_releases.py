@@ -1,4 +1,7 @@
-"""Tests that the current code opens each earlier release's data, and that the release can reopen it after writes."""
+"""Tests that the current code opens the data of each earlier release.
+
+That release must still be able to open the data after the current code has written to it.
+"""
 
 from __future__ import annotations
 
@@ -38,9 +41,9 @@ def expected_responses(commit: str) -> Responses:
 
 @asynccontextmanager
 async def running(data_dir: Path, release: Path | None = None) -> AsyncIterator[tuple[Shoald, Writer]]:
-    """Runs a node on the directory, and yields it with a writer.
+    """Runs a node on `data_dir`, and yields the node and a `Writer` client for it.
 
-    The node is killed at the end unless it was stopped.
+    A node that is still running at the end is killed.
     """
     node = Shoald(data_dir, environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
     async with aiohttp.ClientSession() as session:
@@ -59,7 +62,7 @@ async def verified(data_dir: Path) -> Verification:
 async def test_the_recorded_data_of_a_release_is_served_after_each_start(
     data_dir: Path, expected_responses: Responses
 ) -> None:
-    assert (await verified(data_dir)).pending > 0  # Some entries had not reached SQLite.
+    assert (await verified(data_dir)).pending > 0  # Some log entries are not in SQLite yet.
     for _ in range(2):
         async with running(data_dir) as (node, writer):
             shown = await get_all(writer.session, node.url, expected_responses)
@@ -69,7 +72,7 @@ async def test_the_recorded_data_of_a_release_is_served_after_each_start(
 
 
 async def add_more(writer: Writer) -> None:
-    """Writes data of every kind that the release can read."""
+    """Uses the current code to write every kind of data that the old release can read."""
     await writer.call("PUT", "stores/made-today", status=201)
     await writer.append("other", readings(0, 1), store="made-today")
     await writer.call("DELETE", "stores/second", status=204)
@@ -80,7 +83,8 @@ async def add_more(writer: Writer) -> None:
     for version in (3, 4):
         await writer.call("PUT", f"streams/sensor-0/snapshots/{version}", {"data": {"sum": version}}, 204)
     for name in ("payload", "tagged"):
-        # This event was in flight when the earlier release's process was killed, so it is redelivered alone.
+        # The old release was killed while this event was leased. After such a crash, the event is redelivered in a
+        # batch of its own.
         (in_flight,) = await writer.pull(name, 1)
         await writer.settle(name, "ack", leases=[in_flight])
         parked, acked = await writer.pull(name, 2)
@@ -124,7 +128,8 @@ async def test_the_release_reopens_its_data_with_everything_that_was_added(
     assert list(lost(left, {position: after.get(position) for position in left})) == []
     assert len(after) == len(left) + 6
 
-    assert (await verified(data_dir)).pending > 0  # The node was killed, so entries are still pending.
+    # The node was killed, so some journal entries are not in SQLite yet.
+    assert (await verified(data_dir)).pending > 0
     async with running(data_dir, release) as (node, writer):
         shown = await get_all(writer.session, node.url, with_more)
         await writer.append("sensor-0", readings(500, 3), status=200)

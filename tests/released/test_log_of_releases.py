@@ -41,7 +41,7 @@ async def test_the_storage_engine_replays_the_log_to_the_same_state(commit: str,
 
 
 async def test_replaying_the_log_gives_the_recorded_responses(commit: str, data_dir: Path) -> None:
-    """The responses include payloads, snapshots and parked events, which no digest covers."""
+    """Compare HTTP responses, because the state digest does not cover payloads, snapshots or parked events."""
     expected_responses = kept.read(commit, "log.json")["answers"]
     node = Shoald(data_dir, environ={**environ_of(None), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
     async with aiohttp.ClientSession() as session:

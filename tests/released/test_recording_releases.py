@@ -1,4 +1,4 @@
-"""Tests that the current code can generate the data files that the compatibility tests keep for each release."""
+"""Tests that the current code can record the sample data that later releases use in compatibility tests."""
 
 from __future__ import annotations
 

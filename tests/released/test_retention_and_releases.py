@@ -1,4 +1,4 @@
-"""The current client reports when one retention policy overrules another, even if the node is too old to do so."""
+"""Tests that the client detects overruled retention policies itself if the node is too old to report them."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ CLIENTS = 2
 CONSUMERS = 1
 WRITERS = 2
 TIMED = "timed"
-"""The store of the writers whose delays are measured. The other clients use the store `main`."""
+"""The name of the store in which append latency is measured. All other clients use the store `main`."""
 PULLED = "lab"
 """The name of the subscription that the workload of `shoal lab` pulls from."""
 PUSHED = "pushed"
@@ -46,7 +46,7 @@ TIMEOUT_S = 30.0
 
 @dataclass
 class Seen:
-    """What the clients that use `shoal.connect` observed."""
+    """The acknowledgements and deliveries that the test's `shoal.connect` clients observed."""
 
     acknowledged: list[float] = field(default_factory=list)
     """When each append was acknowledged, by `time.monotonic`."""
@@ -67,7 +67,7 @@ class Seen:
 
 
 async def append(urls: Sequence[str], number: int, seen: Seen) -> None:
-    """Appends events one by one, using the previous response as the expected version. No append may fail."""
+    """Keeps appending single events, each expecting the version that the last append returned. None may fail."""
     async with shoal.connect(*urls, store=TIMED) as store:
         append_next = writer(store, f"writer-{number}")
         while True:
@@ -89,7 +89,8 @@ async def consume(urls: Sequence[str], seen: Seen) -> None:
                 seen.owed.discard(event.position)
                 await subscription.ack(event)
             except LeaseExpired as error:
-                # A new leader refuses a lease from the previous leader if it has since leased that event again.
+                # After a leader change, the new leader may have leased the event again. It then refuses the old lease,
+                # and must still redeliver the event.
                 seen.owed.update(read_lease(lease).position for lease in error.facts["leases"])
 
 
@@ -105,10 +106,14 @@ async def in_background(*clients: Coroutine[Any, Any, None]) -> AsyncIterator[No
 
 @dataclass
 class Outcome:
-    """The result of all rounds. A gap is the longest time without an acknowledged append, in seconds."""
+    """The result of repeatedly upgrading and rolling back a cluster.
+
+    `update_gaps` and `return_gaps` give the longest time without an acknowledged append during each upgrade and each
+    rollback, in seconds.
+    """
 
     violations: list[str]
-    """The violations that the checkers of `shoal lab` found in the history, and differences between the nodes."""
+    """Consistency violations in the clients' recorded operations, and differences between the nodes' data."""
     events: int
     """The number of events in the store `main` at the end."""
     timed: int
@@ -141,7 +146,8 @@ async def roll(directory: Path, release: Path) -> Outcome:
                 shoal.connect(*urls) as store,
                 asyncio.timeout(TIMEOUT_S),
             ):
-                while await lag(store, PULLED):  # Unacked leases must expire first.
+                # Repeat, since unacked events return only after their leases expire.
+                while await lag(store, PULLED):
                     await drain_all(SEED, members, recorder)
                 while await lag(store, PUSHED):  # noqa: ASYNC110 - the lag can only be polled
                     await asyncio.sleep(0.02)

@@ -1,6 +1,6 @@
-"""`skip_known` is refused, never ignored, until feature level 3 is confirmed.
+"""Tests that the append option `skip_known` is refused, not ignored, below feature level 3.
 
-Until then, the node can still be rolled back to an earlier release.
+Until that level is confirmed, the node can still be rolled back to an earlier release.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ BATCHES = 20
 
 
 async def add(leader: Member, member: Member, release: Path | None, session: aiohttp.ClientSession) -> None:
-    """Joins an empty node, and checks that it received a snapshot with the leader's data."""
+    """Adds the empty node `member` to the cluster, and checks that it gets the leader's data as a snapshot."""
     await member.run(release).launch()
     await leader.change("join", member.node_id)
     await member.node.until_ready()

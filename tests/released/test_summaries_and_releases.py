@@ -1,4 +1,4 @@
-"""Tests that time series summaries stay correct after an older release has changed the data directory."""
+"""Tests that precomputed time series summaries stay correct after a downgrade and another upgrade."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ def lines_matching(pattern: re.Pattern[str]) -> list[str]:
 
 
 def test_every_named_document_exists() -> None:
-    """A reader cannot look up a document that is not in the repository."""
+    """Every Markdown file that is mentioned in the project must exist in the repository."""
     here = {path.name for path in project_files()}
     named = re.compile(r"(?<![\w*./-])[\w-]+\.md\b")
     missing = [
@@ -75,7 +75,7 @@ def test_modules_stay_short() -> None:
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
-    """Like `ast.walk`, but skips expressions, which take most of its time."""
+    """Like `ast.walk`, but faster, because it does not descend into expressions."""
     yield node
     for field in ("body", "orelse", "finalbody", "handlers", "cases"):
         for child in getattr(node, field, ()):

@@ -169,7 +169,7 @@ def test_the_image_uses_this_release_and_pinned_dependencies() -> None:
 
 
 def on_jetstream() -> Config:
-    """The configuration of a pod of the Deployment, with the longest name that Kubernetes gives a pod."""
+    """The configuration of a pod in the JetStream Deployment. The pod's name has Kubernetes' maximum length."""
     variables = image_environ() | environ("shoal-jetstream-".ljust(63, "x"), JETSTREAM_CONTAINER)
     assert unknown_variables(variables) == []
     return load({}, variables, None)
@@ -250,4 +250,4 @@ def test_systemd_understands_the_unit_and_finds_it_confined(tmp_path: Path) -> N
             ("systemd-analyze", *check, str(unit)), capture_output=True, check=False, text=True
         )
         assert ran.returncode == 0, ran.stdout + ran.stderr
-        assert unit.name not in ran.stderr  # systemd only warns about some mistakes.
+        assert unit.name not in ran.stderr  # For some mistakes, systemd prints a warning but exits with 0.

@@ -50,7 +50,7 @@ def exists(name: str) -> bool:
 
 
 def unknown(text: str) -> Iterable[str]:
-    """The names in a page's code spans that do not exist in the code."""
+    """Yields the names in backticks on a documentation page that do not exist in the code."""
     for name in re.findall(r"`([^`\n]+)`", text):
         word = name.partition(" ")[0]
         if word.startswith("--"):

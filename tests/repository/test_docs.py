@@ -1,4 +1,4 @@
-"""Checks the documents against the code: their generated parts, and the keys, commands and links in them."""
+"""Checks that the docs match the code: generated sections are current, and config keys, commands and links exist."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def shoald_commands() -> Iterator[tuple[str, dict[str, str]]]:
 
 @pytest.mark.parametrize(("line", "variables"), list(shoald_commands()))
 def test_the_configurations_that_the_manual_gives_are_accepted(line: str, variables: dict[str, str]) -> None:
-    """The files that the configurations name are not checked."""
+    """The manual's `shoald` command lines are valid. The files that they refer to need not exist."""
     arguments = vars(parser().parse_args(shlex.split(line, comments=True)))
     assert read_config(arguments, variables).data_dir is not None
 

@@ -1,4 +1,4 @@
-"""Compares the packages in a firmware image with the project's dependencies."""
+"""Tests that a firmware image contains the project's dependencies, in the versions that are tested."""
 
 from __future__ import annotations
 
@@ -25,5 +25,5 @@ def test_an_image_has_all_that_shoald_needs_in_the_tested_versions() -> None:
         if each.marker is None or each.marker.evaluate({"extra": "", "python_version": recipe().python}):
             needed.add(canonicalize_name(each.name))
             waiting += requires(each.name) or []
-    # The packages declare typing-extensions only for older versions of Python.
+    # typing-extensions is pinned too, although the dependencies require it only on older versions of Python.
     assert {canonicalize_name(Requirement(pin).name) for pin in pins} == needed | {"typing-extensions"}

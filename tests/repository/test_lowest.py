@@ -1,4 +1,4 @@
-"""The lower bounds of dependencies, which `make lowest` installs."""
+"""Tests that each dependency declares a minimum version, which `make lowest` can install."""
 
 from __future__ import annotations
 

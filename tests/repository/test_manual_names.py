@@ -1,4 +1,4 @@
-"""Every command, option, route, key, variable, metric and heading that the manual names exists."""
+"""Tests that the manual refers only to things that exist, such as commands, options, routes and metrics."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ needs_compiler = pytest.mark.skipif(
 
 @pytest.fixture
 def target(tmp_path: Path) -> Path:
-    """Returns the path of a stale library, which was not built from the C sources in its directory."""
+    """Returns the path of an outdated shared library, next to C sources that it does not match."""
     (tmp_path / "one.c").write_text(
         '#include "one.h"\n__attribute__((used)) const char d[] = SOURCE_DIGEST;\n'
     )

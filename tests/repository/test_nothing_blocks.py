@@ -1,4 +1,4 @@
-"""Checks that the guard in `tests/conftest.py` is active. Without it, blocking calls would not be noticed."""
+"""Tests that `tests/conftest.py` really detects blocking calls on the event loop."""
 
 from __future__ import annotations
 

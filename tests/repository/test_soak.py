@@ -15,7 +15,7 @@ SMALL = LongSet("small", 1, "few", ())
 
 
 class Runs:
-    """Fake rounds that advance a fake clock by the given number of seconds."""
+    """A fake runner for soak test rounds. Each round only advances a fake clock, by its entry in `seconds`."""
 
     def __init__(self, seconds: dict[str, float], failing: str = "") -> None:
         self.seconds = seconds

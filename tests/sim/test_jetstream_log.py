@@ -1,4 +1,4 @@
-"""Nodes of the JetStream log in virtual time, with late, lost and repeated messages. A seed determines each run."""
+"""Simulates nodes that share a JetStream log, with late, lost and repeated messages. Each run has a seed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FAULTS_MS = 30_000
 
 
 class SimulatedNode:
-    """A simulated node, from its start until its process ends. `entries` is its journal."""
+    """One run of a simulated node, from start to exit. The list `entries` stands in for its journal."""
 
     def __init__(self, world: World, name: str, entries: list[Entry]) -> None:
         self.world, self.name, self.entries = world, name, entries
@@ -75,7 +75,8 @@ class SimulatedNode:
                     self.entries.append(entry)
                     assert entry.index == len(self.entries)
                     assert world.entries.setdefault(entry.index, entry) == entry
-                    # Count the entry as acknowledged on any node, because followers respond to clients too.
+                    # An entry counts as acknowledged once any node sees it committed, because followers also respond to
+                    # clients.
                     if entry.kind == Kind.NORMAL:
                         world.acknowledged = max(world.acknowledged, entry.index)
             case Outcome(done, result) | ReadIndex(done, result):

@@ -18,7 +18,7 @@ from tests.support.simulation.seeds import FIRST_SEED
 
 SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or "2")
 VARIED = 100
-"""With this many seeds, every kind of fault and every kind of response occurs."""
+"""The number of seeds that is enough to produce every kind of fault and every kind of response."""
 PROCESSES = 2
 MUTANT_SEEDS = 30
 ENOUGH = 3

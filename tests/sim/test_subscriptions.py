@@ -13,7 +13,7 @@ from tests.support.simulation.subscription_sim import simulate_block
 
 SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or in_soak(40))
 BLOCK = 5
-"""The number of seeds per process. A run mostly waits for the disk, so several processes run in parallel."""
+"""The number of seeds per worker task. Tasks run in parallel, because a simulation mostly waits for the disk."""
 STEPS = 150
 
 

@@ -53,7 +53,8 @@ def record_farm(store) -> None:
     greenhouse = air(every_five_minutes(), 21, 6)
     greenhouse[1200][1]["celsius"] = 48.5
     record(store, "air-greenhouse", "air_measured", greenhouse)
-    # The cellar's sensor was off for a day. Half a day of its readings arrives late, after the newest ones.
+    # The cellar's sensor has a gap of one day. Another half day of its readings is appended late, after the newest
+    # ones.
     for oldest, newest in ((WEEK, 4 * DAY), (3 * DAY, DAY), (DAY // 2, 0), (DAY, DAY // 2)):
         record(store, "air-cellar", "air_measured", air(every_five_minutes(oldest, newest), 11, 1))
     # The door and the pump report only changes. The door last closed three hours ago.
@@ -67,7 +68,7 @@ def record_farm(store) -> None:
         (ago - after, {"state": "OFF" if after else "ON"}) for ago, length in runs for after in (0, length)
     ]
     record(store, "pump", "switched", pump)
-    # The thermostat's setting last changed two days ago.
+    # Each pair is (days ago, target temperature). The last change was two days ago.
     settings = ((6.5, 18), (6.2, 20), (4, 17), (3.9, 21), (2, 19.5))
     record(store, "thermostat", "set", [(days * DAY, {"target_celsius": value}) for days, value in settings])
     # The simulated tank sensor sent its last reading a day ago.

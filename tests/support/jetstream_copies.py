@@ -62,7 +62,7 @@ class Log:
 
 @asynccontextmanager
 async def new_log(urls: Sequence[str], directory: Path) -> AsyncIterator[Log]:
-    """A log with a new cluster id. Its streams do not exist yet."""
+    """Yields a `Log` with a new cluster id. Its JetStream streams do not exist yet."""
     log = Log(urls, directory)
     log.connection = await connect(log.config("test"), "test")
     try:

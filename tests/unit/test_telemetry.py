@@ -1,4 +1,4 @@
-"""Telemetry: attaching, detaching, failing handlers, the default handler, and the keys of emitted events."""
+"""Tests that telemetry handlers can be attached and detached, may fail safely, and receive the expected keys."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def raising(kind: type[BaseException]) -> telemetry.Handler:
 
 @pytest.fixture(autouse=True)
 def _no_other_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hide the handlers of other tests. The servers of the contract tests keep theirs until the session ends."""
+    """Hide telemetry handlers that are left from other tests, such as the contract tests' long-lived servers."""
     monkeypatch.setattr(telemetry, "_attached", {})
 
 
@@ -111,7 +111,7 @@ class TestHandlers:
 
 
 class TestFailingHandler:
-    """A handler that raises affects no other code."""
+    """An exception in a telemetry handler does not affect other handlers or the code that emitted the event."""
 
     def test_it_is_detached_and_the_others_still_receive_events(
         self, caplog: pytest.LogCaptureFixture
@@ -275,7 +275,7 @@ class TestDeclarations:
         nothing: dict[Any, Any] = {}
         lookup = min(timeit.repeat(lambda: nothing.get(STOP), number=5000, repeat=7))
         emitting = min(timeit.repeat(lambda: telemetry.emit(STOP, MEASURED, ABOUT), number=5000, repeat=7))
-        assert emitting < 20 * lookup  # On an idle machine, emitting costs about 2 lookups.
+        assert emitting < 20 * lookup  # On an idle machine, `emitting` is about twice `lookup`.
 
 
 def assert_declared(recorder: Recorder) -> None:

@@ -98,7 +98,7 @@ def count_where(events: Iterable[Any], field: str, value: Any) -> int:
 
 
 def aggregation_stats(events: Iterable[Any]) -> AggregationStats:
-    """Count the items and their fields."""
+    """Count the events, the events that have fields, and the distinct field names."""
     total = with_data = 0
     names: set[str] = set()
     for item in events:

@@ -1,7 +1,7 @@
 """Verifies Ed25519 signatures, and offers SHA-256, URL-safe Base64 and a constant-time comparison.
 
-Only verification has two implementations; the rest comes from the standard library. There is no function that signs,
-because arithmetic in Python would leak the private key through its timing. Sign with the cryptography package.
+Verification has a native and a pure Python implementation. The rest comes from the standard library. To sign, use the
+cryptography package: a Python implementation would leak the private key through its timing.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ def is_native() -> bool:
 
 
 def implementation() -> native.Implementation:
-    """The name of the implementation in use."""
+    """Return the name of the implementation in use: native code or pure Python."""
     return native.name(is_native())
 
 
 def verify_ed25519(message: bytes, signature: bytes, public_key: bytes) -> bool:
-    """Return whether `signature` of `message` is valid for the raw `public_key`. Wrong lengths give False.
+    """Return whether `signature` of `message` is valid for the raw `public_key`.
 
-    A key of small order is refused, because anybody can make signatures for it.
+    Returns False if the signature or the key has the wrong length. Also returns False for a weak key (a curve point of
+    small order), because anybody can forge signatures for such a key.
     """
     message, signature, public_key = (bytes(memoryview(part)) for part in (message, signature, public_key))
     if len(signature) != 64 or len(public_key) != 32 or ed25519.is_weak(public_key):

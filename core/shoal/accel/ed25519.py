@@ -27,7 +27,10 @@ def is_weak(public_key: bytes) -> bool:
 
 
 def verify(message: bytes, signature: bytes, public_key: bytes) -> bool:
-    """Return whether the signature (64 bytes) is valid for the key (32 bytes), which must not be weak."""
+    """Return whether `signature` (64 bytes) is valid for `message` and `public_key` (32 bytes).
+
+    The caller must reject weak public keys, because this function does not.
+    """
     negated_key = _decode(int.from_bytes(public_key, "little") ^ _SIGN)
     s = int.from_bytes(signature[32:], "little")
     if negated_key is None or s >= _ORDER:

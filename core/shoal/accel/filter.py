@@ -38,7 +38,7 @@ def is_native() -> bool:
 
 
 def implementation() -> native.Implementation:
-    """The name of the implementation in use."""
+    """Return the name of the implementation in use: the C extension or pure Python."""
     return native.name(is_native())
 
 

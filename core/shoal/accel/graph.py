@@ -24,7 +24,10 @@ class CycleDetected(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class GraphStats:
-    """The size of a graph. `max_depth` is the largest number of edges from a node's nearest root to that node."""
+    """The size of a graph.
+
+    A node's depth is its distance in edges from the nearest root; `max_depth` is the largest.
+    """
 
     node_count: int
     edge_count: int
@@ -39,7 +42,7 @@ def is_native() -> bool:
 
 
 def implementation() -> native.Implementation:
-    """Return whether the native or the pure Python implementation is in use, as its name."""
+    """Return the name of the implementation in use: native or pure Python."""
     return native.name(is_native())
 
 

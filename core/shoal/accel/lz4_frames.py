@@ -138,8 +138,8 @@ def _decompress_block(block: bytes, window: bytes, max_bytes: int) -> bytes:
                 raise Damaged("a match lies outside its block")
             if length <= offset:
                 out += out[start : start + length]
-            # The match overlaps the bytes being written, so they repeat. An offset of 0 yields zeros, as in the lz4
-            # library.
+            # The match is longer than its offset, so repeat the last `offset` bytes to fill it. An offset of 0 yields
+            # zeros, as in the lz4 library.
             else:
                 run = out[start:] or b"\0"
                 out += (run * (length // len(run) + 1))[:length]
@@ -150,7 +150,8 @@ def _decompress_block(block: bytes, window: bytes, max_bytes: int) -> bytes:
 def _compress_block(raw: bytes) -> bytes:
     out = bytearray()
     seen: dict[bytes, int] = {}
-    # The format requires that the last match begins 12 bytes before the end, and ends 5 bytes before it.
+    # LZ4 requires the last match to begin at least 12 bytes before the block's end, and to end at least 5 bytes before
+    # the block's end.
     anchor, at, last_start, last_end = 0, 0, len(raw) - 12, len(raw) - 5
     while at <= last_start:
         key = raw[at : at + 4]

@@ -54,11 +54,12 @@ def name(native: bool) -> Implementation:  # noqa: FBT001 - the only argument
 
 
 def implementations() -> dict[str, Implementation]:
-    """Return whether each module of `shoal.accel` is native or pure Python, without importing large libraries.
+    """Report for each module of `shoal.accel` whether it uses native code or pure Python.
 
-    A large library counts as usable if it is installed, unless importing it has already failed.
+    Large native libraries are not imported for this. One counts as usable if it is installed and no import of it has
+    failed.
     """
-    load(EXTENSION)  # cheap to import, and an import fails if it was built for another Python version
+    load(EXTENSION)  # a cheap import, which fails if the extension is for another Python version
     return {module: name(_usable(library)) for module, library in LIBRARIES.items()}
 
 

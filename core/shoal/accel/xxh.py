@@ -11,7 +11,7 @@ _Q4, _Q5 = 0x85EBCA77C2B2AE63, 0x27D4EB2F165667C5
 
 
 class Xxh32:
-    """XXH32 with seed 0 of data that arrives in pieces. It is the checksum of LZ4 frames."""
+    """An incremental XXH32 hash with seed 0, which LZ4 frames use as their checksum."""
 
     def __init__(self, data: bytes = b"") -> None:
         self._lanes = [(_P1 + _P2) & _U32, _P2, 0, -_P1 & _U32]

@@ -1,1 +1,1 @@
-"""Adapters that let other libraries store their events in shoal. Each needs the pip extra of its own name."""
+"""Adapters that let other libraries store events in shoal. Install one with the pip extra of the same name."""

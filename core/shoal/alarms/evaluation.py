@@ -13,19 +13,23 @@ Further subjects share one combined notification until the number drops below th
 """
 MAX_SUBJECTS: Final = 10_000
 RESOLVE_DELAYS_MS: Final = (0, 60_000, 300_000, 1_800_000)
-"""How long the condition must stay false to end an alarm's first, second, third and later firings.
+"""How long an alarm's condition must stay false before the alarm ends.
 
-The delay grows so that a value that hovers around the threshold does not make the alarm flap.
+The values are for the first, second, third and any later time that the alarm fires. The delay grows so that a value
+that hovers around the threshold does not make the alarm flap.
 """
 FIRINGS_RESET_MS: Final = 3_600_000
-"""When a condition has been false for this long, the count of firings is reset."""
+"""An alarm's count of firings is reset once its condition has been false for this long."""
 SETTLE_MS: Final = 2_000
-"""How long to wait for newer events before assuming that an old event's value is still current.
+"""After seeing an old event, how long an alarm waits for newer events before it trusts the old event's value.
 
-The old event may be the first of a backlog, whose later events show that the condition has ended.
+The old event may be the start of a backlog, and later events may show that the alarm's condition has ended.
 """
 OVERFLOW_PAUSES_MS: Final = (0, 1_000, 5_000, 15_000, 60_000, 300_000)
-"""The growing pauses between the combined notifications that are sent when over `MAX_FIRING` subjects match."""
+"""The growing pauses between an alarm's combined notifications.
+
+These are sent while the alarm's condition holds for more than `MAX_FIRING` streams, nodes or subscriptions.
+"""
 NAMED_SUBJECTS: Final = 5
 NAME_CHARACTERS: Final = 80
 
@@ -33,9 +37,11 @@ NAME_CHARACTERS: Final = 80
 class Observation(NamedTuple):
     """The result of checking an alarm's condition for one subject (a stream, a node or a subscription).
 
-    - `version`: the version of a silent stream. It is stored, so that the next leader can detect new events.
-    - `age_ms`: the age of the observed event, if any, at the time `at_ms`.
-    - `held_ms`: how long the condition had already held when that event happened.
+    For a stream that has stopped receiving events, `version` is its last version. That version is stored, so that the
+    next leader can detect new events.
+
+    If the check is based on an event, `age_ms` is the event's age at the time `at_ms`. `held_ms` is how long the
+    condition had been true before that event.
     """
 
     subject: str
@@ -56,14 +62,17 @@ class _Subject:
 
 
 class Overflow:
-    """Tracks the subjects that cannot fire because `MAX_FIRING` other subjects are already firing.
+    """Tracks the subjects (such as streams) for which an alarm cannot fire because of the limit `MAX_FIRING`.
 
-    `announced` is how many such subjects the last notification reported.
+    `announced` is the number of these subjects that the last notification reported.
     """
 
     def __init__(self, announced: int) -> None:
         self.subjects: dict[str, None] = {}
-        """The subjects that cannot fire because `MAX_FIRING` is reached. The dict serves as an ordered set."""
+        """The subjects (such as streams) for which the alarm cannot fire, because it already fires for `MAX_FIRING`.
+
+        The dict serves as an ordered set.
+        """
         self.announced = announced
         self._new: dict[str, None] = {}
         self._restored = announced
@@ -71,22 +80,23 @@ class Overflow:
         self._notices = self._notified_ms = 0
 
     def add(self, subject: str) -> None:
-        """Add a subject. The next notification includes the subject even if it has recovered by then."""
+        """Add a subject, such as a stream, to the next notification. It is reported even if it recovers first."""
         if subject not in self.subjects:
             self.subjects[subject] = None
             if len(self._new) < MAX_SUBJECTS:
                 self._new[subject] = None
 
     def announce(self, now_ms: int, *, scanning: bool = False) -> str | None:
-        """Return a message about the subjects that fire beyond the limit `MAX_FIRING`, or None if no message is due.
+        """Return a summary of the firing subjects (such as streams) beyond the first `MAX_FIRING`.
 
-        `scanning` is true while the alarm's probe has not yet checked every subject.
+        Returns None if no summary is due. `scanning` is true while the alarm has not yet checked every subject.
         """
         if scanning or self._scanned_ms is None:
             self._scanned_ms = now_ms
         if len(self._new) < self._restored and now_ms - self._scanned_ms < SETTLE_MS:
-            return None  # wait: the probe has not yet found as many subjects as the previous leader reported
-        if len(self._new) <= self._restored:  # the previous leader has already reported these subjects
+            # A new leader first waits to find as many firing subjects as the previous leader reported.
+            return None
+        if len(self._new) <= self._restored:  # no more are firing than the previous leader already reported
             self._new.clear()
         self._restored = 0
         if not self._new and (self.subjects or not self.announced):
@@ -101,14 +111,14 @@ class Overflow:
 
 
 class Evaluator:
-    """Decides for each subject of one alarm when the alarm starts and stops firing.
+    """Decides when one alarm starts and stops firing, separately for each subject (such as a stream or a node).
 
-    A subject fires once its condition has held for `for_ms`. The other arguments restore the state after a restart or a
-    leader change:
+    The alarm fires for a subject once the condition has held for `for_ms`. The other arguments restore the state after
+    a restart or a leader change:
 
     - `firing`: the subjects that are firing.
     - `waiting_since_ms`: when the condition began to hold, for each subject that is not firing yet.
-    - `overflow`: the number of subjects that exceeded `MAX_FIRING`.
+    - `overflow`: the number of firing subjects beyond the limit `MAX_FIRING`.
     """
 
     def __init__(
@@ -134,12 +144,15 @@ class Evaluator:
 
     @property
     def full(self) -> bool:
-        """Whether `MAX_SUBJECTS` subjects are tracked already, so that new subjects are ignored."""
+        """Whether the alarm has reached its limit of `MAX_SUBJECTS` watched subjects, and ignores new ones."""
         return len(self._subjects) >= MAX_SUBJECTS
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """Map each subject that meets the condition but does not fire yet to the time when the condition began."""
+        """Return when each pending subject, such as a stream, began to meet the alarm's condition.
+
+        A subject is pending if it meets the condition but has not fired yet.
+        """
         observed = {name: self._subjects[name].since_ms for name in self.holding if name not in self._firing}
         return self._restored | observed
 
@@ -152,7 +165,8 @@ class Evaluator:
                 return
             subject = self._subjects[observation.subject] = _Subject(observation, since_ms)
         if observation.holds != subject.latest.holds:
-            # Check now whether the alarm should fire. Otherwise a spike between two calls of `changes` would be missed.
+            # The condition has just begun or ended, so check now whether the alarm should fire. Waiting for the next
+            # periodic check could miss a short spike.
             held_ms = (
                 observation.at_ms - subject.since_ms if observation.held_ms is None else observation.held_ms
             )
@@ -162,7 +176,8 @@ class Evaluator:
         subject.latest = observation
         if observation.holds:
             subject.since_ms = min(subject.since_ms, observation.at_ms - (observation.held_ms or 0))
-            # If `for_ms` is set, do not fire yet: unread events may show that the condition has ended.
+            # Fire at once only if the condition need not last (`for_ms` is 0). Otherwise wait, because events not read
+            # yet may show that the condition has ended.
             if not self._for_ms:
                 self._fire_if_due(subject, 0)
         elif not subject.firings:
@@ -177,21 +192,21 @@ class Evaluator:
             subject.since_ms = subject.latest.at_ms - held_ms
 
     def backdate(self, name: str, since_ms: int, first_check_ms: int) -> None:
-        """Record that the condition of subject `name` began as early as `since_ms`.
+        """Move the start of the alarm condition for subject `name` back to `since_ms`.
 
-        Does nothing unless the condition has held without interruption since `first_check_ms`.
+        Does nothing if the condition has been false at any time since `first_check_ms`.
         """
         subject = self._subjects.get(name)
         if subject is not None and subject.latest.holds and subject.since_ms <= first_check_ms:
             subject.since_ms = min(subject.since_ms, since_ms)
 
     def changes(self, now_ms: int) -> list[Observation]:
-        """Return an observation for each subject that has started or stopped firing since the last call.
+        """Return an observation for each subject, such as a stream, whose alarm state has changed since the last call.
 
-        The observation's `holds` is true if the subject has started firing.
+        `holds` is true in the observation if the alarm has started to fire, and false if it has stopped.
         """
-        # `_restored` records when each subject's condition began, as saved before a restart or leader change. Drop old
-        # entries, since their subjects (such as removed members) are no longer observed.
+        # `_restored` holds the time at which each subject began to meet the condition, as saved before a restart or
+        # leader change. Drop old entries: their subjects, such as removed members, no longer exist.
         self._restored = {
             name: since
             for name, since in self._restored.items()
@@ -226,11 +241,14 @@ class Evaluator:
 
 
 def and_more(subjects: list[str]) -> str:
-    """Return the message "and N more: ...", which names the newest of the subjects that exceed `MAX_FIRING`."""
+    """Return the message "and N more: ...", which names the last few of `subjects`.
+
+    `subjects` are what an alarm fires for beyond its limit of `MAX_FIRING`.
+    """
     names = ", ".join(map(short, reversed(subjects[-NAMED_SUBJECTS:])))
     return f"and {len(subjects):,} more: {names}{', ...' if len(subjects) > NAMED_SUBJECTS else ''}"
 
 
 def short(name: str) -> str:
-    """Truncate a name, to limit the size of the stored message that contains it."""
+    """Truncate a long name, so that an alarm message that contains the name stays small."""
     return name if len(name) <= NAME_CHARACTERS else f"{name[:NAME_CHARACTERS]}..."

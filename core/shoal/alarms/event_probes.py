@@ -29,11 +29,11 @@ from shoal.types import NO_STREAM, Event, EventFilter, StreamsPage, timestamp
 PAGE: Final = 200
 FIRST_PAGE: Final = 4
 REPLAYED_EVENTS: Final = 10_000
-"""The maximum number of past events that a probe reads, whether from the whole store or from one stream."""
+"""The maximum number of past events that an alarm reads from the whole store or from one stream."""
 SEARCHED_EVENTS: Final = 1_000
-"""The maximum number of events that are searched for a stream's latest value.
+"""How many of a stream's events an alarm searches, at most, to find the stream's latest value.
 
-If the alarm names the stream explicitly, the limit is `REPLAYED_EVENTS` instead.
+If the alarm names the stream explicitly, the larger limit `REPLAYED_EVENTS` applies.
 """
 READ_COST: Final = 10
 """The fixed cost of one read from the store. The unit is the cost of decoding one event."""
@@ -42,7 +42,7 @@ SCAN_COST: Final = 5_000
 PAUSE_FACTOR: Final = 20
 """A probe for silent streams pauses after each check. The pause is the check's duration times this factor."""
 LATE_WARNING_MS: Final = 600_000
-"""Warn if a stream's readings keep arriving out of order for this long, as after a reset of the device's clock."""
+"""Warn once a stream's readings have arrived out of order for this long. A device clock reset can cause that."""
 RESTART_REPORTS: Final = frozenset(
     f"device.{name}"
     for name in (
@@ -74,8 +74,8 @@ class _EventProbe(Probe[C]):
     async def _now(self) -> WallReading:
         """Return the current time, for computing the ages of events.
 
-        A board's clock may not be set yet at the first poll. In that case, the arrival time of the store's newest event
-        serves as a lower bound.
+        When the alarm is first evaluated, the board's clock may not be set yet. The result is then no earlier than the
+        arrival time of the store's newest event.
         """
         now = self._clock.wall()
         if now.quality != "unknown" or self._started:
@@ -89,17 +89,18 @@ class _EventProbe(Probe[C]):
     async def _read_backward(
         self, stream_id: str, start: int | None, take: Callable[[Event], int | None], known: int = NO_STREAM
     ) -> None:
-        """Read a stream backward, and call `take` for each matching event.
+        """Read a stream backward, and pass each matching event to the callback `take`.
 
-        The read begins at version `start` (None: the newest), and covers only versions above `known`. `take` returns
-        the oldest timestamp that is still of interest, or None to end the read.
+        The read starts at version `start`, or at the newest if that is None, and stops at version `known`. `take`
+        returns a timestamp that says how far back to read, or None to stop.
         """
         types, since, position = self._selection.types, None, None
         count, read = min(FIRST_PAGE, self._page), 0
         while read < REPLAYED_EVENTS:
             async with self._fields.reading:
                 if types and read >= PAGE:
-                    # The wanted event types are rare in this stream, so reading by the type index is faster.
+                    # A whole page was not enough, so the wanted event types are probably rare in this stream. Switch to
+                    # the type index, which is then faster.
                     selection = replace(self._selection, stream_pattern=stream_id, since=since)
                     events, position = await self._read_by_type(selection, position)
                     done = position is None
@@ -108,21 +109,23 @@ class _EventProbe(Probe[C]):
                     done, position = start is None, events[-1].position if events else position
                 self._cost += READ_COST + len(events)
                 for event in events:
-                    if event.stream_id != stream_id:  # `*` or `?` in the id can match other streams
+                    # The stream id is used as a pattern, so a `*` or `?` in it can match other streams.
+                    if event.stream_id != stream_id:
                         continue
                     if event.version <= known:
                         return
                     if types and event.event_type not in types:
                         continue
                     since_us = take(event)
-                    if since_us is None or event.epoch_us <= since_us:  # all remaining events are too old
+                    # Stop, because `take` needs no older events.
+                    if since_us is None or event.epoch_us <= since_us:
                         return
                     if since_us > EARLIEST_US + UNDELAYED_US:
                         since = timestamp(since_us - UNDELAYED_US)
                 count, read, events = min(4 * count, self._page), read + len(events), []
             if done:
                 return
-            await asyncio.sleep(0)  # a read from memory does not yield to other tasks
+            await asyncio.sleep(0)  # yield to other tasks, because a read from memory does not
 
     async def _read_stream(
         self, stream_id: str, start: int | None, count: int, since: str | None
@@ -146,7 +149,10 @@ class _EventProbe(Probe[C]):
 
 @dataclass(slots=True)
 class _Silence:
-    """The state of a stream, read up to `version`. Its latest event was `age_ms` old at the time `seen_ms`."""
+    """Tracks how long a stream has had no new events.
+
+    The stream has been read up to `version`. At the time `seen_ms`, its latest event was `age_ms` old.
+    """
 
     seen_ms: int
     age_ms: int = 0
@@ -164,7 +170,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     def __init__(self, condition: SilentCondition, state: AlarmState, sources: Sources) -> None:
         super().__init__(condition, state, sources, condition.stream, condition.types)
-        # This probe waits for `for_ms` itself before it reports silence, so the evaluator's wait is 0.
+        # The evaluator gets no delay, because this probe reports a silent stream only after `for_ms` has already
+        # passed.
         self.evaluator = Evaluator(0, state.firing, overflow=state.overflow)
         self._fired_at = {name: incident.version for name, incident in state.firing.items()}
         self._silences: dict[str, _Silence] = {}
@@ -174,9 +181,9 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """Return `{pattern: time since which it has matched no stream}`, or `{}` if a stream matches.
+        """Return `{}` if the alarm's stream pattern matches a stream.
 
-        An existing stream needs no entry, because its last event shows when its silence began.
+        Otherwise, map the pattern to the time since which no stream has matched it.
         """
         return {} if self._unmatched_since_ms is None else {self._condition.stream: self._unmatched_since_ms}
 
@@ -212,7 +219,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             self._unmatched_since_ms = None
             if pattern not in versions:
                 self._observe_now(pattern, "matches streams now", holds=False)
-        else:  # No stream matches. Fire for the pattern itself, so that the user notices a misspelt pattern.
+        else:
+            # No stream matches. Report the pattern as a silent stream, so that the user notices if it is misspelt.
             self.warning = f"no stream matches {short(pattern)}"
             if self._unmatched_since_ms is None:
                 self._unmatched_since_ms = began_ms
@@ -242,8 +250,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
                 silence.seen_ms, silence.began_us = self._now_ms(), newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
-                # An alarm that was firing before a restart may be cleared only by a new event, not by a clock change
-                # that makes an old event look recent.
+                # If the alarm was firing before a restart, only a new event may clear it. A clock change that makes an
+                # old event look recent must not.
                 fired_at = self._fired_at.get(stream_id)
                 if silence.age_ms < self._for_ms and (fired_at is None or newest.version > fired_at):
                     self._observe_now(stream_id, "gets events again", holds=False)
@@ -285,7 +293,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 class ValueProbe(_EventProbe[ValueCondition]):
     """Checks a field's value in every new matching event, so that no spike is missed.
 
-    The probe also scans all matching streams once for their latest value. The scan is spread over several polls.
+    When it starts, the probe also reads the latest value of every matching stream. That work is spread over several
+    polls.
     """
 
     def __init__(self, condition: ValueCondition, state: AlarmState, sources: Sources) -> None:
@@ -294,15 +303,15 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._unscanned = [*state.firing, *state.pending]
         self._searched_deeply = {*self._unscanned, condition.stream}
         self._scan_after: str | None = ""
-        """The scan's cursor in the list of streams, or None once the last page has been read."""
+        """The stream id after which the scan of all streams continues, or None once the scan has read every page."""
         self.scanning = True
         self._timelines: dict[str, Timeline] = {}
         self._has_events = False
         self._stream_with_value: str | None = None
         self._unreadable: dict[str, tuple[tuple[int, int], Value]] = {}
-        """The streams whose latest value has the wrong type for the condition, each with ((time, position), value)."""
+        """Maps each stream whose latest value has the wrong type for the condition to ((time, position), value)."""
         self._late_ms: dict[str, tuple[int, int]] = {}
-        """Map each stream whose readings keep arriving out of order to the first and last time that this happened."""
+        """For each stream whose readings keep arriving late: when the first and the latest late reading came."""
         self._deletes: int | None = None
 
     async def poll(self) -> None:
@@ -315,14 +324,15 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self.warning = self._warning()
 
     async def _forget_deleted_streams(self) -> None:
-        self._timelines.clear()  # a deleted stream may have been recreated; timelines are rebuilt on demand
+        # A stream may have been deleted and recreated, so rebuild its timeline when needed.
+        self._timelines.clear()
         followed = {*self.evaluator.holding, *self._unreadable, *self._late_ms, self._stream_with_value}
         for stream_id in filter(None, followed):
             if not await self._store.streams.exists(stream_id, consistency="local"):
                 self._observe_now(stream_id, "was deleted", holds=False)
                 self._unreadable.pop(stream_id, None)
                 self._late_ms.pop(stream_id, None)
-                # Rescan for another stream that has the alarm's field.
+                # This stream was the known example of one that has the alarm's field, so scan again for another.
                 if stream_id == self._stream_with_value:
                     self._stream_with_value, self._has_events = None, False
                     self._scan_after, self.scanning = "", True
@@ -342,7 +352,10 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 self._scan_after = page.next
 
     async def _read_new_events(self) -> None:
-        """Evaluate the events after `position` in batches. Only a very large append is split across batches."""
+        """Evaluate the events after `self.position` in batches.
+
+        The events of one append stay in the same batch, unless the append is very large.
+        """
         head, after = self._store.head, self.position
         batch: list[tuple[Event, Value]] = []
         while after < head:
@@ -358,8 +371,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
     def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
         if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # same append
             return size >= REPLAYED_EVENTS
-        # If the alarm has a duration (`for_ms`), evaluate late readings together, because any of them may show that the
-        # condition stopped holding. The first reading that arrived on time ends the batch.
+        # For an alarm with a duration (`for_ms`), keep late readings in one batch: any of them may show that the
+        # condition was interrupted. The batch ends after a reading that arrived on time.
         return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
 
     async def _evaluate_batch(self, batch: list[tuple[Event, Value]]) -> None:
@@ -392,7 +405,10 @@ class ValueProbe(_EventProbe[ValueCondition]):
         return self._fields.value(event, self._condition.field)
 
     async def _rebuild_timeline(self, stream_id: str, start: int | None) -> None:
-        """Rebuild a stream's timeline from its events up to `position`, and evaluate only the latest reading."""
+        """Rebuild the record of how long a stream has met the alarm's condition, by reading its past events.
+
+        Events after `self.position` are ignored. Only the latest reading is passed on for evaluation.
+        """
         timeline, now = Timeline(), await self._now()
         latest: Event | None = None
         remaining = REPLAYED_EVENTS if stream_id in self._searched_deeply else SEARCHED_EVENTS
@@ -457,7 +473,11 @@ class ValueProbe(_EventProbe[ValueCondition]):
         )
 
     def _reading(self, event: Event, value: Value, time_us: int, timeline: Timeline) -> Reading | None:
-        """Evaluate the condition for `value`, and update `_unreadable`. Return None if `value` cannot be compared."""
+        """Evaluate the alarm's condition for `value`.
+
+        Return None if `value` is missing or cannot be compared. `_unreadable` tracks the streams whose latest value
+        cannot be compared.
+        """
         if value is None:
             return None
         stream_id, order = event.stream_id, (time_us, event.position)

@@ -23,7 +23,8 @@ Value = str | float | bool | tuple[()] | None
 class FieldCache:
     """Caches the event fields that alarms check.
 
-    To limit memory use, a caller must hold the lock `reading` while it processes a page of events.
+    A caller must hold the lock `reading` while it processes a page of events, so that only one page is in memory at a
+    time.
     """
 
     def __init__(self) -> None:
@@ -52,7 +53,7 @@ class FieldCache:
 
 def _compact(value: Any) -> Value:
     if isinstance(value, str):
-        # Keep one extra character, so that a truncated string never equals the rule's string.
+        # Keep one extra character, so that a truncated string never equals the string that an alarm compares it with.
         return value[: TEXT_CHARACTERS + 1]
     if isinstance(value, Decimal):  # CBOR has exact decimals
         return float(value)

@@ -42,11 +42,14 @@ class Sources(NamedTuple):
 
 
 class Probe(ABC, Generic[C]):
-    """Observes the condition of one alarm. Events up to `position` have been passed to `evaluator`."""
+    """Measures the values that one alarm depends on, and passes them to `evaluator`.
+
+    `position` is the position of the last event that the probe has processed.
+    """
 
     interval_s = 1.0
     scanning = False
-    """Whether the probe has yet to check some of the alarm's subjects for the first time."""
+    """Whether the probe's initial scan of the things that the alarm watches is still in progress."""
 
     def __init__(self, condition: C, state: AlarmState, sources: Sources) -> None:
         self._condition = condition
@@ -54,20 +57,23 @@ class Probe(ABC, Generic[C]):
         self._now_ms = self._clock.monotonic_ms
         self.position = state.position
         self.warning: str | None = None
-        """A warning that the condition cannot be checked as intended, for example because no event has the field."""
+        """Set if the alarm's condition cannot be checked as intended, for example because no event has its field."""
         self._stored_since_us = dict(state.pending)
         self._stored_since_ms = self._stored_waits()
         self.evaluator = Evaluator(state.rule.for_ms, state.firing, self._stored_since_ms, state.overflow)
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """Map each subject that meets the condition but does not fire yet to the time when the condition began."""
+        """Map each alarm subject that is pending to the time when it began to meet the alarm's condition.
+
+        A subject is pending while it meets the condition but the alarm has not fired for it yet.
+        """
         return self.evaluator.waiting_since_ms
 
     def backdate(self, first_check_ms: int) -> None:
-        """Recompute when each condition began to hold, from stored timestamps, once the wall clock has been set.
+        """Restore from saved timestamps how long each alarm condition has held. Call this once the clock is set.
 
-        This affects only conditions that have held since `first_check_ms`, the time of the alarm's first check.
+        Only conditions that have held since the alarm's first check, at `first_check_ms`, are affected.
         """
         for name, since_ms in self._stored_waits().items():
             self.evaluator.backdate(name, since_ms, first_check_ms)
@@ -132,13 +138,14 @@ class LagProbe(Probe[LagCondition]):
             stats = await subscriptions.stats(
                 name if await subscriptions.exists(name) else OUTPUT_PREFIX + name
             )
-        except (NotFound, InvalidRequest):  # InvalidRequest: adding OUTPUT_PREFIX may make the name too long
+        except (NotFound, InvalidRequest):
+            # InvalidRequest means that the name is too long with OUTPUT_PREFIX.
             self.warning = f"there is no subscription {short(name)}"
             self._observe_now(name, "does not exist as a subscription", holds=True)
         else:
             self.warning = None
             counted, above = stats.lag - stats.uncounted, self._condition.above
-            # The true lag is between `counted` and `stats.lag`. Report only if both bounds are on the same side of the
-            # threshold.
+            # The true lag lies between `counted` and `stats.lag`. If the threshold lies between them too, the result is
+            # unknown, so report nothing.
             if counted > above or stats.lag <= above:
                 self._observe_now(name, f"is {counted:,} events behind", holds=counted > above)

@@ -63,7 +63,7 @@ class ValueCondition(_Condition, frozen=True, tag="value"):
             same_number = (
                 not isinstance(value, str) and number is not None and number == number_in(self.equals)
             )
-            # Python and the line protocol also write a boolean as True or TRUE.
+            # Ignore case for a boolean, because users may write True or TRUE, as in Python or InfluxDB's line protocol.
             wanted = self.equals.lower() if isinstance(value, bool) else self.equals
             return text == wanted or same_number, text
         if number is None:
@@ -159,10 +159,10 @@ def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -
 
 
 def _unmasked_urls(hidden: str, count: int, former_targets: Sequence[str]) -> list[str]:
-    """Return the full URLs in `former_targets` that the redacted URL `hidden` stands for.
+    """Return the full URLs in `former_targets` that match `hidden`, a URL whose secrets are masked.
 
-    `count` is how often the new rule lists `hidden`. Raises ValueError if a different number of URLs match, because it
-    is then unclear which targets to keep.
+    The new alarm rule lists `hidden` `count` times. Raises ValueError unless exactly `count` URLs match, because it
+    would be unclear which ones the user means.
     """
     meant = [url for url in former_targets if hide_secrets(url) == hidden]
     if len(meant) != count:

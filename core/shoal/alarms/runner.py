@@ -1,4 +1,4 @@
-"""Runs the alarms or connectors of all stores while this node is the leader. If none exist, no timer runs."""
+"""Runs the alarms or connectors of all stores while this node is the leader. Idle if none are defined."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class LeaderNode(Protocol):
-    """The interface of a node that a runner uses."""
+    """The parts of a node that `LeaderRunner` needs."""
 
     @property
     def leads(self) -> bool: ...
@@ -67,7 +67,7 @@ class LeaderRunner(Generic[T]):
         self._woken.set()
 
     def running(self) -> list[T]:
-        """The tasks of each store that is loaded. The list is empty on a follower."""
+        """The running tasks, as one object per loaded store. The list is empty on a follower."""
         return [tasks for tasks in self._stores.values() if tasks.current]
 
     async def of(self, store_name: str) -> T:

@@ -33,9 +33,9 @@ from shoal.types import timestamp
 FIRST_CHECK_S: Final = 2.0
 """How long a request to create or replace an alarm waits for the alarm's first check."""
 UNSTORED_WAIT_MS: Final = 60_000
-"""How long a condition must hold before its start time is stored, so that short spikes cause no writes.
+"""How long an alarm's condition must hold before its start time is stored, so that spikes cause no writes.
 
-If a tenth of `for_ms` is shorter, that applies instead.
+The actual delay is this value or a tenth of the alarm's `for_ms`, whichever is shorter.
 """
 
 _PROBES: Final[dict[type, Callable[[Any, AlarmState, Sources], Probe[Any]]]] = {
@@ -113,7 +113,7 @@ class RunningAlarm:
             await asyncio.wait_for(self._checked.wait(), FIRST_CHECK_S)
 
     def state_with(self, rule: AlarmRule) -> AlarmState:
-        """Return this alarm's state, adapted to the new `rule`. If the condition differs, all subjects stop firing."""
+        """Return this alarm's state, adapted to the new `rule`. A changed condition ends all current incidents."""
         state = self.state.with_rule(rule)
         if rule.condition != self.state.rule.condition:
             state.position, state.pending, state.overflow = self._store.head, {}, 0
@@ -157,7 +157,7 @@ class RunningAlarm:
         if self._awaits_clock and self._clock.wall().quality != "unknown":
             self._awaits_clock = False
             probe.backdate(self._first_check_ms)
-        state.position = probe.position  # not marked dirty; it is saved along with the next change
+        state.position = probe.position  # saved only when the alarm's state next changes
         for change in probe.evaluator.changes(now_ms):
             self._record(change)
         if (message := probe.evaluator.overflow.announce(now_ms, scanning=probe.scanning)) is not None:

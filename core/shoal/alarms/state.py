@@ -1,4 +1,4 @@
-"""The stored state of an alarm: its rule, its firing subjects, and its undelivered notifications."""
+"""The stored state of an alarm: its rule, what it is firing for, and its undelivered notifications."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Status = Literal["firing", "over", "test"]
 
 
 class Notice(msgspec.Struct, frozen=True):
-    """The stored part of a notification. Every delivery attempt to every target carries the same `id`."""
+    """The stored part of an alarm notification. Its `id` stays the same across retries and recipients."""
 
     id: str
     state: Status
@@ -31,16 +31,19 @@ class Notice(msgspec.Struct, frozen=True):
 
 
 def marked_id(uuid: str, store: str, history: str) -> str:
-    """Return a notification id that contains a hash identifying the sending store.
+    """Return `uuid` with its last 12 digits replaced by a hash that identifies the sending store.
 
-    The hash replaces the UUID's last 12 digits. It lets the store recognise its own notifications if they return
-    through an MQTT input. Marking an id twice changes nothing.
+    The result is used as a notification id. If a notification comes back through an MQTT input, the store recognises it
+    as its own. Applying this function twice gives the same id.
     """
     return uuid[:24] + blake2b(f"{uuid[:24]} {store} {history}".encode(), digest_size=6).hexdigest()
 
 
 class Incident(msgspec.Struct, frozen=True):
-    """When and why an alarm began to fire for a subject. A silence alarm also records the stream's `version`."""
+    """When and why an alarm began to fire for one stream, node or subscription.
+
+    If the alarm fired because a stream stopped receiving events, `version` is that stream's version.
+    """
 
     since: str
     message: str
@@ -99,13 +102,19 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         return self.outbox[len(self.outbox) - self.waiting[target] :]
 
     def delivered(self, target: int, notice: Notice) -> None:
-        """Record that `target` received `notice`. Does nothing if the notice was dropped while it was in flight."""
+        """Record that notification target number `target` received `notice`.
+
+        Does nothing if the notice was removed from the queue while it was being sent.
+        """
         if self.waiting_for(target)[:1] == [notice]:
             self.waiting[target] -= 1
             self._trim()
 
     def with_rule(self, rule: AlarmRule) -> AlarmState:
-        """Return a copy of this state that uses `rule`. Targets that are in both rules keep their queued notices."""
+        """Return a copy of this state that uses `rule`.
+
+        A notification URL that is in both the old and the new rule keeps its queued notifications.
+        """
         before = dict(zip(self.rule.notify, self.waiting, strict=True))
         # Compare URLs without their secrets, so that a target keeps its queue when its password changes.
         replaced = {hide_secrets(url): count for url, count in before.items() if url not in rule.notify}

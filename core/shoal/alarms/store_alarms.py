@@ -1,4 +1,4 @@
-"""Manages the alarms of one store for one leader term: updates them, saves them, and runs their tasks."""
+"""Runs, updates and saves the alarms of one store, for as long as this node leads in one Raft term."""
 
 from __future__ import annotations
 
@@ -61,7 +61,11 @@ class StoreAlarms:
         await cancel_and_wait(*self._tasks.values())  # `_ended` reports errors
 
     def list(self) -> AlarmList:
-        """Return all alarms, in a form that clients at feature level 2 can read."""
+        """Return all alarms.
+
+        Each `condition` is limited to what a client at feature level 2 can read. If that changes it, the original is in
+        `full_condition`.
+        """
         views = [self._alarms[name].view() for name in sorted(self._alarms)]
         for index, view in enumerate(views):
             if (reduced := at_level_2(view.condition)) != view.condition:

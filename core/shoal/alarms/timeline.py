@@ -11,14 +11,14 @@ from shoal.model.time.timestamps import EARLIEST_US
 from shoal.types import Event
 
 UNDELAYED_US: Final = 1_000
-"""An event that arrives within this time after its timestamp counts as undelayed.
+"""An event counts as on time if it arrives at most this long after its timestamp.
 
-The tolerance is needed because appends in one log entry share a timestamp, but get arrival times 1 us apart.
+A margin is needed because the appends in one log entry get arrival times 1 us apart, but share one timestamp.
 """
 MAX_DELAY_US: Final = 86_400_000_000
-"""The longest plausible delay between an event's timestamp and its arrival.
+"""The longest plausible delay between an event's timestamp and its arrival at the store.
 
-A longer delay suggests an import or a wrong clock, so the event's age is then counted from its arrival.
+A longer delay suggests an import or a wrong clock. Alarms then use the event's arrival time instead of its timestamp.
 """
 KEPT_TIMES: Final = 16
 
@@ -44,9 +44,10 @@ def time_of(event: Event, now: WallReading) -> int:
 
 
 def age_ms(event: Event, now: WallReading, *, just_arrived: bool) -> int:
-    """Return how long ago an event happened.
+    """Return how many milliseconds ago an event happened.
 
-    If `just_arrived` is true, the time since its arrival counts as zero, even if the clock has jumped.
+    The age is the event's delay in reaching the store, plus the time since it was stored. With `just_arrived`, the time
+    since it was stored counts as zero, even if the clock has jumped.
     """
     arrived_us = min(event.epoch_us, now.epoch_us)
     delay_us = arrived_us - time_of(event, now)
@@ -62,7 +63,7 @@ class Timeline:
     def __init__(self) -> None:
         self.latest: Reading | None = None
         self.cleared_us = EARLIEST_US
-        """The time of the latest reading that does not meet the alarm's condition."""
+        """The time of the latest normal reading, meaning one that does not meet the alarm's condition."""
         self._holding_us: list[int] = []
 
     @property
@@ -75,7 +76,10 @@ class Timeline:
         return 0 if self.since_us is None else max(0, until_us - self.since_us) // 1_000
 
     def add(self, reading: Reading) -> bool:
-        """Add a reading, and return whether it is the newest so far. An older reading can still change `since_us`."""
+        """Add a reading, and return whether it is the newest so far.
+
+        A reading that arrives late can still change `since_us`, the time since which the alarm's condition has held.
+        """
         is_latest = self.latest is None or reading > self.latest
         if is_latest:
             self.latest = reading
@@ -84,8 +88,8 @@ class Timeline:
             self._holding_us = [] if is_latest else [t for t in self._holding_us if t >= reading.time_us]
         elif is_latest or reading.time_us > self.cleared_us:
             insort(self._holding_us, reading.time_us)
-            # Drop every second timestamp to limit memory. If a late reading then interrupts the condition, `since_us`
-            # may be somewhat later than the true start.
+            # To limit memory, drop every other timestamp. This loses precision only if an out-of-order reading arrives:
+            # `since_us` may then be somewhat too late.
             if len(self._holding_us) > KEPT_TIMES:
                 del self._holding_us[1:-1:2]
         return is_latest

@@ -17,9 +17,9 @@ class Firing(msgspec.Struct, frozen=True):
 
 
 class More(msgspec.Struct, frozen=True):
-    """Stands in for the subjects that an alarm is firing for, but that do not fit in its `firing` list.
+    """Summarises the subjects (such as streams) that do not fit in an alarm's `firing` list.
 
-    `message` has the form `and 3 more: ...`, and names the most recent subjects.
+    `message` has the form `and 3 more: ...`, and names the most recent of them.
     """
 
     count: int
@@ -27,13 +27,14 @@ class More(msgspec.Struct, frozen=True):
 
 
 class Alarm(msgspec.Struct, frozen=True):
-    """An alarm. Secrets in `notify` are shown as `***`. `delivery_error` says why targets cannot be notified.
+    """An alarm. Secrets in `notify` are shown as `***`.
 
-    `warning` says why the alarm may fail to fire, for example because it has seen no value. `past` lists the
-    latest incidents that have ended, oldest first.
+    `delivery_error` says why notifications cannot be delivered. `warning` says why the alarm may fail to fire, for
+    example because it has seen no value. `past` lists the latest incidents that have ended, oldest first.
 
-    Older clients refuse `equals` in a value condition and `types` in a silent condition. In a list of alarms,
-    `condition` therefore omits these fields, and `full_condition` then contains the complete condition.
+    Older clients cannot parse the field `equals` of a value condition, or the field `types` of a silence condition. In
+    a list of alarms, `condition` therefore omits these two fields. If one was omitted, `full_condition` holds the
+    complete condition.
     """
 
     name: str

@@ -13,7 +13,10 @@ from shoal.errors import InvalidRequest
 from shoal.types import JSON, decode_payload
 
 SUM_DIGITS: Final = 700
-"""The digit limit of an exact sum. Any two floats fit, but 1 + 1e-999999999, with a billion digits, does not."""
+"""The most digits that an exact sum may have. This is enough for the sum of any two floats.
+
+Without a limit, 1 + 1e-999999999 would need a billion digits.
+"""
 
 _SUMS: Final = Context(SUM_DIGITS, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[Inexact, InvalidOperation])
 _SPACES: Final = b" \t\r\n"
@@ -63,17 +66,18 @@ def add_exactly(left: float | Decimal, right: float | Decimal, field: str) -> in
     if isinstance(left, int) and isinstance(right, int):
         return left + right
     if type(left) is float and type(right) is float and abs(left) + abs(right) < 1e9:
-        # A fast path for numbers with up to six decimal places. Here they have at most 15 digits, which a double holds
-        # without loss.
+        # A fast path for numbers with up to six decimal places. Below 1e9, such numbers have at most 15 digits, so a
+        # double preserves them all.
         a, b = round(left * 1e6), round(right * 1e6)
-        if a + b and a / 1e6 == left and b / 1e6 == right:  # skip a zero sum: ints have no -0.0
+        # A zero sum takes the slow path, which preserves -0.0.
+        if a + b and a / 1e6 == left and b / 1e6 == right:
             return (a + b) / 1e6
     try:
         total = _SUMS.add(_written(left), _written(right))
         number = float(total)
         if isfinite(number):
             return number if Decimal(repr(number)) == total else total
-        # JSON parsers accept a number beyond the range of floats only if it is an integer.
+        # The sum is too large for a float. JSON parsers accept such a number only as an integer.
         return int(_SUMS.to_integral_exact(total))
     except Inexact:
         raise InvalidRequest(

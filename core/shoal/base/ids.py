@@ -54,7 +54,8 @@ class EventIds:
         head = tick >> _COUNTER_BITS << 16 | _VERSION | tick & _COUNTER
         if count == 1:  # fast path for the common case
             return [_HEAD_AND_TAIL(head, tails.pop())]
-        # The first halves of the ids are consecutive numbers until the counter overflows.
+        # Until the 12-bit counter overflows, each id's upper 8 bytes are just the previous id's plus 1. Generate that
+        # many ids in bulk.
         now = min(count, _COUNTER + 1 - (tick & _COUNTER))
         self._next_tick = tick + now
         ids = [*map(_HEAD_AND_TAIL, range(head, head + now), reversed(tails))]

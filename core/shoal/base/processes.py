@@ -1,6 +1,6 @@
-"""Tells registered objects when the process has forked. The child keeps open files, but loses other threads.
+"""Notifies registered objects after a fork, because the child inherits their open files but not their threads.
 
-Register an object with `own`. Its `inherited` method is then called in the child, before any other code runs.
+Register an object with the function `own`. The object's `inherited` method then runs first thing in each child.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ class ForkAware(Protocol):
     """An object that only its creating process may use. Its copy in a forked child is notified of the fork."""
 
     def inherited(self) -> None:
-        """Called in a forked child of the owning process. It must neither block nor raise."""
+        """Called in the child process after a fork. This method must neither block nor raise."""
 
 
 _registered: WeakSet[ForkAware] = WeakSet()
 
 
 def own(instance: ForkAware) -> None:
-    """Register `instance` as owned by this process. Each child that is forked later calls `instance.inherited`."""
+    """Register `instance`, so that its `inherited` method is called in every child process forked later."""
     _registered.add(instance)
 
 

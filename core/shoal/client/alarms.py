@@ -30,7 +30,7 @@ class RemoteAlarms:
             raise
 
     async def list(self) -> AlarmList:
-        """Return all alarms, each with the subjects for which it is firing."""
+        """Return all alarms, each with the streams, nodes or subscriptions for which it is firing."""
         found = await self._transport.fetch(Request("GET", "/alarms"), AlarmList)
         return AlarmList(
             [
@@ -42,7 +42,7 @@ class RemoteAlarms:
         )
 
     async def test(self, name: str) -> AlarmTest:
-        """Send a test notification to each target."""
+        """Send a test notification to each of the alarm's target URLs."""
         request = Request("POST", f"{_path(name)}/test", Effect.ONCE, wait_ms=round(2 * TIMEOUT_S * 1_000))
         return await self._transport.fetch(request, AlarmTest)
 

@@ -33,7 +33,7 @@ class _Page(msgspec.Struct):
 
 
 class _Trace(msgspec.Struct):
-    """A chain, which has `events`, or a graph, which has `nodes`, `edges` and `root`."""
+    """A causation response. A chain of causes fills `events`; a graph fills `nodes`, `edges` and `root`."""
 
     cycle: bool
     truncated: bool

@@ -31,7 +31,10 @@ class RemoteConnectors(Generic[V]):
         self._view: type[V] = view
 
     async def set(self, name: str, definition: Definition) -> V:
-        """Create or replace a connector. This succeeds even if the remote system is unreachable: see `test`."""
+        """Create or replace a connector.
+
+        This succeeds even if the remote system is unreachable. Call `test` to check the connection.
+        """
         body = msgspec.json.encode(definition)
         request = Request("PUT", self._path(name), Effect.KEYED, body=body, wait_ms=_WAIT_MS)
         return wire.decode(await self._call(request), self._view)

@@ -63,7 +63,7 @@ class SendState:
         self.post: PostConnection | None = None
         """The connection on which the request is in flight, if it is a small POST."""
         self.waited_ms = 0
-        """How long `HttpExchange.try_post` waited for the response without receiving it."""
+        """The time that `HttpExchange.try_post` has already spent waiting for this request's response."""
 
     def release(self) -> None:
         """Release the connection that `self.post` holds, if any."""
@@ -95,10 +95,10 @@ class HttpExchange:
         own(self)
 
     def inherited(self) -> None:
-        """Close the inherited sockets in a forked child. Does nothing if no request was sent before the fork.
+        """In a forked child, close the sockets inherited from the parent, if there are any.
 
-        Otherwise the sockets would outlive the parent, and the node would assume that the parent still consumes its
-        subscriptions.
+        If the child kept them open after the parent exited, the node would think that the parent was still consuming
+        its subscriptions.
         """
         if self._session is not None:
             self.is_inherited = True
@@ -303,7 +303,7 @@ def _connection_trace() -> aiohttp.TraceConfig:
 
 
 def _outcome(sending: SendState) -> Outcome:
-    """Return whether a request that received no response may have been applied, as an `Outcome`."""
+    """Return the outcome of a request that got no response: "unknown" if it had connected, else "not-applied"."""
     return "unknown" if sending.connected else "not-applied"
 
 
@@ -376,7 +376,7 @@ def tls_context_for(ca_file: Path) -> ssl.SSLContext:
 
     try:
         text = read_text(ca_file.read_bytes())  # tolerates any encoding of comments between certificates
-        if "-----BEGIN" not in text:  # with an empty `cadata`, Python would trust the system's CAs
+        if "-----BEGIN" not in text:  # refuse an empty file, because Python would then trust the system's CAs
             raise ValueError("it has no line that begins with -----BEGIN")
         return client_context(cadata=text.encode("ascii", "replace").decode())
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError

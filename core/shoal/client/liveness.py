@@ -19,9 +19,9 @@ class _Watched(NamedTuple):
 
 
 class LivenessCheck:
-    """Closes a node's event streams if the node has stopped responding.
+    """Closes the streaming HTTP responses from a node if that node has stopped responding.
 
-    The node is probed whenever none of its streams has delivered data for `every_ms`.
+    The node is probed whenever none of these responses has delivered data for `every_ms`.
     """
 
     def __init__(self, probe: Callable[[Endpoint], Awaitable[bool]], every_ms: int) -> None:

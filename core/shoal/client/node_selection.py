@@ -82,9 +82,10 @@ class NodePool:
         self._avoid(node, now_ms + int(backoff(node.failures, self._backoff_ms, self._max_backoff_ms)))
 
     def without_leader(self, node: Endpoint, now_ms: int, leader_id: str | None = None) -> None:
-        """Avoid `node`, which cannot reach a leader, for about as long as an election takes.
+        """Record that `node` cannot reach a leader, and avoid that node for about the length of an election.
 
-        `leader_id` is the leader that the node named, if any. The client may still be able to reach that leader.
+        If the node's response named a leader, pass it as `leader_id`. The client may still be able to reach that leader
+        directly.
         """
         self._avoid(node, now_ms + self._backoff_ms)
         if leader_id is not None and leader_id != node.node_id:

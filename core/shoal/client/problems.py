@@ -47,7 +47,10 @@ def error_of(status: int, body: bytes) -> ShoalError:
 
 
 def is_unknown_route(error: NotFound) -> bool:
-    """Return whether `error` means that the node lacks the requested route. All releases use this message text."""
+    """Return whether `error` means that the node has no such route.
+
+    This matches on the error's text, which is the same in all releases.
+    """
     return error.detail.startswith("nothing is at")
 
 

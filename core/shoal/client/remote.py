@@ -76,7 +76,7 @@ class RemoteStore:
 
     @property
     def outputs(self) -> RemoteConnectors[Output]:
-        """The store's outputs. Only a remote store has this property, because only shoald runs them."""
+        """The store's output connectors. They run only in shoald, so only a remote store has this property."""
         from shoal.client.connectors import RemoteConnectors
         from shoal.connectors.views import Output
 
@@ -105,8 +105,8 @@ class RemoteStore:
         except InvalidRequest as error:
             if error.facts.get("pointer") != "exact":
                 raise
-            # The node is at feature level 1 or 2: it supports neither `exact` nor `until`, and adds numbers as floats.
-            # If either option is needed, aggregate on the client.
+            # The node has an older release, which lacks the options `exact` and `until` and adds numbers as floats. If
+            # either option is needed, aggregate on the client.
             if exact or until is not None:
                 aggregation = Aggregation(
                     self.streams, AggregateRequest(stream_id, finalize, fold, at, until, exact), consistency
@@ -207,7 +207,7 @@ def connect(
 
 
 def check_store_name(name: object) -> None:
-    """Raise ConfigError unless `name` is None or text that can be sent. The node checks the rest."""
+    """Raise ConfigError unless `name` is None or a printable string. The node validates the name fully."""
     if name is not None and not (isinstance(name, str) and name.isprintable()):
         raise ConfigError("store", f"{name!r:.80} is not the name of a store, such as 'main'")
 

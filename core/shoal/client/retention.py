@@ -29,7 +29,7 @@ class _Conflicts(msgspec.Struct):
 
 @contextmanager
 def explain_missing_archives() -> Iterator[None]:
-    """Add the remedy when a node of an earlier release refuses `archive`. Such a node refuses every unknown field."""
+    """Turn an older node's "unknown field `archive`" error into one that tells the user to update the node."""
     try:
         yield
     except InvalidRequest as error:
@@ -74,7 +74,8 @@ class RemoteRetention(Retention):
     async def _plan(self, request: Request) -> RetentionPlan:
         body = (await self._transport.call(request)).body
         plan = wire.decode(body, RetentionPlan)
-        if wire.decode(body, _Conflicts).overrules is None:  # earlier releases do not report conflicts
+        # Older nodes do not report conflicts between policies, so compute them here.
+        if wire.decode(body, _Conflicts).overrules is None:
             return with_conflicts(plan, await self.list())
         return plan
 

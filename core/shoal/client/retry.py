@@ -20,7 +20,7 @@ from shoal.errors import (
 )
 
 _ELECTION_PAUSES = 2
-"""While there is no leader, the retry pause stops growing after this many rounds, because elections are short."""
+"""If there is no leader, the retry backoff stops growing after this many rounds, because elections are short."""
 
 
 class Effect(Enum):
@@ -29,9 +29,9 @@ class Effect(Enum):
     NONE = "none"
     """A read, which can always be repeated."""
     KEYED = "keyed"
-    """A write that is idempotent, either inherently or because the node deduplicates it by event ids or leases."""
+    """A write that is safe to repeat. It is naturally idempotent, or the node detects repeats by event id or lease."""
     LEASED = "leased"
-    """A call that leases events. Retrying is safe, because the leases granted in a lost response expire."""
+    """A call that leases events. It is safe to retry: if a response is lost, its leases simply expire."""
     ONCE = "once"
     """A write that must not be executed twice. It is repeated only if it was certainly not applied."""
 
@@ -89,7 +89,7 @@ def final_error(error: ShoalError, effect: Effect, *, unknown_before: bool) -> S
 
 
 def _decided(error: ShoalError) -> bool:
-    """Return whether `error` proves that a delayed, earlier attempt of the same write would fail too.
+    """Return whether `error` proves that an earlier attempt of this write, still in flight, must fail too.
 
     A version conflict proves this only if the stream is already past the expected version number. Other expectations,
     such as NO_STREAM or an append condition, may become true later, for example after a delete.

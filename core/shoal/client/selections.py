@@ -23,7 +23,7 @@ UNLIMITED = Limits(
     query_items=2**31,
     writes_per_append=2**31,
 )
-"""The client does not know the node's limits, so it rejects only what it could not send at all."""
+"""Very high limits for client-side validation. The client does not know the real ones, which the node enforces."""
 
 
 def stream_path(stream_id: str) -> str:
@@ -50,7 +50,7 @@ def fits_parameters(selection: EventFilter) -> bool:
 
 
 def filter_params(selection: EventFilter) -> dict[str, str]:
-    """Convert a filter to URL parameters. `fits_parameters` must be true for the filter."""
+    """Convert a filter to URL parameters. First check with `fits_parameters` that the filter can be converted."""
     params: dict[str, str] = {}
     if selection.types:
         params["types"] = ",".join(selection.types)
@@ -81,7 +81,10 @@ def as_query(selection: EventFilter) -> Query:
     if selection.query is None:
         return Query(_items(selection))
     if selection.types or selection.tags:
-        raise InvalidRequest("with a query, put the types and tags in the query's items", pointer="query")
+        raise InvalidRequest(
+            "a query cannot be combined with separate types or tags: put them in the query's items",
+            pointer="query",
+        )
     return selection.query
 
 

@@ -1,7 +1,7 @@
-"""Sends the appends that begin in the same iteration of the event loop in one request.
+"""Combines into one request all appends that start in the same iteration of the event loop.
 
-A shared request is only the first attempt of its appends. An append that fails or is overdue continues alone, so it
-has the same retries, deadline and error as any other call.
+Only an append's first attempt is combined with others. If that attempt fails or is slow, the append is retried on its
+own, like any other call.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ APPENDS_PER_REQUEST: Final = 128
 BYTES_PER_REQUEST: Final = 128 * 1024
 """The maximum total size of the append bodies that are combined into one request.
 
-It leaves room for the stream ids within the node's request size limit.
+The value is below the node's request size limit, because the request also contains the stream ids.
 """
 SHAREABLE_BYTES: Final = 16 * 1024
-"""A larger append is sent alone. It would gain little, and would delay the others."""
+"""Appends above this size get a request of their own. Batching them gains little and delays other appends."""
 MAX_CONCURRENT_APPENDS: Final = 1_024
-"""The maximum number of shareable appends in progress. Further ones wait, so that a burst does not flood the node."""
+"""The limit on concurrent appends that can be batched. Further appends wait, to avoid flooding the node."""
 MAX_SHARED_REQUESTS: Final = 32
 """The limit on in-flight requests that combine several appends. Beyond it, each append is sent alone."""
 REFUSED_MS: Final = 30_000
@@ -51,12 +51,13 @@ class _Append:
         self.skip_known = skip_known
         self.began_ms = began_ms
         self.first: asyncio.Future[Response | Attempt | None] = asyncio.Future()
-        """The outcome of the shared request: a response, or an `Attempt` that failed or is overdue.
+        """The outcome of the request that carries this append together with other appends.
 
-        None tells the caller to send this append in a request of its own.
+        It is a response, or an `Attempt` that failed or is overdue. None means that the caller must send this append
+        separately.
         """
         self.late: asyncio.Future[Response] | None = None
-        """Receives the result of an attempt that was handed to the transport."""
+        """Receives the shared request's response or error, if that request fails or is overdue."""
         self.request: _SharedRequest | None = None
 
     def alone(self) -> Request:
@@ -66,7 +67,7 @@ class _Append:
         return Request("POST", path, Effect.KEYED, params, body.raw, body.content_type)
 
     def resume_caller(self, node: Endpoint) -> None:
-        """Hand this append back to its caller, which then retries it alone.
+        """Stop the caller's wait for the batched request, so that the caller can retry this append on its own.
 
         Does nothing if the caller is not waiting.
         """
@@ -82,7 +83,7 @@ class _Append:
             futures.resolve(self.late, reply)
 
     def fail(self, node: Endpoint, error: Exception) -> None:
-        """Pass the error from the request to `node` on to the caller of this append."""
+        """Fail this append with `error`, which came from the request to `node`."""
         self.resume_caller(node)
         if self.late is not None:
             futures.fail(self.late, error)
@@ -210,7 +211,7 @@ class _SharedRequest:
         finally:
             overdue.cancel()
             for append in self._appends:
-                append.first.cancel()  # Wake any caller still waiting, in case this task was cancelled.
+                append.first.cancel()  # If this task was cancelled, callers may still be waiting. Wake them.
 
     async def _send(self) -> None:
         appends, options = self._appends, self._transport.options
@@ -228,7 +229,7 @@ class _SharedRequest:
                 append.succeed(Response(reply.status, reply.headers, bytes(outcome.appended)))
 
     def _hedge(self) -> None:
-        """Let each append also try another node, because the first node has not responded in time."""
+        """Let each append in this request also try a second node, because the first node is slow to respond."""
         if self._transport.has_several_nodes:
             for append in self._appends:
                 append.resume_caller(self._node)
@@ -248,7 +249,7 @@ class _SharedRequest:
 
 
 def _copy(error: Exception) -> Exception:
-    """Copy `error` for one caller, because each caller records its own outcome and event ids in the error."""
+    """Copy the error of a shared request, so that each caller can add its own outcome and event ids."""
     if not isinstance(error, ShoalError):
         return error
     copy = rebuild(error.code, error.detail, error.facts)

@@ -27,7 +27,7 @@ IDLE_S: Final = 15.0
 
 
 class PostPool:
-    """The connections for small POST requests to the node at `url`. Closing `connector` closes them."""
+    """A pool of connections for small POST requests to the node at `url`. They close when `connector` is closed."""
 
     def __init__(
         self,
@@ -39,7 +39,8 @@ class PostPool:
     ) -> None:
         target = URL(url, encoded=True)
         self._connector = connector
-        # This request is never sent. It tells the connector where to connect, and supplies headers such as Host.
+        # This request is never sent. It tells aiohttp's connection pool where to connect, and supplies headers such as
+        # Host.
         self._template = aiohttp.ClientRequest(
             "GET", target, headers=headers, ssl=tls, loop=asyncio.get_running_loop()
         )
@@ -56,7 +57,10 @@ class PostPool:
         return None
 
     async def connect_and_send(self, outgoing: HttpRequest, connect_ms: int) -> PostConnection:
-        """Get another connection and send the request on it. An aiohttp error means that nothing was sent."""
+        """Send the request on a connection from aiohttp's connector.
+
+        If an aiohttp error is raised, nothing was sent.
+        """
         timeout = aiohttp.ClientTimeout(sock_connect=connect_ms / 1000, ceil_threshold=inf)
         try:
             opened = await self._connector.connect(self._template, [], timeout)
@@ -147,7 +151,7 @@ class PostConnection(BaseProtocol):
         self._finish_if_complete()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Fail the request in flight, unless the end of the connection marks the end of its response."""
+        """Fail the request in flight, unless its response is of the kind that ends when the connection closes."""
         self.transport = None
         if self.outcome is None and self._response is not None and exc is None:
             try:
@@ -164,7 +168,8 @@ class PostConnection(BaseProtocol):
         if self in self._idle:
             self._idle.remove(self)
         if self._handler is not None:
-            self._handler.connection_lost(None)  # the connector waits for this when it closes
+            # aiohttp's connection pool waits for this call when it shuts down.
+            self._handler.connection_lost(None)
         self._opened.close()
 
     def pause_reading(self) -> None:
@@ -200,7 +205,7 @@ class PostConnection(BaseProtocol):
             transport.abort()  # `close` would first flush the send buffer, which never ends if the node hangs
 
     def _set_timer(self, delay_s: float) -> None:
-        """Run `_on_timer` after `delay_s` at the latest. A timer is costly, so keep one that expires earlier."""
+        """Run `_on_timer` within `delay_s`. Timers are costly, so reuse the current one if it fires sooner."""
         self._due_at = self._loop.time() + delay_s
         if self._due_at < self._timer_at:
             if self._timer is not None:

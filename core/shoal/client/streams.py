@@ -1,4 +1,4 @@
-"""The streams of a remote store."""
+"""The client's implementation of the streams API, which calls a remote store over HTTP."""
 
 from __future__ import annotations
 
@@ -148,7 +148,8 @@ class RemoteStreams(Streams):
         params = {"hard": "true"} if flag("hard", hard) else {}
         if expected_version != ANY_VERSION:
             params["expected_version"] = str(require_int(expected_version, "expected_version"))
-        # Retrying a soft delete could remove events appended in between. No append can follow a hard delete.
+        # Only a hard delete is safe to retry, because no append can follow it. A retried soft delete could remove newer
+        # events.
         effect = Effect.KEYED if hard and expected_version == ANY_VERSION else Effect.ONCE
         await self._transport.call(Request("DELETE", stream_path(stream_id), effect, params))
 

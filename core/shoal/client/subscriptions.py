@@ -31,7 +31,10 @@ from shoal.types import (
 )
 
 PULL_SLICE_MS = 1_000
-"""The longest long poll if there are several nodes. Longer waits are split, to notice a failed node early."""
+"""The maximum duration of one long poll when the client knows several nodes.
+
+A longer wait is split into several polls, so that the client soon notices a failed node.
+"""
 
 FIRST_KEEP_ALIVE_MS = 1_000
 KEEP_ALIVE_MS = 30_000
@@ -95,8 +98,8 @@ class RemoteSubscriptions(Subscriptions):
     async def _keep_alive(self, name: str, consumer: str) -> None:
         """Keep a long poll open while the consumer runs, so that the node notices at once when this process exits.
 
-        Each poll begins before the previous one ends, because the node would not notice an exit between two polls. The
-        first poll is short, so that this consumer quickly learns whether it must wait for another consumer.
+        The polls overlap, so that one is always open. The first poll is short, because its response tells this consumer
+        whether it is on standby.
         """
         logged = consumer
 
@@ -108,7 +111,8 @@ class RemoteSubscriptions(Subscriptions):
             try:
                 reply = await self._transport.call(request)
             except ShoalError as error:
-                # Give up silently: either the node is too old for this route, or the next pull will report the error.
+                # Retry after a temporary error. After any other error, stop silently: either the node is too old for
+                # keep-alives, or the next pull will report the error.
                 if error.retryable:
                     await self._transport.options.sleep(FIRST_KEEP_ALIVE_MS / 1_000)
                 return error.retryable
@@ -131,7 +135,7 @@ class RemoteSubscriptions(Subscriptions):
     async def _create_or_use(
         self, kind: Any, selector: Any, name: str, start_from: Beginning | int | None, options: dict[str, Any]
     ) -> Subscription:
-        """Create the subscription. If the token may not create it, return an identical existing subscription."""
+        """Create the subscription. If the access token forbids that, return the existing one if it is identical."""
         try:
             return await self.create(kind, selector, name, start_from=start_from, **options)
         except Forbidden as error:
@@ -222,8 +226,8 @@ class RemoteSubscriptions(Subscriptions):
     async def _pull_slice(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
         """Pull events from a subscription.
 
-        If the client retries a pull while the node is still serving the first attempt, the node refuses the retry. In
-        that case, wait for the first attempt to expire, and pull once more.
+        A retried pull is refused if the node is still serving the original request. In that case, wait until the
+        original request has timed out, and then pull once more.
         """
         try:
             return await self._pull(name, fields)
@@ -323,19 +327,19 @@ def _with_body(
 
 def _change_parked(name: str, action: str, **numbers: int | None) -> Request:
     params = {key: str(require_int(value, key)) for key, value in numbers.items() if value is not None}
-    # Effect.ONCE, because a retry would also affect events that were parked after the first attempt.
+    # Do not retry blindly (Effect.ONCE): a retry would also affect events that were parked after the first attempt.
     return Request(
         "POST", f"{_path(name)}/parked/{action}", Effect.ONCE, params, needs_history="position" in params
     )
 
 
 def _definition(kind: Any, selector: Any) -> Definition:
-    """Build a subscription's definition, normalised so that it compares equal across node releases."""
+    """Build a subscription's definition with rounded numbers, so that it can be compared across shoal releases."""
     return round_numbers(make_definition(kind, selector, None, UNLIMITED))
 
 
 def _is_position(start: Beginning | int | None) -> bool:
-    """Return whether `start` refers to a specific event position, which a restore or recovery may invalidate."""
+    """Return whether `start` is a specific event position. Restoring a backup can invalidate positions."""
     return isinstance(start, int) and start > 0
 
 

@@ -40,7 +40,10 @@ class RemoteTail:
         self._lost = False
 
     async def run(self, after: int | None) -> AsyncIterator[Event | CaughtUp]:
-        """Yield the events after position `after` (None: only new events), and one CaughtUp after the stored ones."""
+        """Yield the events after position `after`, or only new events if `after` is None.
+
+        Yields one CaughtUp between the events that were already stored and the new events.
+        """
         if after is None:
             after = await self._head() if self._since is None else 0
         self._position = require_int(after, "after")
@@ -70,7 +73,7 @@ class RemoteTail:
             await self._pause(node, failures)
 
     def _notify(self, broken: ShoalError | None) -> None:
-        """Call `on_tail` when the connection is lost and when it is restored, but not for the attempts in between."""
+        """Call the `on_tail` callback when the connection is lost or restored, but not for each failed reconnect."""
         if self._lost is (broken is None):
             self._lost = broken is not None
             self._transport.options.on_tail(broken)

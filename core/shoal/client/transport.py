@@ -50,8 +50,9 @@ class Request(NamedTuple):
 
     - `path` is percent-encoded. It is relative to the store's URL, or to the node's URL if `of_node` is set.
     - `wait_ms` is how long the node may wait for events. It is added to the usual timeouts.
-    - `history` overrides the client's history id, which lets the node reject positions from before a restore.
-    - `needs_history` sends that id with a write. Set it if the write contains positions or leases.
+    - `needs_history` makes a write carry the store's history id. Set it if the write contains positions or leases. The
+      node can then reject those that date from before a restore.
+    - `history`, if set, is sent instead of the history id that the client knows.
     """
 
     method: str
@@ -82,9 +83,9 @@ class HttpTransport:
         self.options = options
         self.seen_position = 0
         self.history = ""
-        """The store's history id, as given in the first response.
+        """The id of the store's event history, taken from the first response.
 
-        A restore or recovery gives the store a new id, so the nodes can detect that this client's positions are
+        A restore or recovery changes this id. A node that sees the old id knows that this client's event positions are
         outdated.
         """
         self.members = MemberDiscovery(
@@ -112,7 +113,10 @@ class HttpTransport:
         self.seen_position = max(self.seen_position, position)
 
     async def call(self, request: Request) -> Response:
-        """Send a request, retrying as its `Effect`, the timeout and the retry policy allow. Raises ShoalError."""
+        """Send a request, and retry it within the timeout and the retry policy. Raises ShoalError.
+
+        The request's `Effect` determines when a retry is safe.
+        """
         return await self.resume(request, self.options.clock.monotonic_ms(), None)
 
     async def fetch(self, request: Request, shape: type[wire.T]) -> wire.T:
@@ -128,7 +132,8 @@ class HttpTransport:
         if request.wait_ms:  # Long polls bypass `MAX_CONCURRENT_CALLS`; each consumer has only one.
             return await self._attempts(request, outgoing, began_ms).run()
         if not self._slots.locked():
-            await self._slots.acquire()  # a slot is free, so this returns at once and needs no timeout
+            # The semaphore is not locked, so this returns at once and needs no timeout.
+            await self._slots.acquire()
         elif reply := await self._wait_for_slot(request.effect, began_ms, first):
             return reply
         sending = SendState()
@@ -137,7 +142,7 @@ class HttpTransport:
                 return await self._attempts(request, outgoing, began_ms).resume(first)
             if request.effect is not Effect.KEYED:
                 return await self._attempts(request, outgoing, began_ms).run()
-            # Most writes succeed at once, so their first attempt begins without a task and without retry state.
+            # Fast path: most writes succeed on the first attempt, so try once before setting up a task and retry state.
             now_ms, options = self.options.clock.monotonic_ms(), self.options
             node = self.nodes.pick(now_ms, leader_first=True)
             timeout_ms = max(1, began_ms + options.timeout_ms - now_ms)
@@ -180,10 +185,10 @@ class HttpTransport:
         )
 
     async def _wait_for_slot(self, effect: Effect, began_ms: int, first: Attempt | None) -> Response | None:
-        """Wait until fewer than `MAX_CONCURRENT_CALLS` calls are in progress, acquire a slot, and return None.
+        """Wait until this call may start under the `MAX_CONCURRENT_CALLS` limit, and then return None.
 
-        `first` is an attempt that was already sent, if any. If the wait times out, return that attempt's response. If
-        there is no such response, raise the call's final error.
+        `first` is this call's first attempt, if one was already sent. If the wait times out but `first` has succeeded,
+        return its response. Any other timeout raises an error.
         """
         timeout_ms = self.options.timeout_ms
         try:
@@ -204,9 +209,9 @@ class HttpTransport:
         return None
 
     def _history_of(self, given: str | None) -> str:
-        """Return the store's history id to send with a request: `given` if set, and otherwise `self.history`.
+        """Return the history id to send with a request. A store gets a new history id when it is restored.
 
-        Raises OtherHistory if both are set and differ.
+        Uses `given` if it is set, and otherwise `self.history`. Raises OtherHistory if both are set and differ.
         """
         check_history(given or "")
         if given and self.history not in {"", given}:
@@ -296,10 +301,11 @@ class _InFlight(NamedTuple):
 
 
 class _Attempts:
-    """Runs the attempts of one call, and returns the first successful response.
+    """Sends one client request, with retries, and returns the first successful response.
 
     If a node has not responded after `attempt_ms` plus the long-poll time `wait_ms`, the request is also sent to
-    another node, unless its effect is `Effect.ONCE`. `on_failure` is called when a node fails.
+    another node. This is not done for requests that must not be executed twice (`Effect.ONCE`). `on_failure` is called
+    when a node fails.
     """
 
     def __init__(
@@ -333,12 +339,18 @@ class _Attempts:
         self._returned_error: ShoalError | None = None
 
     async def run(self) -> Response:
-        """Returns the response. Raises ShoalError, whose `outcome` covers all attempts, not only the last."""
+        """Send the request, with retries, and return the response.
+
+        Raises ShoalError. The error's `outcome` says whether any of the attempts may have been applied.
+        """
         self._start()
         return await self._continue()
 
     async def take_over(self, node: Endpoint, timeout_ms: int, sending: SendState) -> Response:
-        """Like `run`, but first continue the attempt on `node` that `HttpExchange.try_post` may already have sent."""
+        """Like `run`, but first continue an attempt that `HttpExchange.try_post` began on `node`.
+
+        That attempt's request may already have been sent.
+        """
         self._add(asyncio.ensure_future(self._send(node, timeout_ms, sending)), node, sending)
         return await self._continue(overdue=self._options.attempt_ms <= sending.waited_ms < timeout_ms)
 
@@ -373,7 +385,8 @@ class _Attempts:
         node = self._nodes.pick(now_ms, self._tried, busy, leader_first=self._leader_first)
         timeout_ms = max(1, self._deadline_ms - now_ms)
         if self._effect is Effect.ONCE:
-            # This request must not go to two nodes at once, so split the timeout among the nodes in case one hangs.
+            # This request must not be executed twice, so nodes are tried one at a time. Give each node only a share of
+            # the timeout, so that a hanging node leaves time to try the others.
             timeout_ms = min(timeout_ms, max(1, self._options.timeout_ms // len(self._nodes)))
         sending = SendState()
         self._add(asyncio.ensure_future(self._send(node, timeout_ms + self._wait_ms, sending)), node, sending)
@@ -390,9 +403,9 @@ class _Attempts:
         return (self._options.attempt_ms + self._wait_ms) / 1000
 
     async def _wait_for_attempt(self) -> asyncio.Future[Response] | None:
-        """Wait for a request to finish and return it, preferring a success.
+        """Wait until one of the requests in flight finishes, and return it. If several finish, prefer a success.
 
-        Returns None if it is time to try another node.
+        Returns None if none has finished by the time that another node should be tried as well.
         """
         done, _ = await asyncio.wait(
             self._open, timeout=self._hedge_after_s(), return_when=asyncio.FIRST_COMPLETED
@@ -426,7 +439,8 @@ class _Attempts:
         exhausted = self._exhausted() or now_ms + pause_ms >= self._deadline_ms
         if self._closed() or not may_repeat(error, self._effect) or (exhausted and not self._open):
             best = self._best_error(error)
-            # The requests in flight are cancelled now, but they may have reached their nodes.
+            # Other attempts are about to be cancelled. If any of them has connected, it may have been applied, so the
+            # outcome is unknown.
             unknown = self._unknown or any(each.sending.connected for each in self._open.values())
             raised = final_error(best, self._effect, unknown_before=unknown)
             raise raised from (best.__cause__ if raised is best else best)
@@ -436,12 +450,12 @@ class _Attempts:
         return not exhausted and not any(future.done() for future in self._open)
 
     def _best_error(self, error: ShoalError) -> ShoalError:
-        """Choose the error to report. An earlier error response is preferred to a failure to connect."""
+        """Choose the error to report. If the last attempt could not connect, prefer an earlier response's error."""
         unsent = isinstance(error, Unreachable) and error.outcome == "not-applied"
         return self._returned_error if unsent and self._returned_error is not None else error
 
     def _extend(self, now_ms: int) -> None:
-        """Extend the call's deadline by the time that the latest attempt spent long-polling, up to `wait_ms`."""
+        """Extend the deadline by the latest attempt's duration (at most `wait_ms`), to allow for long polls."""
         self._deadline_ms += min(self._wait_ms, now_ms - self._began_ms)
 
     def _record_failure(self, node: Endpoint, error: ShoalError, now_ms: int) -> None:
@@ -460,7 +474,10 @@ class _Attempts:
         self._on_failure()
 
     def _pause_ms(self, error: ShoalError, now_ms: int) -> int:
-        """Return the pause before the next attempt. It is 0 if an untried node is available, except after TooBusy."""
+        """Return the pause before the next attempt.
+
+        There is no pause if an untried node is available. A TooBusy error, however, always causes a pause.
+        """
         if not isinstance(error, TooBusy) and self._nodes.has_untried(now_ms, self._tried):
             return 0
         options, rounds = self._options, max(1, self._failures // len(self._nodes))

@@ -219,7 +219,10 @@ def outcomes(raw: bytes, count: int) -> list[AppendOutcome]:
 def _write_fields(
     events: Sequence[ProposedEvent], expected_version: int, reuse_ids: int | None, *, cbor: bool
 ) -> dict[str, Any]:
-    """Return the body fields for one stream. `reuse_ids` is omitted if None, because earlier releases refuse it."""
+    """Return the fields of an append request for one stream.
+
+    `reuse_ids` is left out if it is None, because nodes on older releases refuse that field.
+    """
     fields = {"expected_version": expected_version, "events": [_event(event, cbor=cbor) for event in events]}
     return fields if reuse_ids is None else fields | {"reuse_ids": reuse_ids}
 

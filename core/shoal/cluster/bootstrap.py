@@ -53,10 +53,10 @@ class Candidate(msgspec.Struct, frozen=True):
 
 
 class Bootstrap:
-    """One node's bootstrap state.
+    """One node's state while several nodes agree to form a new cluster.
 
-    `expect` is the size of the new cluster. `granted` is the promise that this node saved before a restart, if any. A
-    promise that was made with a different data directory is ignored.
+    `expect` is the size of the new cluster. `granted` is this node's saved promise to form the cluster with certain
+    members, if it made one before a restart. A promise made with a different data directory is ignored.
     """
 
     def __init__(self, own: Candidate, expect: int, granted: Promise | None = None) -> None:
@@ -91,7 +91,7 @@ class Bootstrap:
             self._restart_wait(now_ms)
 
     def step(self, sender_id: str, message: Message, now_ms: int) -> None:
-        """Handle a message from `sender_id`. Afterwards `ready` may return responses."""
+        """Handle a message from `sender_id`. Call `ready` afterwards to collect any responses."""
         match message:
             case AskGrant():
                 self._on_request(sender_id, message.members, now_ms)
@@ -112,14 +112,14 @@ class Bootstrap:
         self._ask(now_ms)
 
     def ready(self) -> list[tuple[str, Message]]:
-        """Remove and return the queued outgoing messages. Returns an empty list until `to_save` has been saved."""
+        """Remove and return the outgoing messages. They are held back until the promise in `to_save` is on disk."""
         if self.to_save is not None:
             return []
         outbox, self._outbox = self._outbox, []
         return outbox
 
     def saved(self, promise: Promise) -> None:
-        """Record that `promise`, which the caller took from `to_save`, is now durable."""
+        """Record that the caller has durably written `promise`, which it obtained from `self.to_save`."""
         if self.to_save is promise:
             self.to_save = None
 
@@ -137,7 +137,10 @@ class Bootstrap:
     # --- the initiator
 
     def _restart_wait(self, now_ms: int) -> None:
-        """Restart the `STABLE_MS` wait that precedes asking for promises, because the known nodes have changed."""
+        """Restart the `STABLE_MS` timer, because the set of known nodes has changed.
+
+        When the timer expires, this node asks the other nodes to agree to form the cluster.
+        """
         if self._promise is None:
             mine = not self._why_not_ready() and min(self._eligible()) == self._own.node_id
             self.deadline_ms = now_ms + STABLE_MS if mine else None
@@ -145,8 +148,8 @@ class Bootstrap:
     def _ask(self, now_ms: int) -> None:
         """Resend the bootstrap messages that have not been answered yet.
 
-        The initiator asks for the promises that are still missing. Every other node resends its own promise. If the
-        cluster has already started, the receiver of that promise responds with `Begin`.
+        The node that proposed the cluster asks again for the missing promises to join. Every other node resends its own
+        promise. If the cluster has already started, a node that receives such a promise responds with `Begin`.
         """
         promise = self._promise
         if promise is None or promise.begun:

@@ -1,4 +1,4 @@
-"""Drives the `Bootstrap` state machine on an empty node, by sending its messages and saving its promise."""
+"""Runs the `Bootstrap` state machine on an empty node: sends its messages, and saves its promise to join."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ class BootstrapDriver:
         self._saving = False
 
     async def begin(self, own: Hello, expect: int) -> None:
-        """Start bootstrapping if `expect` is more than one node.
+        """Start forming a new cluster if more than one node is expected.
 
-        Raises StorageError if the saved promise is damaged.
+        Raises StorageError if the file that records this node's bootstrap promise is damaged.
         """
         if expect > 1:
             granted = await run_job(self._node.helper, partial(promise.load_promise, self._data_dir))

@@ -29,8 +29,8 @@ class AskGrant(msgspec.Struct, frozen=True, array_like=True, tag="ask"):
 class BootstrapGrant(msgspec.Struct, frozen=True, array_like=True, tag="grant"):
     """Announces that the sender has durably promised to join a new cluster.
 
-    `members_hash` is the hash of that cluster's member list. If the cluster has already started, the receiver responds
-    with `Begin`.
+    `members_hash` is the hash of that cluster's member list. If that cluster has already started, the node that
+    receives this message responds with `Begin`.
     """
 
     members_hash: bytes
@@ -43,7 +43,7 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, tag="refuse"):
 
 
 class Begin(msgspec.Struct, frozen=True, array_like=True, tag="begin"):
-    """Announces that all nodes have promised to join, so the cluster starts."""
+    """Announces that the cluster has formed, because all its nodes have promised to join."""
 
     members: tuple[Member, ...]
 
@@ -52,7 +52,7 @@ Message = AskGrant | BootstrapGrant | Refuse | Begin
 
 
 class Promise(msgspec.Struct, frozen=True):
-    """This node's bootstrap promise to join no cluster but the one formed by `members`.
+    """This node's promise, made during bootstrap, to join only the cluster that `members` form.
 
     The first member is the node that initiated the bootstrap. The promise is binding until this node's data is wiped.
     """
@@ -124,7 +124,10 @@ def save_promise(data_dir: Path, promise: Promise) -> None:
 
 
 def load_promise(data_dir: Path) -> Promise | None:
-    """Load the saved promise, or return None if there is none. Blocks. Raises StorageError if it is damaged."""
+    """Load this node's bootstrap promise with blocking I/O, or return None if none was saved.
+
+    Raises StorageError if the file is damaged.
+    """
     path = data_dir / BOOTSTRAP_FILE
     try:
         file = msgspec.json.decode(path.read_bytes(), type=_File)

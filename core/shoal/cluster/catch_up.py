@@ -1,7 +1,8 @@
-"""Copies the databases to a node that is too far behind to catch up from the journals (a Raft snapshot).
+"""Copies the databases to a node that is too far behind to catch up from the log. This is Raft's snapshot.
 
-`WINDOW_CHUNKS` and `RATE_BYTES_S` limit the sender. An interrupted transfer resumes where it stopped, even after
-a restart. The receiver then closes, installs the copy (`shoal.storage.transfer.install`), and reopens.
+The sender has at most `WINDOW_CHUNKS` chunks in flight, and sends at most `RATE_BYTES_S`. An interrupted transfer
+resumes where it stopped, even after a restart. When the copy is complete, the receiving node closes its storage,
+installs the copy (`shoal.storage.transfer.install`), and reopens.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class AskCopy(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
 
 
 class CopyChunk(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """A chunk of the copy; `number` counts from 0."""
+    """One chunk of a database transfer to another node. `number` counts from 0."""
 
     transfer: int
     number: int
@@ -55,7 +56,7 @@ class CopyTaken(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
 
 
 class CopyEnded(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
-    """The sender has aborted the transfer."""
+    """Tells the receiver that the sender has aborted the transfer of the databases."""
 
     transfer: int
     why: str
@@ -114,12 +115,12 @@ class CatchUp:
             self._node.fail(error)
         else:
             _log.warning(
-                "the databases from %s are complete: this node now reopens and uses the copied databases",
+                "the databases from %s are complete: this node now switches to these copies",
                 source,
             )
             self._node.install = copy
             self._arrived()
-            return  # keep `_receiving` set, so no second database copy starts before the restart
+            return  # leave `_receiving` set, so that no second copy starts before the node reopens
         self._receiving = None
 
     async def _receive_copy(self, source: str) -> Importer | ManifestOnly:
@@ -199,8 +200,8 @@ class CatchUp:
         members = self._node.consensus.configuration.members
         witness = any(m.witness and m.node_id == sending.node_id for m in members)
         if witness:
-            # A witness receives only the first chunk of the Raft snapshot. Commit to SQLite now, so that this chunk
-            # lists the witness as a member.
+            # A witness receives only the first chunk of the Raft snapshot, which lists the members. Commit to SQLite
+            # first, so that the list includes the witness.
             await self._node.hold()
         await run_job(self._thread(), partial(exporter.begin, sending.ask.cursor or None))
         if witness:
@@ -242,5 +243,8 @@ class CatchUp:
 
 
 def pause_s(size: int) -> float:
-    """Return the pause after sending `size` bytes. The pause is capped so that the receiver does not time out."""
+    """Return how long to pause after sending `size` bytes, to limit the transfer rate.
+
+    The pause is capped so that the receiver does not time out.
+    """
     return min(size / RATE_BYTES_S, SILENCE_S / 2)

@@ -45,7 +45,7 @@ TICK_S: Final = 1.0
 INTERFACES_S: Final = 3.0
 """How often to check this machine's addresses, which DHCP may change.
 
-This is below the five-second connection timeout, so the node knows its new address by the time it reconnects.
+Keep it below the five-second peer connection timeout, so that the node knows its new address before it reconnects.
 """
 DEFAULT_PEER_LISTEN: Final = "0.0.0.0:4590"
 TRANSFER_TIMEOUT_S: Final = 2.0
@@ -78,9 +78,12 @@ class ClusterNode:
         self._tasks = BackgroundTasks(node.fail)
         self._moved = asyncio.Event()
         self.must_reopen = asyncio.Event()
-        """Set when a copy of the databases is ready to install. The owner must then close and reopen this node."""
+        """Set when databases copied from another node are ready to install.
+
+        Close and reopen this node to install them.
+        """
         self.peer_http: Callable[[], asyncio.Protocol] = asyncio.Protocol
-        """Creates the HTTP protocol for requests that other members forward."""
+        """Creates the asyncio protocol that serves HTTP requests forwarded by other members."""
         self._copies = CatchUp(node, self._driver.send_bulk, self.must_reopen.set)
         self._tokens = TokenSync(node, lambda: self._driver.core.log.committed_configuration)
         self.hints: Callable[[], Sequence[str]] = lambda: config.seeds
@@ -328,7 +331,8 @@ class ClusterNode:
             self._probe_for_peers()
             self._announce_changes()
             if self._driver.serves:
-                self._tasks.start(self.members.reconcile())  # returns at once while a change is in progress
+                # Does nothing while a membership change is in progress.
+                self._tasks.start(self.members.reconcile())
 
     def _measure(self) -> None:
         trips = [self.transport.rtt_ms(m.node_id) for m in self.members.configuration.members]
@@ -409,7 +413,7 @@ class ClusterNode:
 
     @property
     def lag_ms(self) -> int:
-        """How long this node has been behind the commit index."""
+        """For how many milliseconds this node has been lagging behind the commit index."""
         return self.monitor.lag_ms
 
     async def accept(self, node_id: str) -> None:

@@ -1,7 +1,8 @@
 """Tracks nodes that share an identity, and members that have moved to different hardware.
 
 Both cases suggest a cloned SD card, and need an operator. If two nodes have valid certificates for the same name, the
-cluster cannot tell which is the original. After a move, the original board could start again with older data.
+cluster cannot tell which is the original. If a member has moved, its original board could still start again with older
+data.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ Such a node reconnects every second or two while it is running.
 
 
 class DuplicateIdentities:
-    """Tracks recent connections from clones of one node. `description` names that node in messages."""
+    """Tracks recent connections from nodes that claim the same identity, as happens when an SD card is cloned.
+
+    `description` names the node with that identity in messages.
+    """
 
     def __init__(self, description: str, now_ms: Callable[[], int]) -> None:
         self._description = description

@@ -1,7 +1,7 @@
-"""Records each member's latest process, to detect a member that starts from an old copy of its SD card.
+"""Detects a member that starts from an old copy of its SD card, by tracking each member's starts.
 
-Every start increments a boot number in the data directory (`next_boot`), so a member repeats a boot number only if it
-runs from an old copy. `stale_members` handles such a member.
+Every start increments a boot number in the data directory (`next_boot`). A repeated boot number therefore means that
+the member runs from an old copy. The module `stale_members` handles such a member.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class KnownProcess(msgspec.Struct, frozen=True):
-    """Identifies a member's most recent process whose connection was accepted, and the hardware it ran on."""
+    """The last process of a member from which this node accepted a connection, and that process's hardware."""
 
     node_id: str
     incarnation: bytes
@@ -51,7 +51,7 @@ class StartsRecord(msgspec.Struct, frozen=True):
 
 
 class MemberProcesses:
-    """Tracks the latest known process of each member."""
+    """Remembers which run of `shoald` was last seen for each cluster member."""
 
     def __init__(self) -> None:
         self._known: dict[str, KnownProcess] = {}
@@ -61,7 +61,7 @@ class MemberProcesses:
         return tuple(self._known[node_id] for node_id in sorted(self._known))
 
     def keep_only(self, node_ids: Collection[str]) -> None:
-        """Forget all nodes except `node_ids`. Otherwise former members could use up the size limit in `restore`."""
+        """Forget all nodes except `node_ids`, so that former members do not count towards the size limit."""
         self._known = {node_id: known for node_id, known in self._known.items() if node_id in node_ids}
 
     def restore(self, processes: Sequence[KnownProcess]) -> None:
@@ -85,7 +85,8 @@ class MemberProcesses:
         return Refusal(
             FORGOTTEN,
             f"the node reports boot number {instance.boot}, which does not follow its last known number, "
-            f"{known.boot}: an old copy of its card was restored, so it has lost entries that it acknowledged",
+            f"{known.boot}: an old copy of its card was restored, so the node has lost log entries "
+            "that it had acknowledged",
             known.boot,
         )
 
@@ -100,13 +101,16 @@ class MemberProcesses:
         return bool(known.hardware and now.digests) and not set(known.hardware) & set(now.digests)
 
     def remember(self, seen: PeerSeen) -> bool:
-        """Record the process that sent an accepted hello. Return whether the record changed and must be saved."""
+        """Record which process a member is running, as stated in its hello message.
+
+        Return whether the record changed and must be saved.
+        """
         return self.keep(seen.hello.node_id, seen.hello.incarnation, seen.hello.process)
 
     def keep(self, node_id: str, incarnation: bytes, instance: ProcessInstance) -> bool:
-        """Record a member's process, and return whether the record changed.
+        """Record which process currently runs as this member, and return whether the record changed.
 
-        If the process reports no digests that identify its hardware, the digests recorded earlier are kept.
+        If the process does not identify its hardware, the hardware recorded earlier is kept.
         """
         before, hardware = self._known.get(node_id), instance.hardware.digests
         if not hardware and before is not None and before.incarnation == incarnation:
@@ -119,7 +123,10 @@ class MemberProcesses:
 
 
 def load_record(data_dir: Path) -> StartsRecord:
-    """Load `MEMBER_STARTS_FILE`, or return an empty record if it is missing or damaged. Logs damage. Blocks."""
+    """Load `MEMBER_STARTS_FILE` with blocking I/O.
+
+    If the file is missing or damaged, return an empty record. A damaged file also causes a warning in the log.
+    """
     path = data_dir / MEMBER_STARTS_FILE
     try:
         if path.stat().st_size > _FILE_BYTES_MAX:

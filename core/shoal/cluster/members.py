@@ -37,9 +37,9 @@ SHARED_ADDRESSES_MAX: Final = 3
 POLL_S: Final = 0.01
 """The polling interval during a leadership transfer."""
 SILENT_MS: Final = 30_000
-"""A node that is not a member is forgotten after this long without contact.
+"""How long this node remembers a non-member node that it no longer hears from.
 
-A running node connects every few seconds, so it is not forgotten.
+A node that is still running connects every few seconds, well within this limit.
 """
 DISCOVERY_TIMEOUT_S: Final = 5.0
 """How long `Membership.add` waits to discover the new node."""
@@ -51,7 +51,7 @@ _log = logging.getLogger("shoal.cluster")
 class Membership:
     """Tracks the cluster's members and the other discovered nodes.
 
-    The attribute `place` contains this node's own addresses.
+    The attribute `advertised` contains this node's own addresses.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class Membership:
         self.is_reported_removed: Callable[[], bool] = lambda: False
         """Whether the other members report that this node was removed."""
         self.waiting_member: Callable[[], str] = lambda: ""
-        """Returns a message naming a member whose hardware change awaits an operator's approval, or "" if none does."""
+        """Returns a message about a member whose new hardware an operator must approve, or "" if there is none."""
 
     # -- members and other nodes ----------------------------------------------------------------
 
@@ -154,9 +154,10 @@ class Membership:
     def on_hello(self, seen: PeerSeen) -> bool:
         """Record a node that has connected. Return False if the node is rejected.
 
-        A new node is rejected if too many nodes are known. A node is also rejected if its key is retired (replaced, or
-        its member removed) and its node id now has a valid key. Otherwise a retired key is accepted, so that a removed
-        node can rejoin.
+        A new node is rejected if too many nodes are already known.
+
+        A key is retired when it is replaced or its member is removed. A node with a retired key is rejected if its node
+        id has another, valid key. Otherwise the node is accepted, so that a removed node can rejoin.
         """
         node_id = seen.hello.node_id
         if is_retired(self.configuration, seen.key_hash) and self._has_valid_key(node_id):
@@ -173,14 +174,17 @@ class Membership:
         return True
 
     def _has_valid_key(self, node_id: str) -> bool:
-        """Return whether `node_id` belongs to a member, or to a discovered node whose key has not been retired."""
+        """Return whether `node_id` is a member, or else is a discovered node whose key is not retired.
+
+        A key is retired when it is replaced, or when its member is removed.
+        """
         seen = self.discovered.get(node_id)
         return self.find(node_id) is not None or (
             seen is not None and not is_retired(self.configuration, seen.key_hash)
         )
 
     def _warn_of(self, seen: PeerSeen) -> None:
-        """Log a warning about a connection that uses a replaced key. Repeats for the same key are not logged."""
+        """Warn that a peer connected with a key that has since been replaced. Skip repeated warnings for one key."""
         if seen.key_hash != self._warned_key:
             self._warned_key = seen.key_hash
             _log.warning(
@@ -195,8 +199,8 @@ class Membership:
         """Forget removed members, and non-members that have made no contact for `SILENT_MS`."""
         known = {member.node_id for member in self._known()}
         gone = self._former_members - known
-        # Forget silent non-members, but only once the cluster has formed. During bootstrap, nodes send a single hello
-        # message, so they would wrongly appear silent.
+        # Forget silent non-members only after the cluster has formed. During bootstrap, each node sends only one hello
+        # message, so live nodes would appear silent.
         if known:
             now_ms = self._now_ms()
             non_members = {seen.hello.node_id for seen in self.non_members()}
@@ -221,7 +225,10 @@ class Membership:
         return {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
 
     def latest_hello(self, member: Member) -> PeerSeen | None:
-        """Return a member's latest handshake, or None if there was none or it came from another data directory."""
+        """Return the latest handshake received from a member, or None if there was none.
+
+        A handshake is ignored if its sender has the member's name but a different data directory (incarnation).
+        """
         seen = self.discovered.get(member.node_id)
         return seen if seen is not None and seen.hello.incarnation == member.incarnation else None
 
@@ -244,7 +251,7 @@ class Membership:
         return tuple(dict.fromkeys(address for each in addresses for address in each))[:KNOWN_MAX]
 
     def shared_addresses(self) -> list[str]:
-        """Return the addresses of other nodes that peers have shared in their hello messages."""
+        """Return the node addresses that this node has learnt from its peers' hello messages."""
         return [address for seen in self.discovered.values() for address in seen.hello.known]
 
     def non_members(self) -> list[PeerSeen]:
@@ -267,7 +274,7 @@ class Membership:
         return self.reachable_voters() - self.configuration.quorum
 
     def running(self) -> list[str]:
-        """Return the voters that this node cannot connect to, although they are running and have connected to it."""
+        """Return the voters that have a connection to this node, but that this node cannot connect to."""
         return [
             n
             for n in voters(self.configuration)
@@ -297,7 +304,10 @@ class Membership:
         return {m.node_id: self._level_of(m) for m in self.configuration.members if m.node_id != self.own_id}
 
     def archives(self) -> dict[str, tuple[str, ...] | None]:
-        """Return the archive names of each other member except witnesses, or None for one that has not connected."""
+        """Map each other member to the names of the archives configured on it, skipping witnesses.
+
+        The value is None for a member that has not connected.
+        """
         return {
             m.node_id: self.discovered[m.node_id].hello.archives if self._level_of(m) else None
             for m in self.configuration.members
@@ -408,7 +418,7 @@ class Membership:
         return found
 
     async def _rediscover(self, seen: PeerSeen) -> PeerSeen:
-        """Wait for a new hello message from a node. `seen` may be outdated if the node's data was since erased."""
+        """Wait for a new hello message from a node, in case its data was erased after `seen` was recorded."""
         node_id = seen.hello.node_id
         self.discovered.pop(node_id, None)
         try:
@@ -470,7 +480,8 @@ class Membership:
         own, cluster = self.own_id, self._transport.identity.cluster_id
         if (node_id, cluster_id) != (own, cluster):
             raise InvalidRequest(
-                f"nothing was changed: this is node {own!r} of cluster {cluster!r}, but another name was typed",
+                "nothing was changed, because another name was typed. To confirm the recovery, "
+                f"give this node's id, {own!r}, and its cluster's id, {cluster!r}",
                 pointer="node_id",
             )
         member = self.find(own)

@@ -34,7 +34,7 @@ _log = logging.getLogger("shoal.cluster")
 
 
 class ClusterMonitor:
-    """The state of the cluster as this node sees it. `duplicates` tracks the clones of this node."""
+    """The state of the cluster as this node sees it. `duplicates` tracks other nodes with this node's identity."""
 
     def __init__(
         self,
@@ -60,9 +60,10 @@ class ClusterMonitor:
         self._refused_by: defaultdict[str, set[str]] = defaultdict(set)
         """Maps each refusal reason to the peers that have refused this node since it last had a leader."""
         self._was_member = False
-        """Whether this node has been a member since the process started.
+        """Whether this node has been a member at any time since the process started.
 
-        A new node replays old configurations that do not list it, and must not mistake those for its removal.
+        A new node replays old Raft configurations that do not list it. This flag stops it from concluding that it was
+        removed.
         """
         self._logged_removed = False
         self._logged_waiting = ""
@@ -150,7 +151,7 @@ class ClusterMonitor:
         _emit(event, alive=members.reachable_voters(), required=size)
 
     def _report_split_brain(self) -> None:
-        """Report a possible split brain if two or more nodes have this cluster's data but are not members."""
+        """Report a possible split brain if two or more non-members hold this cluster's data."""
         seen = (s.hello for s in self._members.non_members() if not s.hello.empty)
         outside = frozenset(hello.node_id for hello in seen if hello.node_id != self._members.own_id)
         own = self._driver.own

@@ -1,11 +1,11 @@
 """Detects members that start from an old copy of their data, and members that have moved to different hardware.
 
 A member that starts from an old copy of its SD card has forgotten entries that it acknowledged and votes that it cast.
-Its peers detect this (see `member_starts`). The member then neither votes nor counts towards a quorum, and is a learner
-until it has caught up.
+Its peers detect this (see `member_starts`). The member then acts as a learner until it has caught up: it neither votes
+nor counts towards a quorum.
 
-A member on different hardware waits until an operator accepts the move on any node. This needs no leader, because the
-member itself announces the acceptance whenever it connects to a peer.
+A member on different hardware waits until an operator accepts the move, which the operator can do on any node. No
+leader is needed for that. The moved member tells each peer about the acceptance when it connects.
 """
 
 from __future__ import annotations
@@ -51,17 +51,17 @@ from shoal.system.hardware import digests
 GRACE_S: Final = 1.0
 """How long a member abstains from voting after it starts.
 
-The delay gives the other voters time to report that the member has started from an old copy of its data. It ends early
-once they have all accepted the member's connection.
+The member may have started from an old copy of its data, and the delay gives the other voters time to report that. The
+delay ends early once all other voters have accepted the member's connection.
 """
 ALIVE_TICKS: Final = 2
-"""How many ticks to wait to tell a cloned member from a restarted one.
+"""How many ticks to wait before deciding whether a member was cloned or has only restarted.
 
-A second process that connects with a member's identity is a clone if the first process still sends after this many
-ticks.
+The wait begins when a second process connects with the member's identity. If the first process is still sending
+messages afterwards, the second is a clone.
 """
 ACCEPT_S: Final = 10.0
-"""How long `accept` waits for a member to learn that its move to different hardware was accepted."""
+"""How long `accept` waits for a member to learn that an operator has approved its new hardware."""
 POLL_S: Final = 0.05
 BUSY: Final = "busy"
 _TWO: Final = 2
@@ -70,7 +70,10 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class StaleMemberDetector:
-    """Detects stale data on this node or a peer. `instance` describes this process in outgoing hello messages."""
+    """Detects that this node or a peer runs from an outdated copy of its data.
+
+    `instance` identifies this process in the hello messages that it sends to peers.
+    """
 
     def __init__(self, node: Node, members: Membership, transport: PeerTransport) -> None:
         self._node = node
@@ -92,15 +95,15 @@ class StaleMemberDetector:
         self._accepted: tuple[bytes, ...] = ()
         self._reported_by = ""
         self._later_boot: int | None = None
-        """The boot number that a peer sent when it reported that this node runs from an old copy of its data.
+        """The start count that a peer remembers for this node, if it shows that this node's data is an old copy.
 
-        It is reset to None once the data loss has been saved to disk.
+        It is reset to None once this node has recorded on disk that it lost data.
         """
         self._logged_error = ""
         self.instance = ProcessInstance(node.dependencies.entropy(8))
 
     async def begin(self) -> None:
-        """Durably increment the boot number. Must run before any peer is contacted. Raises OSError."""
+        """Increment the boot counter on disk. Call this before contacting any peer. Raises OSError."""
         helper, data_dir = self._node.helper, self._node.config.data_dir
         self._saved = await run_job(helper, partial(load_record, data_dir))
         self._processes.restore(self._saved.processes)
@@ -116,9 +119,9 @@ class StaleMemberDetector:
         self.instance = msgspec.structs.replace(self.instance, boot=boot, starts=starts, forgot=forgot)
 
     def _check_hardware(self, serials: Sequence[str]) -> None:
-        """Make this node wait for an operator's approval if it has moved to different hardware.
+        """If this node has moved to different hardware, make it wait for an operator's approval.
 
-        The only member of a cluster never waits.
+        No approval is needed if the node is the cluster's only member.
         """
         own, self._accepted = self._driver.own, self._saved.accepted
         found = digests(serials, own.incarnation)
@@ -138,8 +141,8 @@ class StaleMemberDetector:
     def objection(self, seen: PeerSeen) -> Refusal | None:
         """Return why a connecting member must be refused for now, or None if it may take part.
 
-        In a cluster of two voters, outdated data is no reason to refuse. Both voters acknowledged every committed
-        entry, so the other voter still has them all.
+        A member that restarted from outdated data is normally refused. With exactly two voters it is accepted, because
+        the other voter has every committed entry.
         """
         if not self._members.is_member(seen.hello.node_id, seen.hello.incarnation):
             return None
@@ -157,10 +160,10 @@ class StaleMemberDetector:
         return None
 
     def _objection_to_copy(self, seen: PeerSeen) -> Refusal | None:
-        """Refuse a connecting process while another process with the same node id is still connected.
+        """Refuse a new process while an older process with the same node id is still connected.
 
-        If the already connected process keeps sending, one of the two is a clone. If that process has died, its
-        connections soon time out, and the new process can then connect.
+        If the older process keeps sending messages, one of the two processes is a clone. If the older process has died,
+        its connections soon time out, and the new process can then connect.
         """
         instance, node_id = seen.hello.process, seen.hello.node_id
         other = self._transport.last_contact_of_duplicate(seen)
@@ -206,12 +209,13 @@ class StaleMemberDetector:
         return True
 
     def may_process(self, sender: str, message: Message) -> bool:
-        """Return whether a Raft message may be processed now. Each of the following prevents that.
+        """Return whether a Raft message may be processed now. The result is False in any of these cases.
 
-        - This node is waiting for an operator to accept its new hardware.
-        - The message is a vote request within `GRACE_S` of startup. Such a request is deferred.
-        - This node has lost entries, and the sender's release is too old to exclude this node from quorums.
-        - The sender has lost entries, and is still a voter.
+        - This node has new hardware, which an operator has not yet approved.
+        - The message is a vote request, and this node started less than `GRACE_S` ago. The request is deferred.
+        - This node has lost log entries, and the sender runs an old release that would still count this node for a
+          quorum.
+        - The sender has lost log entries, and is still a voter.
         """
         if self.instance.hardware.waits:
             return False
@@ -226,16 +230,18 @@ class StaleMemberDetector:
     # -- this node -------------------------------------------------------------------------------
 
     def refused(self, node_id: str, refusal: Refusal) -> None:
-        """Handle a peer's refusal of this node's connection.
+        """Handle a peer's refusal of a connection from this node.
 
-        If the peer reports that this node has lost entries, this node believes it without asking other members.
+        If the peer reports that this node has lost log entries, this node trusts the report without asking other
+        members.
         """
         if refusal.reason not in {FORGOTTEN, COPIED, MOVED} or not self._is_known(node_id):
             return
         if refusal.reason == MOVED:
             self._wait()
             return
-        if refusal.reason == COPIED:  # this node is a clone, and lacks the original's newer entries
+        # Another node has the same identity, and has log entries that this copy lacks.
+        if refusal.reason == COPIED:
             self._copied, self._copied_ms = refusal.detail, self._now_ms()
         if not self.instance.forgot:
             self._reported_by = node_id
@@ -280,14 +286,17 @@ class StaleMemberDetector:
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise Unavailable(
-                f"{node_id} did not confirm the acceptance within {ACCEPT_S:.0f} s: check that it is running, "
-                "and try again"
+                f"{node_id} did not confirm within {ACCEPT_S:.0f} s that its new hardware is accepted: "
+                "check that it is running, and try again"
             ) from None
         finally:
             self._update_hardware(accepts=())
 
     def _hardware_of(self, node_id: str) -> Hardware:
-        """Return the hardware of a member whose move is pending or accepted. Raises InvalidRequest for other nodes."""
+        """Return the new hardware of a member that has moved to another board, whether or not the move is approved yet.
+
+        Raises InvalidRequest if no such move is known for `node_id`.
+        """
         own = node_id == self._members.own_id
         seen = self._hardware_changes.find(node_id) or self._members.discovered.get(node_id)
         hardware = (
@@ -306,7 +315,7 @@ class StaleMemberDetector:
         data_dir, helper = self._node.config.data_dir, self._node.helper
         await self._save(forgot=True)
         boot = await run_job(helper, partial(next_boot, data_dir, self._later_boot or 0))
-        # The recorded starts came from a copied SD card, so drop them.
+        # Discard the list of this node's earlier starts, because that list came from a copied SD card.
         self._record_start(boot, (), forgot=True)
         await self._save(forgot=True)
         self._later_boot = None
@@ -326,10 +335,10 @@ class StaleMemberDetector:
         self._transport.resend_hello()
 
     def _may_rejoin(self) -> bool:
-        """Return whether this node may clear the flag which says that it has lost data.
+        """Return whether this node, which has lost data, may clear its data-loss flag.
 
-        The only voter of a cluster may always do so. Any other node must first be demoted, so that no quorum relies on
-        it.
+        The cluster's only voter may always clear it. Any other node must first be demoted to a learner, so that no
+        quorum depends on the lost data.
         """
         log, own_id = self._driver.core.log, self._members.own_id
         known = (log.configuration, log.committed_configuration)
@@ -348,7 +357,7 @@ class StaleMemberDetector:
         )
 
     def _own_hardware_message(self) -> str:
-        """Return a message that this node awaits acceptance of its new hardware, or "" if it is not waiting."""
+        """Return a message saying that an operator must approve this node's new hardware, or "" if that is not so."""
         if not self.instance.hardware.waits:
             return ""
         own = self._members.find(self._members.own_id)
@@ -369,8 +378,8 @@ class StaleMemberDetector:
         if self._later_boot is not None:
             self._start(self._record_data_loss)
         elif self.instance.hardware.waits and self._driver.core.is_alone:
-            # After `shoal cluster recover`, this node is the only member. Its move to other hardware then needs no
-            # approval.
+            # This node's data has moved to new hardware, which normally needs approval. The node is the only member, as
+            # after `shoal cluster recover`, so it approves the move itself.
             self._start(self._accept_own)
         elif self.instance.forgot and self._driver.leader is not None and self._may_rejoin():
             self._start(self._clear_data_loss)
@@ -402,7 +411,7 @@ class StaleMemberDetector:
         try:
             await work()
         except NoLeader:
-            pass  # a later tick tries again with the next leader
+            pass  # a later tick retries, once there is a leader
         except OSError as error:
             if str(error) != self._logged_error:
                 _log.warning("cannot write the file that records member restarts, retrying: %s", error)

@@ -32,9 +32,10 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class TokensAt(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
-    """Announces that the sender's `tokens.json` reflects the log up to entry `index`.
+    """Announces that the sender's `tokens.json` is up to date with the log up to entry `index`.
 
-    `reported_index` is the index of the sender's last received `TokensReport`, or None if it applies the log itself.
+    A sender that applies the log sets `reported_index` to None. Any other sender sets it to the log index of the last
+    `TokensReport` that it received.
     """
 
     index: int
@@ -42,7 +43,7 @@ class TokensAt(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
 
 
 class TokensReport(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
-    """The cluster's tokens, which the leader sends to a node that does not apply the log."""
+    """The cluster's access tokens, which the leader sends to nodes that cannot get them by applying the log."""
 
     shared: SharedTokens
 
@@ -51,7 +52,10 @@ TokenMessage = TokensAt | TokensReport
 
 
 class TokenSync:
-    """Synchronises this node's tokens. `committed` returns the cluster's committed configuration."""
+    """Keeps this node's API tokens in sync with the cluster.
+
+    `committed` returns the latest committed Raft configuration.
+    """
 
     def __init__(self, node: Node, committed: Callable[[], Configuration]) -> None:
         self._node = node
@@ -65,9 +69,9 @@ class TokenSync:
         self._woken = asyncio.Event()
         self._last_error = ""
         self.is_current = False
-        """Whether `tokens.json` has been merged with the log. Clear this to make `run` catch up again."""
+        """Whether `tokens.json` has caught up with the replicated log. Set it to False to make `run` catch up again."""
         self.behind: Callable[[int], tuple[str, ...]] = self._behind
-        """Returns the nodes whose token file does not yet reflect a log entry."""
+        """Given a log index, returns the nodes whose token file lacks the token changes up to that index."""
 
     @property
     def index(self) -> int:
@@ -85,7 +89,7 @@ class TokenSync:
         self._woken.set()
 
     def lost(self, node_id: str) -> None:
-        """Handle a broken connection to `node_id`: the last `TokensAt` may not have arrived, so send it again."""
+        """Handle a lost connection to `node_id`, by arranging to resend this node's token sync status to it."""
         self._sent.pop(node_id, None)
 
     # -- this node's file -----------------------------------------------------------------------
@@ -93,8 +97,8 @@ class TokenSync:
     async def run(self, *, catch_up: bool = False) -> None:
         """Synchronise the access tokens until cancelled. A persistent error is logged only once.
 
-        With `catch_up`, while `is_current` is false, each attempt first waits until this node has applied all committed
-        entries.
+        If `catch_up` is set and the tokens are not current yet, each attempt first waits for this node to apply all
+        committed entries.
         """
         while True:
             self._woken.clear()
@@ -152,10 +156,10 @@ class TokenSync:
         return self._node.journal_only.stateless
 
     async def _cluster_tokens(self, index: int) -> SharedTokens:
-        """Return the cluster's tokens. Raises NoLeader, Timeout.
+        """Return the cluster's access tokens. Raises NoLeader, Timeout.
 
-        If the tokens changed after log entry `index`, first catch up with the leader, because a later entry may revoke
-        a token.
+        If the tokens changed after log entry `index`, this node first catches up with the leader. Otherwise it could
+        miss a later entry that revokes a token.
         """
         if self._stateless:
             return self._from_leader
@@ -180,8 +184,8 @@ class TokenSync:
     async def _submit(self, command: ChangeTokens) -> None:
         submit = partial(self._node.sequencer.submit, command, len(msgspec.msgpack.encode(command)))
         if self._stateless:
-            # A witness applies no entries, so waiting for the result always times out. The leader sends witnesses the
-            # new tokens separately.
+            # A witness never applies log entries, so its wait for the command's result always times out. It gets the
+            # updated tokens in a separate message from the leader.
             with suppress(Timeout):
                 await submit(timeout_ms=round(POLL_S * 1_000))
             return
@@ -222,9 +226,9 @@ class TokenSync:
 
 
 def _remember(held: Sequence[Token] | None, before: TokenRecord) -> Shared:
-    """Record the ids of this node's tokens while the cluster's feature level is too low to share tokens.
+    """Record the ids of this node's tokens while the cluster's feature level is too low to replicate tokens.
 
-    Once sharing begins, these ids prevent another node from bringing back a token that was revoked here.
+    Once replication begins, the ids show which tokens were revoked on this node, so another node cannot restore them.
     """
     seen = dict.fromkeys((*before.seen, *(token.id for token in held or ())))
     return Shared(None, msgspec.structs.replace(before, seen=tuple(seen)))

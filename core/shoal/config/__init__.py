@@ -165,7 +165,8 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "cluster_id",
         _ID,
-        "id of the cluster; generated at the first start. On JetStream it names the log, and is `default` if not set",
+        "id of the cluster; generated at the first start. "
+        "In JetStream mode it is part of the NATS stream's name, and defaults to `default`",
         "--cluster-id",
         "ID",
     ),
@@ -290,7 +291,12 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
         "headless Kubernetes service whose DNS records list the nodes",
         metavar="NAME",
     ),
-    Key("discovery.secret", _SECRET, "shared key that signs the beacons; it is never sent", metavar="TEXT"),
+    Key(
+        "discovery.secret",
+        _SECRET,
+        "shared key that signs multicast discovery messages; the key is never sent",
+        metavar="TEXT",
+    ),
     Key("discovery.secret_file", to_path, "file that contains discovery.secret", "--secret-file", "FILE"),
     Key("nats.servers", to_nats_servers, "URLs of the NATS servers; tls:// requires TLS", "--nats", "URLS"),
     Key(
@@ -303,7 +309,7 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "nats.ca_file",
         to_path,
-        "authority of the NATS servers' certificates (PEM); by default those of the system",
+        "CA that signed the NATS servers' certificates (PEM); by default any authority that the system trusts",
         "--nats-ca",
         "FILE",
     ),
@@ -466,7 +472,7 @@ def _store(label: str, table: Values, mode: str) -> StoreConfig:
     if "name" not in values:
         raise ConfigError(f"{label}.name", "give the store a name")
     if values.pop("mode", mode) != mode:
-        raise ConfigError(f"{label}.mode", f"write {mode!r}, the mode of the node, or leave it out")
+        raise ConfigError(f"{label}.mode", f"set it to the node's mode, {mode!r}, or leave it out")
     return StoreConfig(**values)
 
 
@@ -531,7 +537,7 @@ def _check_nats(config: Config) -> None:
     nats = config.nats
     if config.mode != "jetstream":
         if nats.servers:
-            raise ConfigError("nats.servers", 'set mode to "jetstream", or leave it out')
+            raise ConfigError("nats.servers", 'set mode to "jetstream", or leave it out of the configuration')
         return
     if not nats.servers:
         raise ConfigError("nats.servers", "name the NATS servers, such as --nats nats://127.0.0.1:4222")
@@ -540,12 +546,13 @@ def _check_nats(config: Config) -> None:
     if (nats.cert_file is None) != (nats.key_file is None):
         missing = "nats.cert_file" if nats.cert_file is None else "nats.key_file"
         raise ConfigError(missing, "set both the certificate and its key")
-    # This check also catches an unescaped comma in a password, which splits the URL in two. Otherwise part of the
-    # password would be logged as a host name.
+    # All URLs must have the same credentials. This also catches a password with an unescaped comma, which splits its
+    # URL in two. Part of that password would otherwise be logged as a host name.
     logins = [url.partition("//")[2].rpartition("@")[0] for url in nats.servers]
     if not set(logins) <= {logins[0], ""}:
         raise ConfigError(
-            "nats.servers", "write the same password or token in each URL, with %2C for a comma"
+            "nats.servers",
+            "use the same password or token in every server URL, and write a comma in a password as %2C",
         )
     if nats.replicas == 2:
         raise ConfigError(

@@ -101,7 +101,10 @@ def to_path(value: Any) -> Path:
 
 
 def to_archives(value: Any) -> dict[str, Path]:
-    """Convert a table of directories by name, or texts of the form NAME=DIR in a list or separated by commas."""
+    """Parse the archive directories into a dict by name.
+
+    Accepts a mapping, a list of NAME=DIR strings, or one string with such pairs separated by commas.
+    """
     if isinstance(value, Mapping):
         pairs = [*value.items()]
     else:
@@ -156,7 +159,7 @@ def _to_nats_url(url: str) -> str:
     )
     if parts is not None:
         url = f"{(parts[1] or 'nats').lower()}://{parts[2] or ''}{parts[3]}:{parts[4] or 4222}"
-        with suppress(ValueError):  # The ValueError's message could reveal a password.
+        with suppress(ValueError):  # Suppress the error of `urlsplit`, whose message could reveal a password.
             if urlsplit(url).port:
                 return url
     raise ValueError(

@@ -86,7 +86,7 @@ class DiscoveryConfig(msgspec.Struct, frozen=True):
 
 
 class NatsConfig(msgspec.Struct, frozen=True):
-    """The NATS connection settings for `jetstream` mode, and what the operator asserts about the servers' setup."""
+    """The settings for `jetstream` mode: how to connect to NATS, and how the operator says the servers are set up."""
 
     servers: tuple[str, ...] = ()
     credentials_file: Path | None = None

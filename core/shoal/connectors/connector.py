@@ -1,4 +1,4 @@
-"""The interface that a running input or output implements, and what the node provides to it."""
+"""The interface that input and output connectors implement, and the services that the node offers them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _log = logging.getLogger("shoal.connectors")
 
 
 class ConnectorError(Exception):
-    """A connector cannot use its remote system. The message gives the user a remedy and never quotes the URL."""
+    """A connector cannot use its remote system. The message tells the user what to do, and never includes the URL."""
 
 
 class Connector(Protocol):
@@ -90,7 +90,7 @@ class Activity:
         return "".join(each if each.isprintable() else " " for each in text[:ERROR_CHARACTERS])
 
     def status(self, counts: Counts) -> Status:
-        """Combine `counts` with what was recorded. The rate is the mean of the last minute."""
+        """Build the connector's status from `counts` and its recorded activity. The rate is a one-minute average."""
         now_s = self._clock.monotonic_ms() // 1_000
         recent = sum(count for second, count in self._per_second if second > now_s - RATE_WINDOW_S)
         return Status(
@@ -104,7 +104,7 @@ class Activity:
         )
 
     def metrics(self, status: Status, kind: Kind) -> dict[str, float]:
-        """Return the metrics for `status`. Their names lack the prefix `input_` or `output_`."""
+        """Return the metrics for `status`, named without their `input_` or `output_` prefix."""
         values = {
             "failing": status.state == "failing",
             "events_total": status.transferred,
@@ -121,10 +121,10 @@ class Activity:
 class ConnectorContext(NamedTuple):
     """What the node provides to a connector.
 
-    `id` is 16 random hexadecimal digits. `saved` is the JSON last passed to `save`, initially `null`. Both are kept
-    until the connector is removed, even if the leader or the connector's definition changes.
+    `id` is 16 random hexadecimal digits that identify the connector. `save` stores the connector's state as JSON, and
+    returns once the state is replicated. It may raise Unavailable. `saved` is the last saved state, initially `null`.
 
-    `save` returns once the JSON is replicated. It may raise Unavailable.
+    `id` and `saved` survive changes of the leader and of the connector's definition.
     """
 
     name: str

@@ -85,10 +85,13 @@ def server_of(url: str, kind: Kind) -> Server:
     # Refuse a secret in the path or query: when the URL is displayed, only credentials before the host are masked.
     parts = urlsplit(url)
     if "@" in parts.path + parts.query:
-        raise InvalidRequest(f"write @ after the host as %40; {ESCAPE}", pointer="/url")
+        raise InvalidRequest(
+            f"write @ after the host as %40 (in the path or the query); {ESCAPE}", pointer="/url"
+        )
     if any(key == "p" or "pass" in key or "token" in key for key in parse_qs(parts.query.lower())):
         raise InvalidRequest(
-            "put the secret before the host, where it is hidden: USER:PASSWORD@HOST or TOKEN@HOST",
+            "put the secret before the host, where it is masked when the URL is shown: "
+            "USER:PASSWORD@HOST or TOKEN@HOST",
             pointer="/url",
         )
     return server
@@ -124,7 +127,8 @@ def with_secrets(definition: Definition, former: Definition | None, kind: Kind) 
     # credentials sent to another server.
     if former is None or lacks_secrets(former.url) or hide_secrets(former.url) != definition.url:
         raise InvalidRequest(
-            "no secret is stored for this URL: give the whole URL, without ***", pointer="/url"
+            "there is no stored secret to replace *** in this URL: give the whole URL, without ***",
+            pointer="/url",
         )
     return msgspec.structs.replace(definition, url=former.url)
 

@@ -64,7 +64,7 @@ class RunningConnector:
             return self._created
 
     def start(self) -> None:
-        """Start the connector. If its credentials are missing after a restore, report a failure instead."""
+        """Start the connector, or report a failure if it was restored from a backup without its credentials."""
         if lacks_secrets(self.definition.url):
             self.activity.failed(NOT_RESTORED)
         else:
@@ -83,13 +83,14 @@ class RunningConnector:
         return await self._call_remote(lambda connector: connector.test())
 
     async def remove(self) -> None:
-        """Let a stopped connector clean up. Errors from the remote system are only logged. Raises Unavailable."""
+        """Let a stopped connector clean up on the remote system. Remote errors are only logged. Raises Unavailable."""
         if (reason := await self._call_remote(lambda connector: connector.remove())) is not None:
             _log.warning("%s could not clean up on the remote system: %s", self.activity.label, reason)
 
     async def status(self) -> Status:
         """The connector's state. While the store cannot be read, the counts are the last known ones."""
-        with suppress(ShoalError, TimeoutError, ImportError):  # the connector's task reports these errors
+        # `_run_repeatedly` reports these errors, so ignore them here.
+        with suppress(ShoalError, TimeoutError, ImportError):
             async with asyncio.timeout(STATUS_S):
                 self._counts = await (await self.connector()).status()
         safe = self.activity.safe
@@ -97,7 +98,7 @@ class RunningConnector:
         return self.activity.status(replace(self._counts, refusals=refusals))
 
     async def view(self) -> Input | Output:
-        """The connector as clients see it."""
+        """Return the connector's definition and status for API responses, with the URL's secrets hidden."""
         fields = asdict(self.definition) | {"url": hide_secrets(self.definition.url)}
         view = Input if isinstance(self.definition, InputDefinition) else Output
         return view(name=self._context.name, status=await self.status(), **fields)

@@ -150,13 +150,13 @@ class StoreConnectors:
         }
 
     async def _replace(self, key: str, new: tuple[_Stored, Definition] | None, *, release: bool) -> None:
-        """Stop the connector at `key`, then save and start `new`. If saving fails, restart the stopped connector."""
+        """Replace the connector at `key` with `new`. If `new` cannot be saved, restart the old connector."""
         former = self._connectors.get(key)
         try:
             if former is not None:
                 await former[1].stop()
-                # Delete the old connector's progress first. Otherwise a crash could orphan that progress, and retention
-                # would keep events for a connector that no longer exists.
+                # Delete the old connector's saved progress before its definition. In the opposite order, a crash could
+                # leave the progress behind, and retention would keep events for a connector that no longer exists.
                 if release:
                     await former[1].remove()
                 elif new is not None:
@@ -184,7 +184,8 @@ class StoreConnectors:
 
         server, store = server_of(definition.url, stored.kind), self._store
         label = f"{stored.kind} {stored.name}" + ("" if store.name == "main" else f" of store {store.name}")
-        token = server.user if len(server.user) >= 12 else ""  # a short value is a user name, not a secret
+        # A long user name is probably a token, so mask it in logs.
+        token = server.user if len(server.user) >= 12 else ""
         activity = Activity(label, self._clock, server.password or token)
         save = partial(self._save_progress, key, stored)
         context = ConnectorContext(
@@ -202,9 +203,9 @@ class StoreConnectors:
         return None if found is None else _encode(found[0], found[1].definition)
 
     async def _watch(self) -> None:
-        """Poll until the store is dropped or leadership is lost, and then report that.
+        """Poll until the store is dropped or this node loses leadership, and then call `_on_outdated`.
 
-        An idle connector would not notice by itself, and would keep its connection open.
+        An idle connector would not notice either change, and would keep its connection open.
         """
         while self.current:  # noqa: ASYNC110 - nothing signals a dropped store
             await asyncio.sleep(WATCH_S)

@@ -20,11 +20,15 @@ class Refusal(msgspec.Struct, frozen=True):
 
 
 class Counts(msgspec.Struct, frozen=True, kw_only=True):
-    """What a connector has not transferred.
+    """Counts of the events or messages that a connector has not transferred.
 
-    `lag` counts the events that an output has yet to send, and `parked` those that its target refused. `skipped` counts
-    the messages that an input left out on purpose. `lost` counts the messages that an input could not store, or the
-    events that were removed before an output sent them. `refusals` explains the latest parked or lost ones.
+    For an output, `lag` counts the events still to be sent, and `parked` counts the events that the remote system
+    refused. `lost` counts the events that were removed before they were sent.
+
+    For an input, `skipped` counts the messages that were left out on purpose, and `lost` counts the messages that could
+    not be stored.
+
+    `refusals` gives the reasons for the most recently parked or lost items.
     """
 
     lag: int | None = None
@@ -37,8 +41,8 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
 class Status(Counts, frozen=True, kw_only=True):
     """The state of a connector. Times are in RFC 3339 format.
 
-    A change of leader resets `transferred`, the rate and the times. `last_error` remains after the connector has
-    recovered, and `state` says whether that error still applies.
+    `transferred`, the rate and the times are reset when the leader changes. `last_error` is kept after the connector
+    recovers, so check `state` to see whether the connector is still failing.
     """
 
     state: Literal["starting", "running", "failing"]
@@ -57,7 +61,7 @@ class Input(InputDefinition, frozen=True, kw_only=True, forbid_unknown_fields=Fa
 
 
 class Output(OutputDefinition, frozen=True, kw_only=True, forbid_unknown_fields=False):
-    """An output with its state. The credentials in `url` are shown as `***`."""
+    """An output connector's definition and status. The credentials in `url` are shown as `***`."""
 
     name: str
     status: Status

@@ -37,9 +37,9 @@ from shoal.raft.state import NEVER_MS, Own, RandomSource
 from shoal.store.common.ports import Proposed, Superseded
 
 TURNS_FOR_MORE = 3
-"""How many event loop iterations the leader holds back a new commit index, to send it together with new entries.
+"""For how many event loop iterations the leader delays announcing a new commit index.
 
-If no entries are proposed in that time, the commit index is sent in a message of its own.
+If new entries are proposed meanwhile, one message carries both the entries and the commit index.
 """
 FULL_TRANSFER_INTERVAL_MS = 30_000
 """The minimum interval between leadership transfers caused by a full disk.
@@ -54,10 +54,11 @@ FIRST_MS: Final = 1_000
 
 
 class RaftDriver:
-    """Proposes, replicates and delivers entries. Implements shoal.store.common.ports.Consensus.
+    """Proposes and replicates log entries, and passes the committed ones to the state machine.
 
-    The callback `failed` is called when the log can no longer be trusted. If the node has no room for the entries in a
-    message (see `accepts`), the message is dropped, as if the network had lost it.
+    Implements shoal.store.common.ports.Consensus. `failed` is called when the log can no longer be trusted. If the
+    `accepts` callback says that the node has no room for a message's entries, the message is dropped as if it were
+    lost.
     """
 
     def __init__(
@@ -95,7 +96,7 @@ class RaftDriver:
         self._announcing = False
         self._next_full_transfer_ms = -NEVER_MS
         self._is_replacing_core = False
-        """True while `become_sole_voter` replaces `core`. The old Raft state machine's pending actions are skipped."""
+        """True while `become_sole_voter` replaces `core`. Actions that the old `core` requested are then skipped."""
         self._seen: tuple[Role, str | None, int, bool] | None = None
         self._left: asyncio.Future[None] | None = None
         self.disk_full = False
@@ -216,7 +217,7 @@ class RaftDriver:
         self._schedule_processing()
 
     def send_bulk(self, node_id: str, value: Any) -> bool:
-        """Send a large value with lower priority than the core's messages. Returns False if it was dropped."""
+        """Send a large value to a node, with lower priority than Raft messages. Returns False if it was dropped."""
         return self.peers.send(node_id, value, bulk=True)
 
     def lost(self, node_id: str) -> None:
@@ -271,7 +272,10 @@ class RaftDriver:
         return chosen
 
     def transfer_if_full(self) -> bool:
-        """Try to transfer leadership because the disk is full, and return whether a transfer started. Rate-limited."""
+        """Try to transfer leadership because this node's disk is full. Return whether a transfer started.
+
+        At most one transfer starts every `FULL_TRANSFER_INTERVAL_MS`.
+        """
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_full_transfer_ms:
             return False
@@ -315,9 +319,10 @@ class RaftDriver:
             self._process_ready()
 
     async def become_sole_voter(self, random: RandomSource) -> None:
-        """Make this node the only voter, keeping its current log, after the quorum was permanently lost.
+        """Recover from a permanent loss of quorum by making this node the only voter, with its current log.
 
-        Committed entries that this log lacks are lost, so the history id changes. Raises OSError, DiskFull.
+        Any committed entries that are missing from that log are lost. The event history therefore gets a new id, so
+        that clients can notice. Raises OSError, DiskFull.
         """
         self._is_replacing_core = True
         before = self.core
@@ -374,7 +379,7 @@ class RaftDriver:
             self.changed()
 
     def _announce_commit(self, turns: int) -> None:
-        # Wait a few loop iterations, in case new entries are sent that carry the commit index anyway.
+        # Wait `turns` event loop iterations. Any entries sent meanwhile carry the commit index, saving a message.
         if turns:
             self._loop.call_soon(self._announce_commit, turns - 1)
             return
@@ -427,7 +432,8 @@ class RaftDriver:
         self._process_ready()
 
     def _persist_again(self, core: RaftNode, ready: Ready) -> None:
-        # Retry later, so that this write cannot land after the configuration that `become_sole_voter` is writing.
+        # `become_sole_voter` is writing a new configuration to the journal. Postpone this write, which must not be
+        # appended after that configuration.
         if self._is_replacing_core:
             self._loop.call_later(RETRY_FULL_S, self._persist_again, core, ready)
         elif not self._stopped and core is self.core:
@@ -458,8 +464,8 @@ class RaftDriver:
         self._timer, self._timer_ms = None, NEVER_MS
         now_ms = self._clock.monotonic_ms()
         self._reader.release_if_idle()
-        # Update the election timeout even if the deadline has not been reached. Otherwise, a follower that keeps
-        # receiving heartbeats would never update it.
+        # Do this on every timer call. A follower that keeps receiving heartbeats never reaches its deadline, but must
+        # still update its election timeout.
         self.core.set_preferred_timeout(self.response_time.election_timeout_ms)
         if self.core.deadline_ms() <= now_ms:
             self.core.handle_deadline(now_ms)
@@ -486,7 +492,7 @@ class ResponseTime:
     def election_timeout_ms(self) -> int:
         """Return ten times the round-trip time or ten times the journal sync time, whichever is longer.
 
-        The sync time is that of the second-slowest recent sync, so that a single stall does not raise the timeout.
+        The second-slowest of the recent syncs is used, so that a single stall does not raise the timeout.
         """
         if not self._syncs:
             return FIRST_MS

@@ -58,9 +58,9 @@ def require_only_member(own_id: str, configuration: Configuration, data_dir: Pat
 
 
 def begin_log(log: Log, members: Sequence[Member]) -> bool:
-    """Write the first configuration if the log is empty, and return whether it was written. Blocks.
+    """If the log is empty, write the initial Raft configuration and return True. Does blocking I/O.
 
-    The log is not empty if a leader has already sent entries.
+    Otherwise return False. This happens if a leader has already sent entries to this node.
     """
     if log.last_index == 0:
         write_first_configuration(log, members)
@@ -115,7 +115,8 @@ class LogWriter:
     def persist(self, ready: Ready) -> int:
         """Write `ready` durably, and return the duration of the sync in nanoseconds. Raises DiskFull, OSError.
 
-        Raft's own records may use the emergency disk space, so that Raft keeps working. Events may not.
+        On a full disk, Raft's internal records may use the disk space kept in reserve, so that Raft keeps working.
+        Entries with client commands may not.
         """
         records: list[tuple[Kind, int, int, bytes]] = []
         state = ready.hard_state
@@ -133,13 +134,12 @@ class LogWriter:
 
 
 class LogReader:
-    """Reads entries from the journal for followers that need entries older than the in-memory cache.
+    """Reads log entries from the journal when a follower needs entries that are no longer in memory.
 
-    `read` runs on the journal's thread, and `release_if_idle` on the event loop.
+    `read` runs on the journal's thread, and `release_if_idle` runs on the event loop.
 
-    Each read resumes the previous read's iterator, to avoid rescanning a segment. That iterator may yield entries that
-    have since been overwritten. This is safe: the Raft core detects such entries by their terms, and requests them
-    again.
+    Consecutive reads share one iterator, to avoid rescanning a segment. The iterator may return entries that have since
+    been overwritten. This is safe, because the Raft core sees that their terms are wrong and requests them again.
     """
 
     def __init__(self, log: Log) -> None:
@@ -179,7 +179,7 @@ class LogReader:
         return found
 
     def release_if_idle(self) -> None:
-        """Count a timer tick, and free the buffered records after `IDLE_TICKS_MAX` ticks without a read."""
+        """Call this on each timer tick. Frees the buffered records after `IDLE_TICKS_MAX` ticks without a read."""
         self._idle_ticks += 1
         if self._idle_ticks > IDLE_TICKS_MAX:
             self._records = self._peeked = None

@@ -52,7 +52,7 @@ class MembershipChanges:
                 await self._commit(after)
 
     async def make_first(self, due: Callable[[], Iterable[Configuration]]) -> None:
-        """Commit the first Raft configuration that `due()` yields, if it yields any.
+        """Commit the first membership change (a Raft configuration) that `due()` yields, if there is one.
 
         Does nothing while another membership change is in progress. A failure is only logged, since the caller tries
         again.

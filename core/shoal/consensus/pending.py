@@ -84,9 +84,9 @@ class ReadRequests:
         self._ask(self._last_id, confirmed)
 
     def complete(self, read_id: int, index: int) -> None:
-        """Resolve every read that waits for request `read_id`.
+        """Complete all reads that are waiting for the request `read_id`.
 
-        `index` is the read index, or -1 if no leader can respond.
+        `index` is the read index, or -1 if the request failed for lack of a leader.
         """
         for future in self._asked.pop(read_id):
             resolve(future, index)

@@ -1,5 +1,5 @@
-"""The node's side of microcontrollers (devices): their wire format, keys, events and releases.
+"""Server-side support for microcontrollers (devices): their protocol, keys, events and application releases.
 
-`fleet` authenticates and handles each request, and `receiving` stores a batch exactly once. The client that runs on
-a device is the package `shoal_mp`. See docs/design/micropython.md.
+`fleet` authenticates and handles each request. `receiving` stores each batch of events exactly once. The client that
+runs on a device is the package `shoal_mp`. See docs/design/micropython.md.
 """

@@ -1,4 +1,7 @@
-"""Responds to the UDP probes with which devices discover a node. A probe without a valid MAC is ignored."""
+"""Responds to the UDP probes with which devices discover a node.
+
+A probe without a valid message authentication code (MAC) is ignored.
+"""
 
 from __future__ import annotations
 
@@ -49,15 +52,16 @@ class Responder:
         self._woken.set()
 
     async def run(self) -> None:
-        """Listen for probes whenever any device is registered, until cancelled.
+        """Until cancelled, listen for discovery probes whenever at least one device is registered.
 
-        A standalone node without devices does not poll the registry, but sleeps until `wake` is called.
+        A standalone node without devices does not poll the device registry. It sleeps until `wake` is called.
         """
         try:
             while True:
                 self._woken.clear()
                 pause_s: float | None = POLL_S
-                # Unavailable is normal while the cluster has no leader. The devices loaded earlier then stay in use.
+                # Reading the device registry raises Unavailable while there is no leader. Keep the previous device list
+                # in that case.
                 with suppress(Unavailable):
                     await self._follow_registry()
                     if self._config.mode == "single":
@@ -71,7 +75,7 @@ class Responder:
     async def _follow_registry(self) -> None:
         try:
             self._devices = await self._registry.all()
-        except (NotFound, ShuttingDown):  # A witness never has stores, and a new member has no stores yet.
+        except (NotFound, ShuttingDown):  # A witness has no stores, and a new member has none yet.
             self._devices = {}
         now = asyncio.get_running_loop().time()
         if not self._devices:
@@ -97,7 +101,8 @@ class Responder:
             try:
                 self._sockets[0].setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
             except OSError as error:
-                if error.errno != errno.EADDRINUSE:  # the group was already joined
+                # EADDRINUSE only means that this multicast group is already joined.
+                if error.errno != errno.EADDRINUSE:
                     _log.warning(
                         "cannot receive multicast discovery requests from microcontrollers at %s: %s",
                         address,

@@ -36,7 +36,7 @@ class Source(NamedTuple):
     node_ms: int
     """The node's time when the request arrived, or 0 if the node does not know the time."""
     report: wire.Report = wire.Report()
-    """The device's latest report about the clock that timestamped `request`."""
+    """The device's latest status report for the clock that produced the timestamps in `request`."""
 
     @property
     def own_stream(self) -> str:
@@ -49,7 +49,11 @@ class Source(NamedTuple):
 
 
 class Draft(NamedTuple):
-    """An event that has no id yet. `record` is the device's log record, or None for a `Notice` made by the node."""
+    """An event that has no id yet.
+
+    `record` is the device's log record that the event comes from. It is None if the node itself created the event, as a
+    `Notice`.
+    """
 
     record: wire.Record | None
     stream: str
@@ -60,18 +64,21 @@ class Draft(NamedTuple):
     occurred_us: int | None = None
 
     def is_stored_as(self, event: Event) -> bool:
-        """Return whether the stored `event` came from the same device record as this draft.
+        """Return whether the stored `event` was made from the same device record as this not yet stored event.
 
         Timestamps are ignored, because they vary between retries.
         """
-        # Older nodes did not normalise numbers.
+        # Normalise the stored numbers before comparing, because older releases stored them as they were sent.
         data = plain_numbers(event.data_raw, cbor=self.content_type == CBOR)
         same = (event.stream_id, event.event_type, data) == (self.stream, self.type, self.data)
         return same and (event.metadata or {}).get("crc") == self.metadata["crc"]
 
 
 class Drafter:
-    """Builds the draft events for one request. `tombstoned` lists the streams known to be permanently deleted."""
+    """Converts the records in one device request to events that are ready to be stored (`Draft` objects).
+
+    `tombstoned` lists the streams known to be permanently deleted.
+    """
 
     def __init__(self, source: Source, limits: Limits, tombstoned: Collection[str] = ()) -> None:
         self._source = source
@@ -79,15 +86,19 @@ class Drafter:
         self._tombstoned = tombstoned
         self._own = own = source.own_stream
         self._allowed = [compile_wildcard(pattern) for pattern in (own, *source.streams)]
-        # If the device's own stream is tombstoned, send reports to a system stream, which no client can delete.
+        # If the device's own stream is permanently deleted, store its reports in a system stream, which no client can
+        # delete.
         self._reports = SYSTEM_PREFIX + own if own in tombstoned else own
 
     def of_notice(self, notice: Notice) -> Draft:
-        """Return the event to store for a notice about the device, as a `Draft`."""
+        """Convert a notice about a device into an event that is ready to be appended."""
         return Draft(None, self._reports, notice.type, _encode(notice.data), {"device": self._source.device})
 
     def of_record(self, record: wire.Record) -> Draft:
-        """Return the draft for a record. An invalid record becomes a `device.rejected` event with its raw bytes."""
+        """Convert a record from a microcontroller's log into an event that is ready to be appended.
+
+        An invalid record becomes a `device.rejected` event that contains the raw bytes.
+        """
         metadata = {"device": self._source.device, "crc": record.crc}
         try:
             sent = read_event(record.payload)
@@ -129,7 +140,8 @@ def read_event(payload: bytes) -> wire.Payload:
 def recorded_quality(sent: wire.Payload) -> str:
     """Return the time quality to store with a device's event.
 
-    An "unknown" time that is a plausible date becomes "estimated", because a node must have set that clock earlier.
+    If the device reports "unknown" but its timestamp is a plausible date, the result is "estimated". Such a timestamp
+    shows that a node once set the device's clock.
     """
     quality = wire.QUALITIES[sent.quality]
     return "estimated" if quality == "unknown" and FIRST_US <= sent.time_ms * 1000 <= LAST_US else quality
@@ -147,15 +159,16 @@ def _time_of(sent: wire.Payload, source: Source) -> tuple[int | None, str]:
 
 
 def _converted(clock_ms: int, behind_ms: int, report: wire.Report) -> tuple[int, str]:
-    """Convert the device timestamp `clock_ms` to Unix time. Return that time and its quality, "node" or "estimated".
+    """Convert the device timestamp `clock_ms` to Unix time, and return the result with its quality.
 
-    `behind_ms` is how far the device's clock is now behind the node's clock.
+    `behind_ms` is how far the device's clock is now behind the node's clock. The quality is "node" if that offset
+    applies to the timestamp, and "estimated" if the timestamp predates the device's latest start.
     """
     if not report.start_ms or clock_ms >= report.start_ms:
         return clock_ms + behind_ms, "node"
     if (
         0 < report.set_ms <= clock_ms
-    ):  # the clock was right at `set_ms`, so assume that it has drifted evenly since
+    ):  # the device's clock was correct at `set_ms`; assume linear drift after that
         behind_ms = behind_ms * (clock_ms - report.set_ms) // (report.start_ms - report.set_ms)
     return clock_ms + behind_ms, "estimated"
 
@@ -163,10 +176,10 @@ def _converted(clock_ms: int, behind_ms: int, report: wire.Report) -> tuple[int,
 def writes_of(
     drafts: Iterable[Draft], source: Source, id_conflicts: Collection[str], new_id: Callable[[], bytes]
 ) -> list[TimedWrite]:
-    """Group the drafts into writes, keeping the order of the device's log.
+    """Convert a device's draft events to writes, keeping the order of the device's log.
 
-    An event's id is normally derived from its log record. `id_conflicts` lists the streams in which such ids are
-    already taken. An event for one of these streams gets a new id, and keeps the derived id in its metadata.
+    An event's id is normally derived from its record in that log. In the streams listed in `id_conflicts`, other events
+    already have the derived ids. Events for those streams get a new id, and keep the derived id in their metadata.
     """
 
     def event_of(draft: Draft) -> TimedEvent:

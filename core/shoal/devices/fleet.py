@@ -61,7 +61,7 @@ class _Contact(msgspec.Struct):
 
 
 def _problem_in(report: wire.Report) -> str | None:
-    """Describe the problems that a device reports, with their remedy."""
+    """Describe the problems that a device reports, and how to fix them. Returns None if there are none."""
     problems = []
     if report.flash_error:
         lost = f", and {report.dropped} events were lost" if report.dropped else ""
@@ -92,7 +92,7 @@ class Fleet:
     ) -> tuple[bytes, bool]:
         """Handle a device's request. Raises Unauthorized, InvalidRequest, NotFound, Unavailable.
 
-        Returns the signed response, and whether the records sent conflict with those already stored.
+        Returns the signed response, and whether the device's records conflict with the ones already stored.
         """
         signed = wire.split_mac(body, f"/d/v1/{name}/{log}/{action}")
         device, key = await self._authenticate(name, signed, address)

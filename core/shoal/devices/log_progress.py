@@ -22,7 +22,10 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Marks(msgspec.Struct, frozen=True, array_like=True):
-    """A device's high-water marks, most recently advanced first, and the time of its last `device.conflict`."""
+    """The last stored record of each of a device's logs, starting with the log that advanced most recently.
+
+    `conflict_ms` is the time of the device's last `device.conflict` event.
+    """
 
     logs: tuple[Mark, ...] = ()
     conflict_ms: int | None = None
@@ -33,16 +36,17 @@ class Marks(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Notice(NamedTuple):
-    """An event that the node adds to the stream of a device."""
+    """An event that the node itself adds to a device's stream, such as `device.gap` for missing records."""
 
     type: str
     data: dict[str, Any]
 
 
 class Progress(NamedTuple):
-    """What to save after a device has sent a batch of log records.
+    """The data that a node must save after a device has sent a batch of log records.
 
-    This is the new records, any notices such as `device.gap`, and the last record number stored for each log.
+    `records` are the new records. `notices` are reports such as `device.gap`. `marks` has the last stored record number
+    for each of the device's logs.
     """
 
     records: list[Record]
@@ -60,19 +64,20 @@ def _crcs(batch: Batch) -> dict[int, int]:
 
 
 def _continued(marks: Marks, batch: Batch) -> int:
-    """Return how far the device log that `batch` continues is already stored, or 0 if the log is unknown.
+    """Return the number of the last record already stored from the device log that `batch` belongs to.
 
-    Logs are matched by CRC, because the device may have lost the log's id. If several match, the highest position is
-    returned.
+    Returns 0 for an unknown log. Logs are matched by CRC, because the device may have lost the log's id. If several
+    logs match, the highest record number is returned.
     """
     crcs = _crcs(batch)
     return max((mark.hwm for mark in marks.logs if crcs.get(mark.hwm) == mark.crc), default=0)
 
 
 def advance(marks: Marks, log: str, parent: str | None, batch: Batch, now_ms: int) -> Progress | None:
-    """Return the batch's new records, any reports such as `device.gap`, and the updated high-water marks.
+    """Compare a device's batch with the records already received, and return what to store.
 
-    Returns None if no record is new, or if the batch conflicts with the stored records.
+    The result has the new records, notices such as `device.gap`, and the updated high-water marks. It is None if no
+    record is new, or if the batch conflicts with the stored records.
     """
     mark = marks.of(log)
     records = [record for record in batch.records if record.seq > mark.hwm]

@@ -41,7 +41,7 @@ def _plain_float(item: bytes) -> bytes:
     (value,) = layout.unpack(item[1:])
     if not isfinite(value):
         return _CBOR_NULL
-    # From 2**24 on, every value is a whole number. Rounding it would gain nothing, and could overflow.
+    # From 2**24 on, every single-precision float is a whole number. Shortening it gains nothing, and could overflow.
     if layout is _DOUBLE or abs(value) >= 2**24:
         return item
     decimals = (float(f"{value:.{digits}g}") for digits in range(1, 10))

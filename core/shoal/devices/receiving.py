@@ -1,4 +1,4 @@
-"""Stores the new log records that a device has sent, atomically with the number of the last one."""
+"""Stores the new records from a device's log, and atomically saves the sequence number of the last record."""
 
 from __future__ import annotations
 
@@ -20,17 +20,19 @@ _log = logging.getLogger("shoal.devices")
 
 
 async def load_marks(store: LocalStore, device: str) -> Revision[Marks]:
-    """Load the high-water marks of a device's logs. Raises Unavailable."""
+    """Load the number and checksum of the last stored record of each of a device's logs. Raises Unavailable."""
     return await store.documents.load(f"devices/marks/{device}", partial(_decode, device))
 
 
 def _decode(device: str, content: bytes | None, _secrets: bytes | None) -> Marks:
     try:
         return msgspec.json.decode(content or b"[]", type=Marks)
-    except ValueError as error:  # losing the high-water marks is safe: event ids prevent duplicates
+    except ValueError as error:
+        # Starting without the device's progress is safe, because event ids prevent duplicates.
         _log.warning(
-            "the stored progress of device %r is damaged (%r). The next batch restores the progress, but may report "
-            "a gap. Run `shoal verify` to check for other damage",
+            "the record of which events were received from device %r is damaged (%r). "
+            "The device's next batch repairs it, but a gap may be reported. "
+            "Run `shoal verify` to check for other damage",
             device,
             str(error),
         )
@@ -38,7 +40,10 @@ def _decode(device: str, content: bytes | None, _secrets: bytes | None) -> Marks
 
 
 async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds, now_ms: int) -> Mark:
-    """Store a batch's new records, and return the high-water mark of the device's log. Raises Unavailable."""
+    """Store the new records of a batch from a device's log. Raises Unavailable.
+
+    Returns the mark that identifies the last stored record of that log.
+    """
     before, parent = await load_marks(store, source.device), source.request.parent
     progress = advance(before.value, source.log, parent, batch, now_ms)
     if progress is None:
@@ -46,12 +51,11 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
     mark, *others = progress.marks.logs
     earlier = [] if parent is None else others
     id_conflicts: set[str] = set()
-    # This loop terminates: each retry is caused by one stream, and no stream fails twice for the same reason.
+    # Retry if a stream refuses the write. This terminates, because each retry avoids the errors seen so far.
     while True:
         drafts = await _drafts(store, source, progress)
-        # An event id conflict suggests that the node stored these records before, but has since evicted their log's
-        # high-water mark. After a conflict, check the device's current log for duplicates, and not only its earlier
-        # logs.
+        # An event id conflict suggests that these records are already stored, and that the node has forgotten their
+        # high-water mark. So after a conflict, also look for duplicates among the events from the device's current log.
         drafts = await _without_stored(store, source, drafts, [mark, *earlier] if id_conflicts else earlier)
         writes = writes_of(drafts, source, id_conflicts, lambda: ids.take(1)[0])
         try:
@@ -59,7 +63,7 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
         except (EventIdReused, EventDeleted) as error:
             id_conflicts.add(error.stream_id)
         except StreamTombstoned:
-            continue  # the stream was deleted just now; the next `_drafts` call detects that
+            continue  # retry: the next `_drafts` call sees that the stream is now deleted
         else:
             return mark
 
@@ -78,7 +82,7 @@ async def _drafts(store: LocalStore, source: Source, progress: Progress) -> list
 async def _without_stored(
     store: LocalStore, source: Source, drafts: list[Draft], logs: Sequence[Mark]
 ) -> list[Draft]:
-    """Return `drafts` without the records that have already been stored as part of any of `logs`."""
+    """Return `drafts` without those whose record was already stored from one of the device's `logs`."""
     by_id = {
         source.event_id(mark.log, draft.record.seq): draft
         for mark in logs

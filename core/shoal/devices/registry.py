@@ -25,7 +25,10 @@ _DOCUMENT: Final = "devices/registry"
 _NO_KEY: Final = bytes(32)
 _Pattern = Annotated[str, Meta(min_length=1, max_length=128)]
 _ENTRY: Final = re.compile(rb'"([A-Za-z0-9_.-]+)":')
-"""Matches the start of an entry in the stored JSON. It cannot match inside a value, where quotes are escaped."""
+"""Matches a device name used as a key in the stored JSON.
+
+It cannot match inside a string value, because quotes are escaped there.
+"""
 
 T = TypeVar("T")
 _log = logging.getLogger("shoal.devices")
@@ -34,8 +37,8 @@ _log = logging.getLogger("shoal.devices")
 class DeviceRegistration(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The registration of a microcontroller. `key` and `salt` are in hex. `salt` is given only during a key rotation.
 
-    The device is offered the releases for `target`. It may write to `device-NAME`, and to streams that match a pattern
-    in `streams`.
+    `target` is the kind of device, and selects which software releases it is offered. The device may write to the
+    stream `device-NAME`, and to streams that match a pattern in `streams`.
     """
 
     key: Annotated[str, Meta(pattern="^[0-9a-fA-F]{64}$")]
@@ -137,7 +140,10 @@ class Registry:
             devices[name] = Device(wanted.target, wanted.streams, keys)
 
     async def revoke(self, name: str) -> None:
-        """Remove a device, even if the disk is full. The high-water marks of its logs are kept. Raises NotFound."""
+        """Remove a device. This works even if the disk is full. Raises NotFound.
+
+        The store still remembers how far it has received each of the device's logs.
+        """
         async with self._changing(urgent=True) as devices:
             _require_device(devices, name)
             del devices[name]
@@ -155,7 +161,7 @@ class Registry:
         return keys
 
     async def end_rotation(self, name: str, keys: Keys) -> None:
-        """Finish a rotation by accepting only the new key. Does nothing if the device's stored keys are not `keys`."""
+        """Finish a key rotation: drop the device's old key. Does nothing if its stored keys differ from `keys`."""
         async with self._changing() as devices:
             if name in devices and devices[name].keys == keys:
                 devices[name] = replace(devices[name], keys=Keys(keys.accepted[-1]))
@@ -186,7 +192,7 @@ def _encode(devices: Mapping[str, Device]) -> tuple[bytes, bytes]:
 
 
 def _decode(public: bytes | None, secret: bytes | None) -> Registered:
-    """Decode the registry entry by entry, so that a damaged entry affects no other device."""
+    """Decode each entry of the device registry separately, so that a damaged entry affects no other device."""
     devices, devices_whole = _entries(public, _decode_device)
     keys, keys_whole = _entries(secret, _decode_keys)
     found: dict[str, Device] = {}
@@ -204,12 +210,16 @@ def _decode(public: bytes | None, secret: bytes | None) -> Registered:
 
 
 def _entries(content: bytes | None, decode: Callable[[bytes], T]) -> tuple[dict[str, T | UnsetType], bool]:
-    """Return the entries of a JSON object, and whether the object itself is intact. Damaged entries map to UNSET."""
+    """Decode the entries of a JSON object, and return them with a flag that is true if the object is intact.
+
+    An entry whose value cannot be decoded gets the value UNSET.
+    """
     try:
         parts = msgspec.json.decode(content or b"{}", type=dict[str, msgspec.Raw])
         raw, whole = {name: bytes(part) for name, part in parts.items()}, True
     except (ValueError, RecursionError):
-        # Split the text at the entry names. Each value is followed by one byte to strip: a comma or the closing brace.
+        # The JSON is damaged, so split the raw text at the entry names. Then strip the last byte of each piece, which
+        # is the comma or closing brace after the value.
         _, *pieces = _ENTRY.split(content or b"")
         raw, whole = (
             {name.decode(): part[:-1] for name, part in zip(pieces[::2], pieces[1::2], strict=True)},

@@ -40,9 +40,9 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 class _Latest(msgspec.Struct, frozen=True):
-    """The latest application release for a group of devices (a target).
+    """The latest application release for one target, meaning one kind of device.
 
-    Withdrawing the release clears `release`. It keeps `version`, because devices may still run that version.
+    If the release is withdrawn, `release` becomes None. `version` stays, because devices may still run that version.
     """
 
     version: int = 0
@@ -62,7 +62,8 @@ def _decode_targets(content: bytes | None, _secrets: bytes | None) -> list[str]:
         return msgspec.json.decode(content or b"[]", type=list[str])
     except ValueError as error:  # Do not raise: devices must still be able to send their events.
         _log.warning(
-            "the list of releases is damaged (%s): run `shoal verify`, and release them again", error
+            "the list of releases is damaged (%s): run `shoal verify`, and release the applications again",
+            error,
         )
         return []
 
@@ -108,10 +109,13 @@ class Releases:
         return 0 if latest.release is None else latest.version
 
     async def file(self, target: str, version: int, name: str) -> bytes:
-        """Return a file of the offered release, or the signature and manifest if `name` is empty. Raises NotFound."""
+        """Return the file `name` of the release that is offered to `target`. Raises NotFound.
+
+        If `name` is empty, return the release's signature followed by its manifest.
+        """
         latest = (await self._latest(target)).value
         if latest.release is None or latest.version != version:
-            raise NotFound(f"version {version} is not offered for {target!r}")
+            raise NotFound(f"version {version} of the application is not offered for the target {target!r}")
         if not name:
             return latest.release.signature + latest.release.manifest
         if name not in latest.release.files:
@@ -133,7 +137,7 @@ class Releases:
         return new.version
 
     async def withdraw(self, target: str) -> None:
-        """Stop offering a release, even if the disk is full. Raises NotFound."""
+        """Stop offering a release to the devices of `target`. Works even on a full disk. Raises NotFound."""
         async with self._lock:
             withdrawn = _Latest(await self.require_version(target))
             before = await self._latest(target)

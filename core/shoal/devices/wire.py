@@ -46,9 +46,10 @@ class Signed(NamedTuple):
 
 
 class Request(NamedTuple):
-    """The fields that all requests share. `clock` identifies the device clock from which `now_ms` was read.
+    """The fields that all requests from a device share.
 
-    If a device's log conflicts with the stored records, the device picks a new log id and sends the old id as `parent`.
+    `clock` is the id of the device clock from which `now_ms` was read. `parent` is the previous id of the device's log,
+    if any. A device picks a new log id when its log conflicts with the records that the node has stored.
     """
 
     parent: str | None
@@ -62,14 +63,14 @@ _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What a device says about itself in `hello`. Older clients say nothing."""
+    """The status that a device reports in its `hello` request. Older device clients send no status."""
 
     start_ms: _Count = 0
-    """The device's clock at its last start. Events with earlier timestamps were logged before a sleep or a reset."""
+    """The device's clock reading when it last started. Earlier timestamps date from before a sleep or a reset."""
     set_ms: _Count = 0
-    """The Unix time to which the device's clock was set before an earlier sleep, or 0."""
+    """The Unix time to which the device last set its clock, if it has slept since then. Otherwise 0."""
     dropped: _Count = 0
-    """The number of lost events that the device has not yet been able to report in its event log."""
+    """The number of events that the device has lost, and whose loss it has not yet recorded in its event log."""
     flash_error: str | None = None
     error: str | None = None
     """Why the previous attempt to deliver failed."""
@@ -127,7 +128,10 @@ def decode_request(body: bytes) -> Request:
 
 
 def decode_report(rest: bytes) -> Report:
-    """Decode the report of a `hello` request. An unreadable report raises nothing, so it cannot block delivery."""
+    """Decode the status report that a device sends in its `hello` request.
+
+    An unreadable report gives a `Report` with `error` set. Raising would stop the device from delivering its events.
+    """
     try:
         return msgspec.json.decode(rest or b"{}", type=Report)
     except (ValueError, RecursionError, msgspec.DecodeError):

@@ -87,8 +87,9 @@ def _is_valid(beacon: Beacon) -> bool:
 class DiscoveredPeers:
     """The nodes from which beacons were received recently, up to `NODES_MAX` of them.
 
-    To prevent replay attacks, a beacon must have a higher (boot counter, sequence) pair than the previous beacon from
-    the same node. An expired node's pair is remembered until its place in the table is needed.
+    To prevent replay attacks, each beacon must have a higher (boot counter, sequence) pair than the node's previous
+    beacon. After a node has gone silent, its last pair is kept until the table is full and another node needs the
+    space.
     """
 
     def __init__(self, own_node_id: str, expire_ms: int) -> None:
@@ -98,7 +99,7 @@ class DiscoveredPeers:
         self._least_boots: dict[str, int] = {}
 
     def expect_boots(self, boots: dict[str, int]) -> None:
-        """Restore the boot counters saved before a restart, by node id. Beacons with a lower counter are rejected."""
+        """Restore each peer's last known boot counter after a restart. Beacons with a lower counter are rejected."""
         self._least_boots = dict(boots)
 
     def boot_of(self, node_id: str) -> int:

@@ -1,4 +1,4 @@
-"""Finds the nodes of a cluster by several methods in parallel. A standalone node opens and sends nothing.
+"""Finds the nodes of a cluster by several methods in parallel. A standalone node does no discovery.
 
 The results are untrusted hints about where to connect. Network errors are logged and retried, and never stop the node.
 """
@@ -64,10 +64,10 @@ def read_secret(config: DiscoveryConfig) -> bytes:
 
 
 class Discovery:
-    """Announces this node and records other nodes while `run` is active.
+    """Announces this node and discovers other nodes, for as long as `run` is running.
 
-    The beacon `own` is sent every `interval_ms`, each time with an incremented `sequence`. If `own` is None, the node
-    only listens. `on_peer` is called for each peer that is new, has reappeared or has changed.
+    `own` is this node's beacon, sent every `interval_ms` with an increasing sequence number. If `own` is None, the node
+    only listens. `on_peer` is called when a peer appears, reappears or changes.
     """
 
     def __init__(

@@ -53,4 +53,4 @@ class K8s:
         return ""
 
     async def close(self) -> None:
-        """Do nothing, because nothing stays open between rounds."""
+        """Do nothing, because no connection stays open between DNS polls."""

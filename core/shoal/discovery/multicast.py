@@ -125,7 +125,10 @@ class Multicast:
         return True
 
     def _leave(self, indexes: Iterable[int]) -> None:
-        """Leave the multicast group on missing or broken interfaces, because memberships per socket are limited."""
+        """Leave the multicast group on these interfaces, which are missing or broken.
+
+        This matters because the kernel limits the number of multicast memberships per socket.
+        """
         for index in indexes:
             joined = self._joined.pop(index, None)
             if joined is not None:

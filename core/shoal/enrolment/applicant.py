@@ -1,8 +1,8 @@
 """The client side of enrolment, in which a node with a join token obtains its certificate.
 
-The token contains the fingerprint of the cluster's certificate authority (CA). The server must prove that the CA has
-signed the server's TLS key for enrolment. An ordinary member's certificate is no such proof, so a member cannot act as
-a man in the middle.
+The token contains the fingerprint of the cluster's certificate authority (CA). The enrolment server must present a
+special CA signature that authorises its TLS key to enrol nodes. Ordinary members have no such signature, so they cannot
+impersonate the server.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ def _named(certificate: Path) -> str | None:
 
 
 async def _ask(address: str, text: TokenText, request: _Request) -> tuple[bytes, bytes]:
-    """Enrol with one server, and return the authorities' certificates and this node's certificate.
+    """Enrol with one server, and return the CA certificates and the certificate issued to this node.
 
     Raises EnrolmentRefused, OSError, ValueError.
     """

@@ -31,9 +31,10 @@ T = TypeVar("T")
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
-    """The first message that the signing node sends to a node that wants to enrol.
+    """The first message that the enrolment server sends to a node that wants a certificate.
 
-    `voucher` is the certificate authority's signature over the signer's TLS key hash and `ca_pem` (see `offered`).
+    `voucher` proves that the server may enrol nodes. It is the certificate authority's signature over `ca_pem` and the
+    hash of the server's TLS key (see `offered`).
     """
 
     version: int
@@ -42,7 +43,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
 
 
 class Join(msgspec.Struct, frozen=True, array_like=True, tag="join"):
-    """Requests a node's certificate. `request` (PEM) is signed with the node's key."""
+    """A joining node's request for a certificate. `request` is its certificate signing request, in PEM."""
 
     secret: bytes
     node_id: str
@@ -63,7 +64,10 @@ class Denied(msgspec.Struct, frozen=True, array_like=True, tag="denied"):
 
 
 def offered(tls_key_hash: bytes, ca_pem: bytes) -> bytes:
-    """Return the bytes that the authority signs for an `Offer`: the signer's TLS key hash and the trusted roots."""
+    """Return the bytes that the certificate authority signs in an enrolment `Offer`.
+
+    They contain the hash of the offering node's TLS key, and the hash of the trusted root certificates.
+    """
     return b"enrols" + tls_key_hash + hashlib.sha256(ca_pem).digest()
 
 

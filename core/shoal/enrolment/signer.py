@@ -82,7 +82,7 @@ class Enroller:
         return asyncio.StreamReaderProtocol(reader, self._begin)
 
     async def close(self) -> None:
-        """Cancel all enrolments in progress, and the task that counts down the tokens' lifetimes."""
+        """Cancel all enrolments in progress, and stop the task that expires join tokens."""
         await cancel_and_wait(self._ageing, *self._serving)
 
     # -- one node -------------------------------------------------------------------------------

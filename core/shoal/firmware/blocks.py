@@ -1,6 +1,7 @@
-"""Reads and writes the blocks of a card that lie outside its partitions.
+"""Reads and writes the reserved areas ("blocks") of an SD card that lie outside its partitions.
 
-A record in a block is `SHOALBLK`, its length and its CRC-32 (32 bits each, little-endian), and then JSON.
+A record in a block has four parts: the marker `SHOALBLK`, a length, a CRC-32, and JSON text. The length and the CRC-32
+are 32-bit little-endian numbers.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ from shoal.firmware.layout import Block
 T = TypeVar("T")
 
 FIRST_BOOT: Final = b"shoal: the data partition of this card has not been formatted yet\n"
-"""The marker at the start of the `first-boot` block of a new image. A board formats nothing without this marker."""
+"""The marker at the start of a new image's `first-boot` block.
+
+A board formats its data partition only if this marker is present.
+"""
 
 _MAGIC: Final = b"SHOALBLK"
 _HEADER: Final = struct.Struct("<8sII")

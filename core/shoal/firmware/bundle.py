@@ -1,6 +1,7 @@
-"""Reads RAUC's bundles in the format `verity`. Nothing here checks a signature.
+"""Reads RAUC update bundles in the `verity` format. This module does not check signatures.
 
-A bundle is a payload, its dm-verity hash tree, a CMS signature that contains the manifest, and that signature's length.
+A bundle has four parts, in this order: the payload, its dm-verity hash tree, a CMS signature that contains the
+manifest, and the length of that signature.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ SIGNATURE_BYTES: Final = 65536
 LENGTH_BYTES: Final = 8
 SLOT_CLASSES: Final = ("boot", "rootfs")
 LEVEL_PREFIX: Final = "feature-level-"
-"""The prefix before the feature level number in the RAUC manifest's `build` field.
+"""The text that precedes the feature level number in the `build` field of the RAUC manifest.
 
-That field is used because RAUC 1.8 refuses to sign a manifest with a `meta` section.
+A `meta` section would be the natural place, but RAUC 1.8 refuses to sign a manifest that has one.
 """
 PYTHON_PREFIX: Final = "Python "
-"""The prefix of the firmware's version of Python, which is stored in the manifest's `description` field."""
+"""The text that precedes the firmware's Python version in the manifest's `description` field."""
 INTERFACES_PREFIX: Final = "interfaces "
-"""The prefix of the list of enabled hardware interfaces, which is also stored in the manifest's `description` field."""
+"""The text that precedes the list of enabled hardware interfaces in the manifest's `description` field."""
 
 # The path to the manifest in a CMS signature (RFC 5652). Each entry lists the DER tags of consecutive elements at one
 # level of nesting. The parser descends into the last of those elements.
@@ -45,9 +46,9 @@ class SlotImage(NamedTuple):
 class Bundle(NamedTuple):
     """The manifest of a firmware bundle.
 
-    `feature_level` is the highest feature level (data format version) that the bundled firmware can read.
-    `python` is a version such as `3.13`, or None if the bundle does not name it.
-    `interfaces` has the same meaning as in `Release`.
+    `feature_level` is the highest feature level (data format version) that the bundled firmware can read. `python` is
+    the firmware's Python version, such as `3.13`, or None if not stated. `interfaces` lists the hardware interfaces
+    that the firmware enables.
     """
 
     compatible: str
@@ -111,7 +112,8 @@ def _split_element(der: bytes, tag: int) -> tuple[bytes, bytes]:
         length = int.from_bytes(der[2:start])
     if start + length > len(der) or der[0] != tag:
         raise ValueError(
-            "its signature contains no manifest, so it is damaged or not in RAUC's verity format"
+            "the bundle's signature contains no manifest, "
+            "so the bundle is damaged or not in RAUC's verity format"
         )
     return der[start : start + length], der[start + length :]
 

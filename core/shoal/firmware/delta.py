@@ -1,7 +1,7 @@
-"""Rebuilds a signed firmware bundle from a delta against the running boot and root images (the base).
+"""Rebuilds a signed firmware bundle by applying a delta to the boot and root images that are running.
 
-A delta consists of a header, the bundle's signature with its length, and a zstd patch for each segment of the payload.
-Each patch refers to a fixed-size window of the base, so memory use does not grow with the images.
+A delta holds a header, the bundle's length-prefixed signature, and one zstd patch for each segment of the bundle's
+payload. Each patch reads only a fixed-size part of the running images, so memory use does not grow with their size.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from shoal.firmware.layout import MIB
 MAGIC: Final = b"shoal delta 1\n"
 HEADER: Final = struct.Struct(">32s32sIIIII")
 PATCH: Final = struct.Struct(">II")
-"""The header of each patch: the offset of its source bytes in the running firmware's images, and its length."""
+"""The header of each patch: where in the running firmware's images its source starts, and the patch's length."""
 SEGMENT_BYTES: Final = 8 * MIB
 WINDOW_BYTES: Final = 16 * MIB
 
@@ -30,7 +30,11 @@ _MISMATCH: Final = "it was made for another build than the one that is running, 
 
 
 class Header(NamedTuple):
-    """A delta's header. It describes the resulting bundle, and the sizes of the images that the delta applies to."""
+    """The header of a delta update file.
+
+    It describes the firmware bundle that the delta produces, and gives the sizes of the boot and root images that it
+    applies to.
+    """
 
     sha256: bytes
     salt: bytes

@@ -56,7 +56,7 @@ class Partition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The blocks and partitions by name, in the order in which they are on the card."""
+    """An SD card's raw areas (`blocks`) and partitions, by name and in on-disk order."""
 
     blocks: dict[str, Block]
     partitions: dict[str, Partition]

@@ -1,6 +1,6 @@
-"""The records that `shoal provision` writes to a card, and that a board reads when it starts.
+"""The records that `shoal provision` writes to an SD card, and that a board reads when it starts.
 
-Unknown fields are ignored, because a card keeps these records while its firmware is updated or rolled back.
+Unknown fields are ignored, because the records outlive firmware updates and may be read by an older release.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SettingName = Annotated[str, Meta(pattern=r"^[a-z0-9_]+(\.[a-z0-9_]+)?\Z")]
 MQTT_USER: Final = "shoal"
 MQTT_PORT: Final = 1883
 
-# Do not add names: a release that does not know a name refuses the whole `Credentials` record.
+# Do not add file names here. An older release refuses the whole `Credentials` record if it contains an unknown name.
 KeyFile = Literal[
     "ca.pem",
     "cert.pem",
@@ -53,10 +53,10 @@ class StaticAddress(msgspec.Struct, frozen=True):
 
 
 class Provisioning(msgspec.Struct, frozen=True):
-    """The content of the `provisioning` block, which stays on the card permanently.
+    """The board's settings, which stay permanently in the `provisioning` block of its SD card.
 
-    The field `shoald` holds the store's settings by dotted name, such as `http.tls`. `watchdog_s` is how long the store
-    may hang before the board is reset. With `mqtt_password`, the board runs an MQTT broker.
+    `shoald` holds the node's settings by dotted name, such as `http.tls`. `watchdog_s` is how long the node may hang
+    before the board is reset. If `mqtt_password` is set, the board runs an MQTT broker.
     """
 
     node_id: HostName
@@ -72,9 +72,10 @@ class Provisioning(msgspec.Struct, frozen=True):
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """The `credentials` block on the SD card. The board copies it to the data partition, then erases the block.
+    """The `credentials` block on the SD card, which holds key files and access tokens.
 
-    If the block were kept, a revoked token or a replaced key would come back at the next start.
+    The board copies the contents to its data partition, then erases the block. Otherwise every boot would bring back
+    revoked tokens and replaced keys.
     """
 
     files: dict[KeyFile, str] = {}

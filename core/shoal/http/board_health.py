@@ -71,9 +71,10 @@ class Process(msgspec.Struct, frozen=True):
 class BoardClock(msgspec.Struct, frozen=True):
     """The state of the board's clock. `quality` is the time source: `ntp`, `rtc` (a hardware clock), or `unknown`.
 
-    If the leader's clock and the timestamps of new events differ, `disagreement` says why:
+    If the timestamps of new events differ from the leader's clock, `disagreement` says why:
 
-    - `order-ahead`: an earlier event is dated in the future, and timestamps never decrease. `clock_time` is correct.
+    - `order-ahead`: an earlier event is dated in the future, and later timestamps must not be lower. An event's
+      `clock_time` field is still correct.
     - `clock-not-believed`: the clock is not trusted, so it is not used for new events.
     """
 
@@ -102,7 +103,7 @@ class Health(msgspec.Struct, frozen=True):
 
 
 def read_health(data_dir: Path, now_s: float) -> Health:
-    """Read the health from the operating system. Blocks for some milliseconds."""
+    """Read the board's CPU load, memory, disk space and temperatures. Blocks for some milliseconds."""
     import psutil
 
     machine, disk = psutil.virtual_memory(), psutil.disk_usage(str(data_dir))

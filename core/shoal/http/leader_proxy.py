@@ -87,8 +87,8 @@ class _Connector(aiohttp.TCPConnector):
     """Connects only to the member `node_id`. Any other node is refused, even if its certificate is validly signed."""
 
     def __init__(self, certificates: Certificates, node_id: str) -> None:
-        # The pool is unlimited, since http.max_connections already limits the clients. Long-polling pulls could exhaust
-        # a limited pool and block acknowledgements.
+        # Do not limit the connection pool: long-polling consumers could fill it and block their own acks. The setting
+        # http.max_connections already limits the number of clients.
         super().__init__(limit=0)
         self._certificates = certificates
         self._node_id = node_id
@@ -100,7 +100,7 @@ class _Connector(aiohttp.TCPConnector):
         traces: list[Any],
         timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109 - inherited signature
     ) -> Any:
-        """Open a connection. Raises NoLeader, before anything is sent, if a different member is at the address."""
+        """Connect to the expected member. Raises NoLeader, before sending a request, if another node responds."""
         while True:
             connection = await super().connect(req, traces, timeout)
             tls = None if connection.transport is None else connection.transport.get_extra_info("ssl_object")
@@ -108,8 +108,8 @@ class _Connector(aiohttp.TCPConnector):
             if self._certificates.has_certificate(self._node_id, certificate):
                 self._verified.add(connection.protocol)
                 return connection
-            # The certificate check failed. A connection from the pool may predate a change of the leader's key, so in
-            # that case try another connection.
+            # The certificate is not the leader's. If this pooled connection was verified earlier, the leader may have
+            # changed its key since, so try another connection.
             kept = connection.protocol in self._verified
             connection.close()
             if not kept:
@@ -203,7 +203,9 @@ class LeaderProxy:
             # Await both tasks, or asyncio would log their exceptions as never retrieved.
             await asyncio.gather(copying, moved, return_exceptions=True)
         if call.request.writer.output_size > 0:
-            raise ConnectionResetError("the node is not the leader any more")
+            raise ConnectionResetError(
+                "the node that this request was forwarded to is not the leader any more"
+            )
         raise OutcomeUnknown(f"node {node_id} lost the leadership before it responded")
 
     async def _copy(self, call: Call, body: bytes, node_id: str, address: str) -> web.StreamResponse:
@@ -253,7 +255,10 @@ class LeaderProxy:
         return response
 
     async def _wait_for_client(self, call: Call, connection: Connection) -> None:
-        """Wait until the client reads. If too many clients are stalled, disconnect and raise ConnectionResetError."""
+        """Wait until the client has read enough of the response that more can be written.
+
+        If this client stalls while `MAX_STALLED` others are stalled, disconnect it and raise ConnectionResetError.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(STALLED_AFTER_S):
                 await connection.writable()

@@ -279,7 +279,7 @@ def _problems(route: Route[Any]) -> dict[int, list[str]]:
 
 
 def _history_of(route: Route[Any]) -> tuple[str, ...]:
-    """Return the name of the `Shoal-History` header in a tuple if the route belongs to a store, or else `()`."""
+    """Return the history headers that a route uses: `Shoal-History` for a store's route, and none otherwise."""
     return (HISTORY,) if route.of_store else ()
 
 

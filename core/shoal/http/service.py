@@ -89,7 +89,7 @@ Like all read handlers, they are cancelled if the client disconnects.
 _CACHED_PATHS: Final = 1024
 """How many paths are cached with their route and decoded ids. The cache is emptied when it is full."""
 _CACHED_CHARS: Final = 200
-"""Longer paths and queries are not cached, so that the caches stay small."""
+"""URL paths and query strings longer than this are not cached, so that the caches stay small."""
 _parse_cached: Final[Callable[[Any, str], Any]] = functools.lru_cache(maxsize=256)(params.parse)
 _STREAM_PATH: Final = re.compile(r"/v1(?:/stores/[^/]+)?/streams/[^/]+").fullmatch
 _DIRECT_BYTES: Final = 32 * 1024
@@ -99,7 +99,7 @@ _USUAL_HEADERS: Final = frozenset(
         *("accept-encoding", "connection", "user-agent"),
     }
 )
-"""The headers that `append_directly` evaluates, and those that do not affect an append."""
+"""The headers allowed on the fast path for appends. `append_directly` handles or can safely ignore each one."""
 
 _Authorized = tuple[Route[Any], Mapping[str, str], Access]
 """A request's route, the ids in its path, and the streams that it may use."""
@@ -161,10 +161,10 @@ class Service:
         return self._complete(request, call, response)
 
     async def append_directly(self, message: RawRequestMessage, body: StreamReader) -> bytes | Handler:
-        """The fast path for a simple JSON append: store it, and return the encoded response. Implements `Shortcut`.
+        """Handle a simple JSON append on a fast path, and return the encoded response. Implements `Shortcut`.
 
-        For any other request, return `handle`, the normal handler. The same applies to an append that is refused before
-        its body is read.
+        For any other request, return the normal handler, `handle`. Also return `handle` for an append that fails the
+        checks made before its body is read.
         """
         context, headers = self.context, message.headers
         path, _, raw_query = message.path.partition("?")
@@ -179,7 +179,7 @@ class Service:
             store = context.node.store(ids.get("store", DEFAULT_STORE))
             sent = negotiation.body_type(headers.get(hdrs.CONTENT_TYPE))
             wanted = negotiation.response_type(headers.get(hdrs.ACCEPT), route.offers)
-        except Exception:  # noqa: BLE001 - nothing has changed yet; `handle` hits and reports the same error
+        except Exception:  # noqa: BLE001 - nothing has changed yet, so `handle` can retry and report it
             return self.handle
         if sent != JSON or wanted != JSON or (HISTORY in headers and headers[HISTORY] != store.history):
             return self.handle
@@ -191,7 +191,7 @@ class Service:
     async def _failed(
         self, error: Exception, path: str, authorized: _Authorized, request: web.BaseRequest
     ) -> web.StreamResponse:
-        """Respond to an append that failed in `append_directly`. The append must not be tried again."""
+        """Build the error response for an append that failed in `append_directly`, without retrying the append."""
         if not isinstance(error, ShoalError):
             raise error
         return self._complete(
@@ -244,7 +244,7 @@ class Service:
             return await context.leader_proxy.forward(call)
         query = _parse(route.query, raw_query)
         read = query if isinstance(query, ReadQuery) else None
-        # Only a request that changes nothing may be cancelled at any point.
+        # Cancel the request if its client disconnects. That is safe only for requests that change nothing.
         if (read is not None or route.handler in _READING) and isinstance(request.protocol, Connection):
             request.protocol.cancel_if_lost()
         local = read is not None and read.consistency == "local"
@@ -289,7 +289,10 @@ def _parse(struct: type[msgspec.Struct], raw_query: str) -> Any:
 
 
 def _problem(request: web.BaseRequest, path: str, error: ShoalError) -> web.StreamResponse:
-    """Return the response for an error. Raises ConnectionResetError if another response is partly sent."""
+    """Return the HTTP response for an error.
+
+    If part of a response has already been sent, raises ConnectionResetError instead.
+    """
     # A ConfigError is not logged here, because the authenticator has already logged it.
     if problems.status_of(error) == 500 and not isinstance(error, ConfigError):
         _log.error("%s %s failed", request.method, path, exc_info=error)

@@ -74,12 +74,12 @@ class SingleNode:
         }
 
     async def accept(self, node_id: str) -> None:  # noqa: ARG002 - required by ServedCluster
-        """Raises InvalidRequest, because there is no other member."""
+        """Raises InvalidRequest. Approving a member's new hardware applies only to clusters."""
         _refuse()
 
 
 def _refuse() -> NoReturn:
     raise InvalidRequest(
         "this node is not in a cluster: to add nodes, restart it with mode = cluster and a certificate for its "
-        "current cluster id and node id; its data is kept"
+        "current cluster id and node id; the node keeps its data"
     )

@@ -58,9 +58,9 @@ def _load_with_pem(certificate: Path, key: Path) -> tuple[ssl.SSLContext, bytes]
 
 
 class ServedCertificate:
-    """The certificate of a listener, reloaded when its files change.
+    """The HTTPS server's certificate, which is reloaded when its files change.
 
-    Give `context` to the listener, and run `watch.run` as a task. The constructor does blocking I/O and raises
+    Pass `context` to the server, and run `watch.run` as a task. The constructor does blocking I/O and raises
     ConfigError.
     """
 

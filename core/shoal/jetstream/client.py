@@ -31,7 +31,8 @@ class _Socket(TcpTransport):
     """
 
     def __bool__(self) -> bool:
-        return True  # nats-py replaces a falsy object before it first connects.
+        # nats-py treats a falsy value as "not set", and would replace this object before it first connects.
+        return True
 
     async def connect_tls(self, *args: Any, **kwargs: Any) -> None:
         await super().connect_tls(*args, **kwargs)
@@ -101,8 +102,8 @@ class CheckingClient(Client):
             except ConfigError as error:
                 raise Refused(error) from error
         if announced := info.get("connect_urls"):
-            # Drop addresses that are no longer announced. nats-py keeps them all, and each Kubernetes pod restart adds
-            # one.
+            # Forget the server addresses that NATS no longer announces. nats-py never forgets any, so its list would
+            # grow with every restart of a Kubernetes pod.
             pool = self._server_pool
             pool[:] = [
                 s for s in pool if not s.discovered or s is self._current_server or s.uri.netloc in announced
@@ -110,7 +111,10 @@ class CheckingClient(Client):
         await super()._process_info(info, initial_connection)
 
     async def _prepare_login(self, greeting: dict[str, Any]) -> None:
-        """Check the server's greeting, then load the credentials. They are reread each time, in case of renewal."""
+        """Check the server's greeting, then load the credentials.
+
+        The credential files are read for every connection, because they may have been renewed.
+        """
         settings, server = self._settings, self._current_server
         check_greeting(settings, self.server, (server and server.uri.hostname) or "", greeting)
         self.greeting = greeting
@@ -120,7 +124,10 @@ class CheckingClient(Client):
                 raise ConfigError("nats.servers", f"{self.server} offers no TLS. Give it a certificate")
             greeting["tls_required"] = True
         if greeting.get("tls_verify") and settings.cert_file is None:
-            raise ConfigError("nats.cert_file", f"{self.server} asks for a client certificate. Set this key")
+            raise ConfigError(
+                "nats.cert_file",
+                f"{self.server} asks for a client certificate. Set this key to the certificate's path",
+            )
         if greeting.get("tls_required"):
             self.options["tls"] = await asyncio.to_thread(tls_context, settings)
         if settings.credentials_file is not None:

@@ -24,10 +24,14 @@ from shoal.jetstream.names import Names
 _log = logging.getLogger("shoal.jetstream")
 
 PATIENCE_S: Final = 10.0
-"""How long to try connecting or calling the API. JetStream takes up to nine seconds to replace a leader."""
+"""How long to keep retrying a connection to NATS, or a JetStream API call.
+
+It exceeds the nine seconds that JetStream may need to elect a new leader.
+"""
 _RETRY_S: Final = 0.2
 _REMEMBER_S: Final = 120.0
-_TRANSIENT: Final = frozenset({10008, 10118, 10167})  # no leader, stream offline, too many requests
+# JetStream's error codes for no leader, stream offline and too many requests.
+_TRANSIENT: Final = frozenset({10008, 10118, 10167})
 
 
 class ApiError(Unavailable):
@@ -83,7 +87,7 @@ class Connection:
             async with asyncio.timeout(patience_s):
                 await self.client.connect(
                     random.sample(settings.addresses, len(settings.addresses)),
-                    dont_randomize=True,  # After a disconnect, try the failed server last.
+                    dont_randomize=True,  # Keep this order, so that nats-py tries a failed server last.
                     name=f"shoal {self.names.cluster_id} {name}",
                     inbox_prefix=self.names.inbox,
                     max_reconnect_attempts=-1,
@@ -197,9 +201,9 @@ class Connection:
 
 
 def _login(servers: tuple[str, ...]) -> dict[str, Any]:
-    """Return the password or token in the URLs as connection options.
+    """Extract the password or token from the server URLs, and return it as connection options.
 
-    As options, the credentials also apply to further servers that the NATS cluster announces.
+    Unlike credentials in a URL, options also apply to the NATS servers that the client discovers later.
     """
     for url in map(urlsplit, servers):
         if url.password is not None:

@@ -5,8 +5,8 @@ safe, even if it is interrupted or two nodes copy at once:
 
 - Each copy has a new folder, so nothing is ever overwritten.
 - A copy is verified and read back before it is recorded.
-- The log is purged only below the previous copy, so two copies are usable.
-- A node deletes only copies that are older than its own.
+- The log keeps all entries after the second newest copy, so either of the two newest copies is usable.
+- A node deletes only copies that are older than the one it has just made.
 """
 
 from __future__ import annotations
@@ -53,7 +53,10 @@ _log = logging.getLogger("shoal.jetstream")
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """The log record that describes a database copy in NATS. `files` is in the same order as `file_names`."""
+    """The log record that describes a database copy in NATS.
+
+    `files` has one item for each database file, in the order that the function `file_names` returns.
+    """
 
     folder: str
     state: TransferState
@@ -61,7 +64,7 @@ class Copy(msgspec.Struct, frozen=True):
 
     @property
     def index(self) -> int:
-        """The last log entry that the copy includes."""
+        """The index of the last log entry that this database copy includes."""
         return self.state.index
 
     @property
@@ -80,7 +83,7 @@ async def recorded_copies(connection: Connection) -> list[Copy]:
                 copies.append(msgspec.json.decode(record.data, type=Copy))
         except msgspec.MsgspecError as error:
             raise StorageError(
-                f"message {sequence} of the stream {names.stream} is not the record of a copy ({error}): "
+                f"message {sequence} of the stream {names.stream} does not describe a database copy ({error}): "
                 "install the release that wrote it"
             ) from error
     return sorted(copies, key=lambda copy: copy.index, reverse=True)
@@ -93,7 +96,10 @@ async def upload(
     entropy: Callable[[int], bytes],
     progress: Callable[[int], None] = lambda _size: None,
 ) -> Copy:
-    """Upload the database files in `directory` to a new folder, and read them back. Raises as `Objects.put` does."""
+    """Upload the database files in `directory` to a new folder in NATS, and verify them by reading them back.
+
+    Raises the errors of `Objects.put`.
+    """
     folder = f"{state.index}-{entropy(8).hex()}"
     files = [await objects.put(folder, directory / name, progress) for name in file_names(state)]
     return Copy(folder, state, tuple(files))
@@ -108,8 +114,8 @@ def is_obsolete(folder: str, kept: Sequence[Copy], through: int) -> bool:
 def is_due(grown_bytes: int, copy_bytes: int, after_bytes: int, *, idle: bool) -> bool:
     """Whether the log has grown enough to justify storing a new copy of the databases in NATS.
 
-    `copy_bytes` is the size of the latest copy. Large databases are copied less often. An idle cluster copies sooner,
-    so that a new node has little to replay.
+    `copy_bytes` is the size of the latest copy. The larger it is, the more growth is required. An idle cluster requires
+    less growth, so that a new node has little to replay.
     """
     return grown_bytes * (16 if idle else 1) >= max(after_bytes, copy_bytes // 8)
 
@@ -155,16 +161,16 @@ class Copies:
                     await self.poll()
                 self.problems = []
             except NoLeader:
-                self.problems = []  # not a problem: the next leader will copy the databases
+                self.problems = []  # losing leadership is no error: the next leader will copy the databases
             except (ShoalError, OSError, apsw.Error) as error:
                 self.problems = [f"the log keeps growing, because copying the databases failed: {error}"]
                 _log.warning("%s", self.problems[0])
             await asyncio.sleep(max(PAUSE_FACTOR * (loop.time() - began), RETRY_S if self.problems else 0))
 
     async def poll(self) -> None:
-        """Copy the databases to NATS if a copy is due or the latest one was deleted.
+        """Copy the databases to NATS if a new copy is due, or if the latest copy was deleted.
 
-        Otherwise, finish any interrupted purge of the log. Raises the same errors as `make`.
+        Otherwise, finish purging old log entries if a purge was interrupted. Raises the same errors as `make`.
         """
         node, connection = self._node, self._connection
         objects, index = Objects(connection, node.helper), node.consensus.commit_index
@@ -177,7 +183,9 @@ class Copies:
         if is_due(grown, size, node.config.nats.copy_after_bytes, idle=idle):
             await self.make()
         elif copies and not all([await objects.has(file) for file in copies[0].files]):
-            _log.warning("the copy %s was deleted from the bucket: making a new one", copies[0].folder)
+            _log.warning(
+                "the database copy %s was deleted from the bucket: making a new one", copies[0].folder
+            )
             await self.make()
         elif copies[1:] and log["first_seq"] < copies[1].index:
             await self._keep_only(copies[:2], objects)
@@ -210,8 +218,8 @@ class Copies:
         await run_job(worker, self._clear)
         await run_job(worker, partial(self._directory.mkdir, 0o700))
         await uninterrupted(self._node.hold(files.pin))
-        # Check leadership after pinning the state. This ensures that a later leader's database copies are newer than
-        # this one.
+        # Check leadership only after the database snapshot is pinned. Any copy of the databases that a later leader
+        # makes is then newer than this copy.
         if not self._node.leads:
             raise NoLeader("only the leader makes copies of the databases")
         await run_job(worker, partial(files.write, self._directory, self._spare_bytes))
@@ -227,12 +235,12 @@ class Copies:
 
     async def purge_below(self, index: int) -> None:
         """Remove the entries below `index` from the log. Raises Unavailable if this node has not applied that entry."""
-        # Given a sequence beyond the end of the log, NATS would delete everything and continue numbering from there.
+        # If `index` were beyond the end of the log, NATS would delete all entries and continue numbering at `index`.
         if index > self._node.engine.applied_index:
             raise Unavailable(
                 f"the log cannot be purged below entry {index}, which this node has not applied"
             )
-        if index > 1:  # a purge below 0 deletes all messages, as does a purge below 1 in some NATS versions
+        if index > 1:  # NATS deletes all messages if `seq` is 0, or in some versions 1
             await self._connection.api(f"STREAM.PURGE.{self._connection.names.stream}", {"seq": index})
 
     def _spare_bytes(self) -> int:

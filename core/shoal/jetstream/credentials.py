@@ -24,7 +24,8 @@ class UserKey:
                 content = file.read(1024 * 1024)
         except OSError as error:
             raise ConfigError(setting, f"{path} cannot be read: {error.strerror}") from error
-        # The parser of nats-py loops forever on a file without a JWT, and fails on Windows line ends.
+        # Parse the file here instead of using nats-py. Its parser loops forever on a file without a JWT, and fails on
+        # Windows line endings.
         seed = re.search(rb"^\s*(SU[A-Z2-7]{56})\s*$", content, re.MULTILINE)
         jwt = re.search(rb"eyJ[\w-]+\.[\w-]+\.[\w-]+", content)
         if seed is None:
@@ -46,7 +47,7 @@ def tls_context(settings: NatsConfig) -> ssl.SSLContext:
         raise ConfigError("nats.ca_file", f"{settings.ca_file} is no readable PEM file: {error}") from error
     if settings.cert_file is not None:
         try:
-            # Without a password, OpenSSL would ask for one on the terminal.
+            # Pass an empty password. Otherwise OpenSSL would prompt on the terminal if the key is encrypted.
             context.load_cert_chain(settings.cert_file, settings.key_file, password="")
         except OSError as error:
             files = f"{settings.cert_file} and {settings.key_file}"

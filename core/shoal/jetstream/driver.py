@@ -46,9 +46,9 @@ from shoal.store.common.ports import Proposed, Superseded
 
 TICK_S: Final = 0.05
 TURNS_BEFORE_BARRIER: Final = 3
-"""How many event loop iterations a read waits for a write before a barrier message is published for it.
+"""How many event loop iterations a read waits before the node publishes a barrier to confirm its leadership.
 
-A successful write confirms leadership too, which saves the barrier.
+A write that succeeds meanwhile confirms leadership too, which makes the barrier message unnecessary.
 """
 FULL_TRANSFER_INTERVAL_MS: Final = 30_000
 PART_BYTES: Final = 1024 * 1024
@@ -80,8 +80,8 @@ class _ApiError(msgspec.Struct):
             return "sequence"
         if self.err_code == _SERVER_FULL:
             return "server full" if replicated else "full"
-        # NATS is known to check these limits before it replicates a message, so the message was not stored. After any
-        # other error, the outcome is unknown.
+        # NATS checks its storage limits before replicating, so a message over a limit was certainly not stored. After
+        # any other error, the outcome is unknown.
         over_limit = self.err_code in _STORAGE_LIMIT or "maximum bytes exceeded" in self.description
         return "full" if over_limit else "unknown"
 
@@ -205,12 +205,12 @@ class JetStreamDriver:
 
     @property
     def leader(self) -> str | None:
-        """The id of the leader, while its heartbeats arrive."""
+        """The id of the leader, or None if no leader's heartbeats are arriving."""
         return self._log.leader if self._running else None
 
     @property
     def term(self) -> int:
-        """The term of the latest leadership claim that this node has read from the log."""
+        """The term of the most recent leader that this node has seen in the log."""
         return self._log.replay.term
 
     @property
@@ -222,15 +222,15 @@ class JetStreamDriver:
 
     @property
     def known_index(self) -> int:
-        """The highest index that the stream is known to have reached."""
+        """The highest log index that the JetStream stream is known to have reached."""
         return self._log.known
 
     def why_unavailable(self) -> Unavailable | None:
         """Return an error that says why this node cannot use the NATS stream, or None if no problem is known."""
         problem = self._connection.problem or self._watch.problem or self._log.refusal
         if problem is not None and self._server_full is not None:
-            # A NATS server that is out of space stops leading the stream, and its later errors do not mention the
-            # space.
+            # Also report the earlier out-of-space error. A full NATS server stops leading the stream, and the errors
+            # that follow hide that cause.
             sequence, reason = self._server_full
             if sequence == self._log.replay.sequence:
                 problem = f"{problem}. Before that, {reason}" if problem not in reason else reason
@@ -272,7 +272,10 @@ class JetStreamDriver:
                 await self._commit(partial(self._log.release, successor))
 
     def transfer_if_full(self) -> bool:
-        """Give up leadership because the disk is full, and return whether it did. Rate-limited."""
+        """Give up leadership because the disk is full, at most once in `FULL_TRANSFER_INTERVAL_MS`.
+
+        Returns whether this call gave up leadership.
+        """
         if not self.serves or self._now_ms() < self._next_full_transfer_ms:
             return False
         self._next_full_transfer_ms = self._now_ms() + FULL_TRANSFER_INTERVAL_MS
@@ -317,7 +320,7 @@ class JetStreamDriver:
 
     def _on_stored(self, message: Msg, now_ms: int) -> None:
         if not (sequence := _sequence(message)):
-            return  # another program published directly on this subject
+            return  # not a log entry: it was published directly to this NATS subject
         if not self.accepts(_ANY_ENTRY):
             self._log.known = max(self._log.known, sequence)
             return
@@ -414,12 +417,12 @@ class JetStreamDriver:
         self._step(handle, message)
 
     def _step(self, change: Callable[..., None], *arguments: object) -> None:
-        """Call `change` with the arguments and the time, and perform the resulting actions."""
+        """Call `change(*arguments, now_ms)`, and then perform the actions that the log has queued as a result."""
         if not self._running:
             return
         try:
             change(*arguments, self._now_ms())
-            # If this call is nested inside `_perform_all`, that outer call performs the new actions in order.
+            # If `_perform_all` is already running further up the call stack, it will perform the new actions too.
             if not self._performing:
                 self._perform_all()
         except Exception as error:  # noqa: BLE001 - nats-py would log the error and continue
@@ -476,11 +479,11 @@ class JetStreamDriver:
             self._step(self._log.refused, record.id, "undelivered", f"an entry could not be sent: {error}")
 
     async def _check_after_reconnect(self) -> None:
-        """Check that the stream was not replaced while the node was disconnected. Raises LogLost, Unavailable.
+        """Check that the NATS stream was not replaced while the node was disconnected. Raises LogLost, Unavailable.
 
-        When a message is published, NATS checks only the expected sequence number. A new stream of the same length
-        would therefore accept it. A node that stays connected needs no check, because it sees the new stream's messages
-        and stops.
+        NATS accepts a published message if the stream has the expected length. A replacement stream of the same length
+        would therefore go unnoticed. A node that stays connected needs no check, because it sees the new stream's
+        messages and stops.
         """
         while (reconnects := self._client.stats["reconnects"]) != self._checked_reconnects:
             if not await self._watch.check(self._log.replay) and self._watch.problem is not None:
@@ -488,7 +491,8 @@ class JetStreamDriver:
             self._checked_reconnects = reconnects
 
     async def _send(self, subject: str, body: bytes, reply: str = "") -> None:
-        with suppress(errors.Error):  # same as a lost message: the caller resends if necessary
+        # Treat a failed send as a lost message, which the caller resends if needed.
+        with suppress(errors.Error):
             await self._client.publish(subject, body, reply)
 
     def _fail(self, error: BaseException) -> None:

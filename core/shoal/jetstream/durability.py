@@ -1,4 +1,7 @@
-"""Checks all NATS servers that a node can see, above all whether they sync each message before they acknowledge it."""
+"""Checks the configuration of every NATS server that a node can reach.
+
+The main check is that each server syncs a message to disk before acknowledging it.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +75,8 @@ class ServerChecks:
 async def check_servers(connection: Connection) -> list[str]:
     """Check that the NATS servers sync each message to disk. Raises ConfigError for an unsafe server.
 
-    Return a warning if a server's setting cannot be read and the user has not declared it in the configuration.
+    If a server's `sync_interval` cannot be read, return a warning. The warning is omitted if the node's configuration
+    states that the interval is "always".
     """
     settings = connection.settings
     async with asyncio.TaskGroup() as group:
@@ -125,7 +129,7 @@ async def _greeting(url: ParseResult) -> Document | None:
 
 
 async def _monitor(connection: Connection, url: str) -> Document | str:
-    """Return the status that a monitoring port shows, or the reason why it shows none."""
+    """Fetch a NATS server's status from its monitoring port at `url`. On failure, return an error message."""
     try:
         tls = await asyncio.to_thread(tls_context, connection.settings) if url.startswith("https") else True
         async with (

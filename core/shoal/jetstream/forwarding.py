@@ -73,7 +73,7 @@ class CommandReceiver(asyncio.Protocol):
         self._tunnel = cast("Tunnel", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Handle each complete message. An invalid message ends the tunnel."""
+        """Handle each complete message. Close the connection if a message is invalid."""
         buffer = self._buffer
         buffer += data
         while len(buffer) >= (end := _LENGTH_BYTES + int.from_bytes(buffer[:_LENGTH_BYTES])):

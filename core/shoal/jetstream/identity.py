@@ -1,8 +1,8 @@
 """Checks that the JetStream stream still holds the log that this node has applied so far.
 
-A different creation time suggests that the stream was deleted and recreated. However, NATS sometimes changes the
-creation time of an intact stream. So the node then looks for the last message that it read, and stops if that message
-is missing.
+If the stream's creation time changes, the stream may have been deleted and recreated. That is not proof, because NATS
+sometimes changes the time of an intact stream. The node therefore looks for the last message that it read, and stops
+only if that message is missing.
 """
 
 from __future__ import annotations
@@ -35,10 +35,12 @@ _log = logging.getLogger("shoal.jetstream")
 
 
 async def open_stream(config: Config, connection: Connection) -> StreamState:
-    """Check the JetStream stream, and create it only if this node has never used one.
+    """Check the JetStream stream, and return its state. Raises LogLost, ConfigError.
 
-    If the stream may have been recreated, the result has `first_seq` 0. This keeps the node from replacing its data
-    with a database copy from NATS. Raises LogLost, ConfigError.
+    A missing stream is created only if this node has never used one.
+
+    If the stream may have been recreated, the returned `first_seq` is 0. The node then does not consider itself behind,
+    and so does not replace its own data with a database copy from NATS.
     """
     created = await remembered(config.data_dir)
     try:
@@ -81,9 +83,9 @@ class StreamWatch:
         """The problem that the latest check of the NATS stream found, or None."""
 
     async def resume(self, replay: Replay, entry: Entry | None) -> Record | None:
-        """Compare the journal's last entry with the stream, and return its record unless it was purged.
+        """Check that the journal's last entry matches the record at the same place in the JetStream stream.
 
-        Raises LogLost and Unavailable.
+        Returns that record, or None if it was purged. Raises LogLost and Unavailable.
         """
         while True:
             body = await self._message(replay.sequence)
@@ -96,10 +98,11 @@ class StreamWatch:
             await asyncio.sleep(CHECK_S)
 
     async def check(self, replay: Replay) -> int:
-        """Check that the NATS stream still extends as far as `replay` has read.
+        """Check that the NATS stream still contains the last message that `replay` has read.
 
-        Return the stream's first sequence number, or 0 if the stream or its latest entries seem to be missing. Raises
-        LogLost. Raises Unavailable if NATS cannot respond.
+        Return the stream's first sequence number. Return 0 if the stream or its latest messages seem to be missing.
+
+        Raises LogLost. Raises Unavailable if NATS cannot respond.
         """
         then = Replay(replay.sequence, replay.term)
         then.last_id = replay.last_id
@@ -108,8 +111,8 @@ class StreamWatch:
             self.replicas = state.replicas
             if state.created != self._created:
                 await self._adopt(state.created, then)
-            # The reported state may be stale, because any NATS server can send it. Confirm by fetching the message,
-            # which only the stream's leader can return.
+            # `state` may be stale, because any NATS server can report it. Before treating the message as lost, try to
+            # fetch it: only the stream's leader responds to that request.
             if then.sequence > state.last_seq and await self._message(then.sequence) is None:
                 self._missing(
                     f"the stream ends at entry {state.last_seq}, but this node has {then.sequence} entries"
@@ -128,7 +131,7 @@ class StreamWatch:
         return state.first_seq
 
     async def _find_hole(self, wanted: int, state: StreamState) -> str | None:
-        """Return a message if this node is stuck because the stream lacks entry `wanted`, otherwise None."""
+        """Return an error message if this node is stuck because NATS has lost entry `wanted`, otherwise None."""
         stuck, self._wanted = wanted == self._wanted, wanted
         if (
             not stuck

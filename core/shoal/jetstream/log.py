@@ -1,10 +1,10 @@
 """The logic of a log in JetStream: what a node publishes, which node leads, and when reads may proceed.
 
-This module does no I/O, and the time is passed in.
+This module does no I/O, and the caller passes in the time.
 
-A node publishes one message at a time. NATS stores the message only if it directly follows the last one that the node
-has read. The node learns the outcome by reading what was stored at that sequence. Until then it resends the same bytes,
-because an earlier attempt may have been stored despite a timeout or a refusal.
+A node publishes one message at a time. NATS stores the message only if the node has read every earlier message. To
+learn whether its message was stored, the node reads the stream at the expected sequence number. Until then it resends
+the same bytes, because an earlier attempt may have been stored despite a timeout or a refusal.
 """
 
 from __future__ import annotations
@@ -26,13 +26,16 @@ HEARTBEAT_MS: Final = 250
 SILENCE_MS: Final = 1_000
 """How long a node waits after the leader's last heartbeat or entry before it claims the next term."""
 SPREAD_MS: Final = 300
-"""The maximum random delay added to `SILENCE_MS`, so that two nodes seldom claim a term at once."""
+"""The maximum random delay added to `SILENCE_MS`, so that two nodes seldom claim leadership together."""
 LEASE_MS: Final = 600
-"""The leader's lease: no other node can lead for this long after the leader starts a publish that succeeds."""
+"""The leader's lease. A successful publish guarantees that no other node leads for this long after its start."""
 CUT_OFF_MS: Final = 3_000
 """A leader steps down if, for this long, it has received none of its own heartbeats back from NATS."""
 STALLED_MS: Final = 10_000
-"""A leader steps down if it cannot append for this long. NATS elects a leader for the stream in less time."""
+"""A leader steps down if it cannot append to the NATS stream for this long.
+
+The limit is longer than an election among the NATS servers, which also blocks appends.
+"""
 READ_MS: Final = 2_000
 RESEND_MS: Final = 500
 RETRY_MS: Final = 100
@@ -44,9 +47,12 @@ Done = Callable[[Proposed | BaseException], None]
 Refusal = Literal["undelivered", "sequence", "full", "server full", "unknown"]
 """Why an attempt to publish a message to the NATS stream failed.
 
-"undelivered" means that no server received it, and "sequence" that the stream's last sequence was not the expected one.
-"full" means that the stream is full, and "server full" that one of its replicas is. After "server full" or "unknown",
-the message may still be stored.
+- "undelivered": no server received the message.
+- "sequence": the stream's last sequence number was not the expected one.
+- "full": the stream is full.
+- "server full": one of the stream's replicas is full.
+
+After "server full" or "unknown", the message may have been stored anyway.
 """
 
 
@@ -72,15 +78,15 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Committed(msgspec.Struct, frozen=True, gc=False):
-    """Pass `entries` to the state machine."""
+    """An action: pass the committed `entries` to the state machine."""
 
     entries: list[Entry]
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
-    """An action: call `done` with `result`.
+    """An instruction to the driver: call `done` with `result`.
 
-    If `result` is a `Proposed`, the next action is the `Committed` that holds the proposed entry.
+    If `result` is a `Proposed`, the next instruction is a `Committed` that contains the proposed entry.
     """
 
     done: Done
@@ -88,7 +94,7 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReadIndex(msgspec.Struct, frozen=True, gc=False):
-    """An action: call `done` with the index that a read must wait for, or with -1 if that index is unknown."""
+    """An action for the driver: pass the read index to the callback `done`, or -1 if the read failed."""
 
     done: Callable[[int], None]
     index: int
@@ -115,7 +121,8 @@ _BARRIER: Final = _Proposal(RecordKind.BARRIER, b"")
 class _Write(msgspec.Struct, gc=False):
     """The message that is being published to NATS.
 
-    `reads` were requested before the message was first published, so they are confirmed once NATS stores it.
+    `reads` are the read requests that arrived before the message was first published. Once NATS stores the message,
+    these reads are confirmed.
     """
 
     proposal: _Proposal
@@ -129,7 +136,10 @@ class _Write(msgspec.Struct, gc=False):
 
 
 class JetStreamLog:
-    """One node's view of the log. Its methods add to `actions`, which the caller must perform in order."""
+    """One node's view of the log in JetStream.
+
+    The methods do no I/O. They append to `actions`, and the caller must perform those actions in order.
+    """
 
     def __init__(
         self, node_id: str, replay: Replay, last: Record | None, random: Random, now_ms: int
@@ -166,7 +176,7 @@ class JetStreamLog:
 
     @property
     def leader(self) -> str | None:
-        """The id of the leader, while its heartbeats arrive."""
+        """The leader's node id, or None if there is no leader or its heartbeats have stopped arriving."""
         if self.serves:
             return self.node_id
         beat = self._heartbeat
@@ -178,10 +188,9 @@ class JetStreamLog:
         return beat.term == self.replay.term != self._released_term
 
     def has_lease(self, now_ms: int) -> bool:
-        """Whether this node is certain to have every entry that any node has acknowledged.
+        """Whether this node holds the leader lease, and so is certain to have every acknowledged entry.
 
-        Returns false while this node is publishing a message, because a follower may receive that message from NATS
-        first.
+        Returns False while this node is publishing an entry, because NATS may deliver that entry to a follower first.
         """
         return self.serves and self._write is None and now_ms < self._lease_ms
 
@@ -192,7 +201,7 @@ class JetStreamLog:
         self._heartbeat = beat
         self.known = max(self.known, beat.sequence)
         if self._is_current(beat):
-            # There is a leader, so forget why this node's bid to lead was refused.
+            # There is a leader, so clear the reason why this node's own attempt to become leader failed.
             self.refusal = self.refusal if self.serves else None
             self._leader_contact_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
 
@@ -205,7 +214,7 @@ class JetStreamLog:
         return now_ms + SILENCE_MS + self._random.randrange(SPREAD_MS)
 
     def _step_down(self) -> None:
-        """Stop leading for the rest of the term. The outcome of a publish in flight is still reported."""
+        """Stop being the leader of this term. If a publish is in flight, its caller still learns the outcome."""
         self.serves = False
         self._supersede_queued()
         self._complete_reads(self._reads, -1)
@@ -235,7 +244,8 @@ class JetStreamLog:
             self._step_down()
         if self.serves and now_ms >= self._heartbeat_ms:
             self._send_heartbeat(now_ms)
-            if write is None and self.refusal is not None:  # find out when a full stream has space again
+            # Test whether the full NATS stream has space again.
+            if write is None and self.refusal is not None:
                 self._begin(_BARRIER, now_ms)
         silent = not self.serves and now_ms >= self._claim_ms
         if not self.serves and now_ms - self._leader_contact_ms > SILENCE_MS + SPREAD_MS:
@@ -273,7 +283,7 @@ class JetStreamLog:
             self._begin(self._queue.popleft(), now_ms)
 
     def _begin(self, proposal: _Proposal, now_ms: int, after: _Write | None = None) -> None:
-        """Publish the first part of a proposal, or the part that follows `after`."""
+        """Publish one part of a proposal: the first part, or the next part after the earlier write `after`."""
         part, size = (0, self.part_bytes) if after is None else (after.record.part + 1, after.part_bytes)
         record = Record(
             proposal.kind,
@@ -314,10 +324,12 @@ class JetStreamLog:
             self._must_fetch = True
             self._fetch(now_ms)
         elif why == "server full":
-            # Step down, or appends would queue behind this message and time out with no explanation.
+            # The NATS server is full. Step down as leader, or new appends would queue behind this message and time out
+            # with no explanation.
             self._step_down()
         elif not write.open_attempts and write.record.kind != RecordKind.CLAIM:
-            # NATS has refused every attempt, so the message cannot be stored later.
+            # NATS has refused every attempt, so no delayed attempt can still store the message. It is safe to report a
+            # failure.
             if why == "full":
                 self._withdraw(write, DiskFull(f"{reason}: give JetStream more storage"), now_ms)
             elif not self.serves:
@@ -379,14 +391,14 @@ class JetStreamLog:
             self.serves = True
             self._send_heartbeat(now_ms)
         elif record.kind == RecordKind.RELEASE:
-            # Wait longer, so that another node claims leadership first.
+            # This node has just given up leadership. Delay its next claim, so that another node claims first.
             self._claim_ms = self._after_silence(now_ms) + SPREAD_MS
             self._step_down()
 
     def _displaced(self, write: _Write | None, record: Record | None) -> None:
-        """Handle a log message other than this node's write in flight, and fail that write and any queued ones.
+        """Handle a message that NATS stored in place of this node's write. Fail all of this node's pending writes.
 
-        `record` is None if the message is one that all nodes skip.
+        `record` is None if the message is not a valid log record, in which case all nodes skip it.
         """
         if write is not None:
             self._complete_reads(write.reads, -1)
@@ -402,7 +414,7 @@ class JetStreamLog:
             self.actions.append(Fetch(self.replay.sequence + 1))
 
     def fetched(self, now_ms: int, *, more: bool) -> None:
-        """Handle the end of a response to `Fetch`. If it had entries (`more`), fetch again without a delay."""
+        """Handle the end of the response to a `Fetch`. `more` means that it had entries: if so, fetch again at once."""
         self._must_fetch = more
         self._fetch_ms, self._fetch_timeout_ms = now_ms + (0 if more else RETRY_MS), FETCH_MS
         self._fetch(now_ms)
@@ -412,8 +424,8 @@ class JetStreamLog:
     def read(self, done: Callable[[int], None], now_ms: int, *, confirmed: bool) -> None:
         """Request a read index.
 
-        Leadership is confirmed by a message published after this call. If `confirmed` is false, a valid leader lease is
-        also enough.
+        If `confirmed` is true, the node must first prove its leadership by publishing a message after this call. If it
+        is false, a valid leader lease is also enough.
         """
         if self.serves:
             self._reads.append(_Read(done, confirmed, now_ms + READ_MS))
@@ -423,7 +435,10 @@ class JetStreamLog:
 
     @property
     def needs_barrier(self) -> bool:
-        """Whether this node must publish a message to confirm waiting reads, because no other message is in flight."""
+        """Whether the leader must publish an extra message to confirm its leadership for waiting reads.
+
+        No extra message is needed while another message is in flight.
+        """
         return bool(self._reads) and self._write is None and self.serves
 
     def append_barrier(self, now_ms: int) -> None:

@@ -16,7 +16,7 @@ class Names:
         self.log = f"shoal.{cluster_id}"  # The stream stores `log.KIND`.
         self.live = f"shoal-live.{cluster_id}"  # NATS republishes each stored message under this prefix.
         self.beat = f"shoal-beat.{cluster_id}"  # Heartbeats, which are not stored.
-        self.forward = f"shoal-pass.{cluster_id}"  # Requests from node to node, which are not stored.
+        self.forward = f"shoal-pass.{cluster_id}"  # Node-to-node requests, which NATS does not store.
         self.inbox = f"shoal-inbox.{cluster_id}"  # Responses.
-        # Chunks are stored as `objects.C.ID`, metadata as `objects.M.NAME`.
+        # The object store keeps chunks under `<objects>.C.<id>` and metadata under `<objects>.M.<name>`.
         self.objects = f"$O.{self.bucket}"

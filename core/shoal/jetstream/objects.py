@@ -1,7 +1,8 @@
 """Stores files in the cluster's bucket, in the standard format of the NATS object store.
 
-nats-py's own object store waits for each chunk when it writes. It reads through a consumer, and waits forever if the
-object is deleted meanwhile. This module sends several chunks at once, and reads by direct get.
+This module replaces nats-py's object store client for two reasons. That client writes one chunk at a time, whereas this
+module sends several at once. That client also hangs if an object is deleted during a read, so this module reads with
+JetStream's direct get.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ _FULL: Final = (10002, 10023, 10047, 10077)  # NATS error codes for exceeded sto
 
 
 class Stored(msgspec.Struct, frozen=True):
-    """An object: its name, the token in the subject of its chunks, its size, and its SHA-256 digest."""
+    """An object in the NATS object store.
+
+    `nuid` is the id in the NATS subject that holds the object's chunks. `digest` is the object's SHA-256.
+    """
 
     name: str
     nuid: str
@@ -108,7 +112,8 @@ class Objects:
             digest.update(data)
             write(data, offset)
 
-        writing: asyncio.Future[Any] = asyncio.gather()  # each piece is written while the next one arrives
+        # The pending write, which overlaps with the next download.
+        writing: asyncio.Future[Any] = asyncio.gather()
         try:
             while size < stored.size:
                 chunks = await self._next_chunks(stored, sequence + 1)
@@ -146,7 +151,7 @@ class Objects:
                 while len(chunks) < WINDOW_CHUNKS:
                     message = await inbox.next_msg(DIRECT_GET_TIMEOUT_S)
                     sequence = int((message.headers or {}).get("Nats-Sequence", 0))
-                    if sequence < first:  # a status message has no sequence, and ends the batch
+                    if sequence < first:  # a NATS status message, which marks the end of the batch
                         break
                     chunks.append((sequence, message.data))
                     first = sequence + 1
@@ -155,10 +160,11 @@ class Objects:
         return chunks
 
     async def delete(self, unwanted: Callable[[str], bool]) -> None:
-        """Delete each object for whose folder `unwanted` returns true, including partly uploaded objects."""
+        """Delete the objects in every folder for which `unwanted(folder)` is true, including partial uploads."""
         api, stream = self._connection.api, self._names.bucket_stream
         info = await api(f"STREAM.INFO.{stream}", {"subjects_filter": f"{self._names.objects}.>"})
-        # Reverse order deletes an object's metadata before its chunks, so a listed object is never incomplete.
+        # Sorting in reverse deletes an object's metadata before its chunks. An object that is still listed is therefore
+        # always complete.
         for subject in sorted(info["state"].get("subjects") or (), reverse=True):
             if unwanted(_folder_of(subject)):
                 await api(f"STREAM.PURGE.{stream}", {"filter": subject})

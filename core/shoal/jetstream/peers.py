@@ -1,7 +1,7 @@
-"""The other nodes of the cluster: which of them are running, and the connections to them through NATS.
+"""Tracks which other nodes are running, and connects to them through NATS.
 
-Each process has a random address, which is the last token of its subject. Once a second it broadcasts its status, and
-the others respond with theirs. The response also gives the round-trip time, which the shared clock needs.
+Each process listens on a NATS subject that ends in its own random address. Once a second it broadcasts its status, and
+the other nodes respond with theirs. The round-trip times of those responses are used to share the time between nodes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from shoal.node.shared_clock import SharedClock
 
 ALIVE_MS: Final = 2_500
 LISTED_MS: Final = 20_000
-"""How long a silent node stays in the list of nodes. Nodes are disposable in this mode, so one may never return."""
+"""How long a node that has stopped reporting stays listed. In JetStream mode, such a node may never return."""
 REMEMBERED_MS: Final = 3_600_000
 """How long alarms keep track of a node that stopped responding without a clean shutdown."""
 NODES_MAX: Final = 1_024
@@ -38,7 +38,10 @@ _log: Final = logging.getLogger("shoal.jetstream")
 
 
 class Status(msgspec.Struct, frozen=True):
-    """What a node tells the others. `tokens_index` is the log entry up to which its token file is current."""
+    """The status that a node broadcasts to the other nodes.
+
+    The node's token file includes all changes up to the log index `tokens_index`.
+    """
 
     node_id: str
     url: str
@@ -51,9 +54,9 @@ class Status(msgspec.Struct, frozen=True):
 
 
 class _Presence(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A node's status broadcast, or a response to one.
+    """A node's status, either broadcast to all nodes or sent in response to such a broadcast.
 
-    A response repeats the broadcast's `asked_ms`, and adds the responder's current time.
+    A response echoes the broadcast's timestamp `asked_ms`, and adds the responder's current time.
     """
 
     status: Status
@@ -101,7 +104,8 @@ class Peers:
         self._seen: dict[str, _Seen] = {}
         self._alive: set[str] = set()
         self._tunnels: dict[tuple[str, int], Tunnel] = {}
-        self._next_tunnel = int(address, 16) >> 2  # random, so that two nodes never choose the same number
+        # Start at a random number, so that two nodes' tunnel numbers do not collide.
+        self._next_tunnel = int(address, 16) >> 2
         self._outbox: deque[tuple[str, bytes]] = deque()
         self._outbox_bytes = 0
         self._queued = asyncio.Event()
@@ -110,7 +114,7 @@ class Peers:
     # -- the list of nodes -----------------------------------------------------------------------
 
     def listed(self, within_ms: int | None = None) -> dict[str, Status]:
-        """Return the latest status of each other node that was heard recently, by its id."""
+        """Map the id of each other node that has reported recently to that node's latest status."""
         since_ms = self._clock.monotonic_ms() - (within_ms or LISTED_MS)
         oldest_first = sorted(self._seen.values(), key=lambda seen: seen.at_ms)
         return {seen.status.node_id: seen.status for seen in oldest_first if seen.at_ms > since_ms}
@@ -204,12 +208,16 @@ class Peers:
         except (msgspec.MsgspecError, UnicodeError, RecursionError, OverflowError) as error:
             if not self._warned:
                 self._warned = True
-                _log.warning("messages on %s that no node has sent are ignored: %s", received.subject, error)
+                _log.warning(
+                    "messages on %s that no node has sent are ignored; they cannot be decoded: %s",
+                    received.subject,
+                    error,
+                )
             return
         if isinstance(message, Segment):
             self._on_segment(sender, message)
         elif isinstance(message, _Leaving):
-            name = message.node_id  # match by node id, to forget the node's earlier processes too
+            name = message.node_id  # match by node id, so that entries from before the node's restarts go too
             self._seen = {key: seen for key, seen in self._seen.items() if seen.status.node_id != name}
         elif sender != self._address:
             self._on_presence(sender, message)

@@ -20,7 +20,7 @@ _MAGIC: Final = b"\xffshoal"
 _FORMAT: Final = 1
 _HEADER: Final = struct.Struct(">6sBBQQQII")
 UNKNOWN_ID: Final = 0
-"""Stands for the id of a message that was purged before this node could read it."""
+"""The placeholder id for a NATS message that was purged before this node could read it."""
 FOREIGN_ID: Final = 1
 """The placeholder id for a NATS message that was published by a program other than shoal."""
 
@@ -45,15 +45,15 @@ class RecordKind(IntEnum):
     RELEASE = 4
     """Ends a term. The data is the id of the node that should lead next, if one was chosen."""
     BARRIER = 5
-    """A record without effect. If NATS stores it, the node that published it is still the leader."""
+    """A no-op record that confirms leadership: if NATS accepts it, its publisher is still the leader."""
     COPY = 6
     """Describes a copy of the databases in the object store."""
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """One message of the stream. `id` is random, and `previous` is the id of the message before it.
+    """One message in the JetStream stream. `id` is random, and `previous` is the preceding record's id.
 
-    Data that is too large for one message is split into `parts` consecutive records.
+    Data that is too large for one message is split across consecutive records. `parts` is their number.
     """
 
     kind: RecordKind
@@ -66,13 +66,13 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 def encode(record: Record) -> bytes:
-    """Return the body of the record's message."""
+    """Encode a record as the body of a NATS message."""
     fields = (record.kind, record.term, record.id, record.previous, record.part, record.parts)
     return _HEADER.pack(_MAGIC, _FORMAT, *fields) + record.data
 
 
 def decode(body: bytes) -> Record | None:
-    """Return the record in a message, or None if another program published it. Raises StorageError."""
+    """Decode a NATS message as a record, or return None if it is not from shoal. Raises StorageError."""
     if not body.startswith(_MAGIC):
         return None
     try:
@@ -81,11 +81,13 @@ def decode(body: bytes) -> Record | None:
             return Record(RecordKind(kind), term, record_id, previous, body[_HEADER.size :], part, parts)
     except (struct.error, ValueError):
         pass  # reported below
-    raise StorageError("the stream has a message in an unknown format: install the release that wrote it")
+    raise StorageError(
+        "the NATS stream has a message in an unknown format: install the release that wrote it"
+    )
 
 
 def headers(stream: str, expected: int) -> dict[str, str]:
-    """Return the headers with which NATS stores a message only directly after the sequence `expected`."""
+    """Return headers that make NATS reject a message unless the stream's last sequence is `expected`."""
     return {"Nats-Expected-Stream": stream, "Nats-Expected-Last-Sequence": str(expected)}
 
 
@@ -97,7 +99,7 @@ def _yields(record: Record | None, entry: Entry) -> bool:
     if record is None or record.term < entry.term or record.kind not in _ENTRY_KINDS or record.part:
         return entry.kind == Kind.NO_OP
     if entry.kind == Kind.NO_OP:
-        return record.parts > 1  # an entry whose other parts never arrived becomes a no-op
+        return record.parts > 1  # a multi-part entry becomes a no-op if some of its parts never arrived
     return entry.data.startswith(record.data)
 
 
@@ -123,7 +125,7 @@ class Replay:
     def compare_last(self, record: Record | None, entry: Entry | None = None) -> None:
         """Check that `record`, the JetStream message at `sequence`, is the one this node last read. Raises LogLost.
 
-        `entry` is the log entry that this node derived from that message before a restart.
+        After a restart, pass as `entry` the journal entry that was made from that message. It must match `record` too.
         """
         found = FOREIGN_ID if record is None else record.id
         same = self.last_id in {UNKNOWN_ID, found} and (record is None or record.term <= self.term)
@@ -132,7 +134,7 @@ class Replay:
         self.last_id = found
 
     def add(self, record: Record | None) -> list[Entry]:
-        """Read the next message, and return the entries that are now complete. Raises LogLost."""
+        """Process the next JetStream message, and return the log entries that it completes. Raises LogLost."""
         if record is None or record.term < self.term:
             return self._skip(FOREIGN_ID if record is None else record.id)
         linked = record.previous == self.last_id or UNKNOWN_ID in {record.previous, self.last_id}
@@ -155,9 +157,10 @@ class Replay:
         return self._release_parts()
 
     def _release_parts(self, kind: RecordKind | None = None) -> list[Entry]:
-        """Return one log entry for each buffered part of a split record, and clear the buffer.
+        """Convert the buffered parts of a record that spans several NATS messages into log entries.
 
-        If `kind` is a kind of log entry, the first entry holds the joined parts. All other entries are no-ops.
+        Each message takes up one log index, so one entry is returned per part. The entries are no-ops, except that the
+        first one gets the joined payload if `kind` is a kind of log entry. The buffer is cleared.
         """
         entries = [Entry(index + 1, self.term, Kind.NO_OP) for index in range(self.index, self.sequence)]
         if kind is not None and kind in _ENTRY_KINDS:

@@ -69,7 +69,7 @@ def bucket_settings(names: Names) -> Document:
 
 def check_stream(required: Document, replicas: int, actual: Document) -> None:
     """Refuse a stream that has too few replicas or differs from the required settings. Name all differences."""
-    # NATS leaves out most settings that are off.
+    # NATS omits most settings that are off, so fill in the default `persist_mode`.
     actual = {"persist_mode": "default", **actual}
     wrong = [
         f"{key} is {one_line(json.dumps(actual.get(key, False)))} and must be {json.dumps(value)}"
@@ -107,8 +107,8 @@ def check_greeting(settings: NatsConfig, server: str, host: str, greeting: Docum
     """
     check_version(server, greeting.get("version"))
     local = is_loopback(host) and is_loopback(str(greeting.get("host")))
-    # `auth_required` alone proves nothing: a server with only a system account reports it, but still admits clients
-    # without credentials.
+    # Do not rely on `auth_required` alone. A server whose only account is the system account sets this flag, but still
+    # admits clients without credentials.
     has_key = settings.credentials_file or settings.cert_file or settings.servers != settings.addresses
     protected = greeting.get("tls_verify") or (greeting.get("auth_required") and has_key)
     if local or protected or settings.allow_anonymous:

@@ -1,8 +1,8 @@
 """Restores backup files into an empty JetStream log, for `shoal restore --nats`.
 
-The backup becomes the first database copy in NATS. The log continues after the backup's last index, because the
-databases refer to entries by index. The restore takes effect only when the copy is recorded in the log, so an
-interrupted restore can be run again.
+The restored databases are uploaded to NATS as the first database copy. New log entries are numbered from the backup's
+last index onwards, because the databases refer to entries by index. The restore takes effect only when the copy is
+recorded in the log, so an interrupted restore can be run again.
 """
 
 from __future__ import annotations
@@ -58,10 +58,11 @@ async def restore_log(
 async def _require_empty(connection: Connection, index: int) -> None:
     """Raise ConfigError unless the log in JetStream is empty.
 
-    A log left by an interrupted restore up to entry `index` counts as empty.
+    An interrupted restore may have advanced the log's last sequence number to `index`. Such a log counts as empty if it
+    has no messages.
     """
     names, log = connection.names, await stream_state(connection)
-    # Any NATS server may report a stale `last_seq`, so also ask the stream's leader whether a message exists.
+    # `last_seq` may come from a NATS server that lags behind. So also ask the NATS stream's leader for a message.
     if log.last_seq in {0, index} and not await get_message(connection, names.stream, 1, f"{names.log}.*"):
         return
     raise ConfigError(
@@ -81,7 +82,8 @@ async def _store(
     ended = False
 
     def advance(size: int) -> None:
-        if ended:  # Ctrl-C cancels only the coroutine, so stop the worker thread here
+        # Ctrl-C cancels the coroutine but not the worker thread. Raising here stops the thread too.
+        if ended:
             raise ShuttingDown("the restore was interrupted")
         progress(size)
 
@@ -93,7 +95,7 @@ async def _store(
                 worker, partial(_build, backups, places, connection.config, dependencies, advance)
             )
             await _require_empty(connection, state.index)
-            # Interrupted restores may have left objects.
+            # Delete any objects that an interrupted restore left in NATS.
             await objects.delete(partial(is_obsolete, kept=(), through=state.index))
             return await upload(
                 objects, places.directory(FIRST_GENERATION), state, dependencies.entropy, progress
@@ -125,7 +127,10 @@ def _build(
 
 
 async def _begin_log(connection: Connection, copy: Copy, entropy: Callable[[int], bytes]) -> None:
-    """Make the empty log continue after the database copy's last entry, and append a record of that copy."""
+    """Start the empty NATS log at the index that follows the restored database copy.
+
+    The first record of the log says where to find that copy.
+    """
     names = connection.names
     await _require_empty(connection, copy.index)  # a node may have started during the upload
     await connection.api(f"STREAM.PURGE.{names.stream}", {"seq": copy.index + 1})

@@ -36,9 +36,9 @@ START_S: Final = 5.0
 """How long `start` waits until the node is ready, so that the first request after a normal start succeeds."""
 TRANSFER_TIMEOUT_S: Final = 2.0
 LAG_MS_MAX: Final = 5_000
-"""A node that lags by more than this is not ready."""
+"""A node reports itself as not ready if it is more than this far behind the log."""
 TOKENS_TRUSTED_MS: Final = 300_000
-"""How long a node without a leader keeps accepting its cached access tokens. A NATS restart takes less time."""
+"""How long a node keeps accepting its cached access tokens while there is no leader. It outlasts a NATS restart."""
 
 _log: Final = logging.getLogger("shoal.jetstream")
 
@@ -133,7 +133,7 @@ class JetStreamNode:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._connection.close)
             stack.push_async_callback(self.peers.leave)
-            # Closed after the node, whose pending requests still need messaging.
+            # The stack unwinds in reverse, so messaging stays open until the node has finished its requests.
             stack.push_async_callback(self._messaging.close)
             stack.push_async_callback(self.node.close)
             await self._tasks.close()
@@ -185,8 +185,8 @@ class JetStreamNode:
 
     async def _share_tokens(self) -> None:
         await _until(lambda: self._driver.leader is not None and bool(self.node.stores), None)
-        # A restored backup may have a feature level too low for shared tokens. Raise it, or new nodes would get no
-        # tokens.
+        # After a restore from an old backup, the feature level may be too low to replicate access tokens. Increase the
+        # level, or new nodes would get no tokens.
         while self._driver.configuration.feature_level < SHARED_SINCE:
             if self.node.leads:
                 try:
@@ -200,8 +200,9 @@ class JetStreamNode:
     def _expire_tokens(self) -> None:
         """Stop trusting the local access tokens after a long time without a leader, as some may have been revoked.
 
-        The tokens are trusted again once they are merged with the log. There is no member list on JetStream, so `shoal
-        tokens revoke` cannot warn that a disconnected node missed the revocation.
+        They are trusted again once the node has merged them with the token changes in the log. This expiry is needed
+        because JetStream mode has no member list. `shoal tokens revoke` therefore cannot warn that a disconnected node
+        missed a revocation.
         """
         now_ms = self.node.clock.monotonic_ms()
         if now_ms - self._had_leader_ms > TOKENS_TRUSTED_MS:
@@ -237,7 +238,7 @@ class JetStreamNode:
         return leader, address
 
     def address_of(self, node_id: str) -> str | None:
-        """The address of a node, or None while that node is silent."""
+        """The address of a node, or None if that node has not been heard from recently."""
         return self.peers.address_of(node_id)
 
     async def wait_for_leader_change(self, node_id: str) -> None:
@@ -289,7 +290,7 @@ class JetStreamNode:
         return list(dict.fromkeys([*of_log, *self._checks.warnings, *self._copies.problems]))
 
     async def accept(self, node_id: str) -> None:  # noqa: ARG002 - required by ServedCluster
-        """Raise InvalidRequest, because a node is not tied to its hardware."""
+        """Raise InvalidRequest. In JetStream mode, moving a node to new hardware needs no approval."""
         _refuse("a node may move to other hardware without approval")
 
     def stats(self) -> dict[str, float]:
@@ -308,7 +309,7 @@ class JetStreamNode:
     def view(self) -> dict[str, Any]:
         """The body of `GET /v1/cluster`. The quorum is one node, because NATS replicates the log.
 
-        `lost` names the nodes that crashed and are no longer listed. Only the alarms use it.
+        The field `lost` names the crashed nodes that have dropped out of `members`. Only alarms use that field.
         """
         info, leader, obstacle = self.node.info(), self._driver.leader, self.why_unavailable()
         members = [
@@ -372,7 +373,7 @@ class _Members:
         await _until(lambda: driver.leader == chosen, TRANSFER_TIMEOUT_S)
         if driver.leader != chosen:
             advice = "Check which node is the leader before you try again"
-            raise Unavailable(f"{chosen} did not take over in time. {advice}", outcome="unknown")
+            raise Unavailable(f"{chosen} did not take over as leader in time. {advice}", outcome="unknown")
         return chosen
 
 

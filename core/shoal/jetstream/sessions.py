@@ -18,7 +18,7 @@ class _TunnelConnector(aiohttp.BaseConnector):
     """An aiohttp connector that tunnels through NATS. The URL's host is the address of the peer process."""
 
     def __init__(self, peers: Peers) -> None:
-        super().__init__(limit=0)  # long-polling pulls could exhaust a limited pool
+        super().__init__(limit=0)  # no connection limit, because long polls could use up the pool
         self._peers = peers
 
     async def _create_connection(self, req: aiohttp.ClientRequest, *_: Any, **__: Any) -> Any:

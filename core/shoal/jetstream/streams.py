@@ -97,7 +97,8 @@ async def _ensure(connection: Connection, required: Document, *, create: bool) -
             raise
         info = await _create(connection, required)
     config = info["config"]
-    # Check the version in the stream's metadata, since a leaf node or gateway hides the server that stores the stream.
+    # Take the server version from the stream's metadata. The connected NATS server may only be a relay (leaf node or
+    # gateway).
     check_version(
         f"the leader of the stream {name}", config.get("metadata", {}).get("_nats.ver", "before 2.11")
     )

@@ -22,7 +22,10 @@ Signal = Literal["data", "open http", "open commands", "close", "reset"]
 
 
 class Segment(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """A piece of a tunnel's byte stream. `read` acknowledges how many incoming bytes the sender has consumed."""
+    """A piece of a tunnel's byte stream.
+
+    `read` is an acknowledgement: the number of bytes that this segment's sender has consumed from the other end.
+    """
 
     tunnel: int
     signal: Signal
@@ -32,7 +35,11 @@ class Segment(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class Tunnel(asyncio.Transport):
-    """One end of a tunnel. `send` returns False if it drops a segment. `ended` is called once, when the tunnel ends."""
+    """One end of a byte stream that is tunnelled between two nodes through NATS.
+
+    The callback `send` transmits a segment, and returns False if the segment was dropped. The callback `ended` is
+    called once, when the tunnel ends.
+    """
 
     def __init__(
         self,
@@ -59,7 +66,7 @@ class Tunnel(asyncio.Transport):
         """Set when the other end has responded, or the tunnel has ended."""
 
     def begin(self, signal: Signal) -> None:
-        """Send the first segment, which opens or accepts the tunnel, and start the protocol."""
+        """Send the tunnel's first message, which opens or accepts it. Then call the protocol's `connection_made`."""
         self._signal(signal)
         self._protocol.connection_made(self)
 
@@ -72,7 +79,7 @@ class Tunnel(asyncio.Transport):
     def receive(self, segment: Segment) -> None:
         """Handle a segment from the other end."""
         if self._closed_by_peer:
-            return  # ignore later segments: a reset would discard unread data
+            return  # ignore segments after the close, because handling a reset would discard unread data
         self._silent_ticks = 0
         self.responded.set()
         if segment.signal == "reset" or segment.offset != self._received:
@@ -87,7 +94,7 @@ class Tunnel(asyncio.Transport):
         self._flush()
 
     def tick(self) -> None:
-        """Send a keepalive, which also lets the peer detect a lost last segment. Call this once a second."""
+        """Send a keepalive, from which the peer can also tell that earlier data was lost. Call once a second."""
         if self._closed_by_peer:
             return
         self._silent_ticks += 1
@@ -97,7 +104,7 @@ class Tunnel(asyncio.Transport):
             self._signal("data")
 
     def end(self, error: Exception | None) -> None:
-        """End the tunnel at once, and tell the other end and the protocol."""
+        """Close the tunnel at once, and notify both the remote node and the local asyncio protocol."""
         if not self._ended:
             self._closing = self._ended = True
             self._send(Segment(self._number, "close" if error is None else "reset", self._sent, self._read))

@@ -29,19 +29,22 @@ class CopiedEvent(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True
 
 
 class Copies(msgspec.Struct, forbid_unknown_fields=True):
-    """Events of another store, in the order in which it stored them."""
+    """Events copied from another store, in their original order."""
 
     events: list[CopiedEvent]
 
 
 class Received(msgspec.Struct):
-    """The result of sending copies. `refused` maps the index of each event that was not stored to the reason."""
+    """A store's response to events that were copied to it from another store.
+
+    For each event that was not stored, `refused` maps its index in the request to the reason.
+    """
 
     refused: dict[int, str]
 
 
 def encode_copies(events: Sequence[Event]) -> bytes:
-    """Encode events as the JSON body that copies them to another store. Payloads are not decoded."""
+    """Encode events as the JSON body of a request that copies them to another store. Payloads are not decoded."""
     return msgspec.json.encode(Copies([*map(_copy, events)]))
 
 

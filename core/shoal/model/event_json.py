@@ -184,7 +184,7 @@ class ReadEvent(ReadPayload):
     event_type: str
     epoch_us: int
     clock_time: datetime | None = None
-    """Servers of the first release do not send `clock_time`."""
+    """None if the server runs the first release of shoal, which does not send this field."""
     tags: Raw = _EMPTY_LIST
 
     def event(self) -> Event:
@@ -251,9 +251,9 @@ def microseconds(time: datetime) -> int:
 
 
 def event_fields(event: Event) -> dict[str, Any]:
-    """Return the event's fields for CLI output, with CBOR decoded and `clock_time` always present.
+    """Return the event's fields for CLI output. `clock_time` is always included.
 
-    CBOR is also given in base64, because JSON cannot tell its byte strings from text.
+    A CBOR payload appears both decoded and in base64, because JSON cannot distinguish byte strings from text.
     """
     payloads = (
         ("data_base64", event.data_raw, event.content_type),

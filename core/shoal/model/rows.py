@@ -21,9 +21,9 @@ METADATA: Final = 8
 METADATA_TYPE: Final = 9
 TAGS: Final = 10
 CLOCK_US: Final = 11
-"""The index of the row field that holds the event's time according to the nodes' clocks."""
+"""The index, within a row, of the event's time according to the nodes' clocks."""
 OCCURRED_US: Final = 12
-"""The index, within a row, of the time that the sender gave the event.
+"""The index of the row field that holds the timestamp supplied by the event's sender, or None.
 
-That field may be None. If it is set, users see it instead of the `CLOCK_US` field.
+If the sender supplied a timestamp, users see it instead of the `CLOCK_US` field.
 """

@@ -21,7 +21,7 @@ from shoal.store.common.archives import Archived, ArchiveUnavailable
 
 CHECK_S: Final = 3.0
 WRITE_S: Final = 60.0
-"""How long a check or a write may take before the directory counts as hanging."""
+"""How long checking or writing to an archive directory may take before it is treated as unresponsive."""
 FAILURE_REPORTED_S: Final = 900.0
 """How long the health report shows a failed archive write, unless the write is retried."""
 
@@ -38,7 +38,7 @@ class _Thread:
         self._deadline = 0.0
 
     async def run(self, job: Callable[[], object], timeout_s: float) -> object:
-        """Return the job's result or exception, or a TimeoutError."""
+        """Run `job` on this thread, and return its result or exception. On a timeout, return a TimeoutError."""
         loop = asyncio.get_running_loop()
         while self._running is not None and not self._running.done():
             if loop.time() >= self._deadline:
@@ -54,8 +54,8 @@ class _Thread:
 class _Failure(NamedTuple):
     """The latest failed write to an archive.
 
-    Only a successful write of the same `stream` clears the failure, since a nearly full disk may still accept smaller
-    writes of other streams.
+    The failure is cleared only when the same `stream` is written successfully. Success with another stream proves
+    little, because a nearly full disk may still accept smaller writes.
     """
 
     stream: tuple[str, str]
@@ -81,9 +81,9 @@ class NodeArchives:
         self._loop = asyncio.get_running_loop()
         self._logged: dict[str, str] = {}
         self.others: Callable[[], Mapping[str, tuple[str, ...] | None]] = dict
-        """Returns the archive names of each other member that can become leader.
+        """Returns a map from every other member that can become leader to the names of its configured archives.
 
-        The value is None for a member that has not connected.
+        A member that has not connected maps to None.
         """
 
     def require(self, name: str, *, everywhere: bool = False) -> None:
@@ -121,7 +121,7 @@ class NodeArchives:
         outcome = await archive.writes.run(partial(archive.directory.write, archived), WRITE_S)
         stream = archived.store, archived.events[0].stream_id
         if why := _reason(outcome, archive.directory.path):
-            # An unmounted disk need not be recorded as a failure, because every health check detects it anyway.
+            # Remember the failure for health checks, unless the disk is unmounted, which they detect by themselves.
             if not isinstance(outcome, NotMounted):
                 archive.failure = _Failure(stream, why, self._loop.time())
             raise self._unavailable(name, why)
@@ -148,7 +148,7 @@ class NodeArchives:
         return self._unavailable(name, failure.why).detail
 
     async def problems(self, needed: Iterable[str]) -> list[str]:
-        """Return the problems of the configured archives, and of those that are `needed` but not configured."""
+        """Check every configured archive and every archive named in `needed`, and return the problems found."""
         found = await asyncio.gather(*map(self.problem, sorted({*self._archives, *needed})))
         return [each for each in found if each is not None]
 
@@ -160,7 +160,7 @@ class NodeArchives:
 
 
 def _reason(outcome: object, path: Path) -> str | None:
-    """Describe how a job failed, and what to do. The text names no stream, because any client may see it."""
+    """Describe why an archive job failed, and what to do. The text omits stream names, as any client may see it."""
     match outcome:
         case NotMounted():
             why = (

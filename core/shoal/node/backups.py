@@ -1,8 +1,8 @@
 """Backs up all databases of a running node as one file, which is sent in parts.
 
-Events are read in small transactions. All other data is read in a single transaction, during which SQLite cannot
-truncate its write-ahead logs. That data is buffered in a temporary file, so that a slow receiver cannot prolong the
-transaction.
+Events are read in small transactions. All other data is read in a single transaction, which must be short because it
+stops SQLite from truncating its write-ahead logs. The non-event data is therefore buffered in a temporary file, so that
+a slow receiver cannot prolong the transaction.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ class Backups:
     async def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
         """Yield the parts of a backup file.
 
-        For an incremental backup, `since` says where the previous backup ended, as encoded by `encode_since`. Raises
-        InvalidRequest, TooBusy and Unavailable before the first part.
+        For an incremental backup, `since` marks the end of the previous backup, in the format of `encode_since`.
+        InvalidRequest, TooBusy or Unavailable may be raised before the first part is yielded.
         """
         self._node.journal_only.require_stores()
         before = None if since is None else decode_since(since)
@@ -71,8 +71,8 @@ class Backups:
         opened.callback(exporter.close)
         head = self._head(before)
         cursor = None if before is None else encode_cursor(before.stores)
-        # `hold` first commits to SQLite, so that the exporter can read the events in many small transactions. It then
-        # runs `begin` on the writer thread, so that no store is dropped meanwhile.
+        # `hold` first commits pending writes to SQLite, so that the exporter sees them in its own short transactions.
+        # `hold` then runs `begin` on the writer thread, where no store can be dropped concurrently.
         await uninterrupted(node.hold(partial(exporter.begin, cursor)))
         if before is not None:
             _require_continued(exporter.manifest, before)
@@ -97,7 +97,10 @@ class Backups:
             began, entries = loop.time(), counters.entries
 
     def _head(self, before: Since | None) -> BackupHead:
-        """Return the file's header. Raises InvalidRequest if `before` is from another cluster or predates a restore."""
+        """Return the header of a new backup file. For an incremental backup, `before` identifies the previous backup.
+
+        Raises InvalidRequest if the previous backup is from another cluster, or was made before a restore.
+        """
         node = self._node
         history = history_id(node.consensus.configuration, node.info()["cluster_id"], 0)
         made_us = node.dependencies.clock.epoch_ms() * 1_000
@@ -119,7 +122,10 @@ class Backups:
 
 
 def _require_continued(manifest: Manifest, before: Since) -> None:
-    """Raises Unavailable or InvalidRequest if the databases lack anything that the previous backup has."""
+    """Check that an incremental backup of this node can continue the previous backup.
+
+    Raises Unavailable if this node is behind that backup, and InvalidRequest if their events differ.
+    """
     if manifest.index < before.index:
         raise Unavailable(
             f"this node does not yet have everything that is in {before.base_name}: back up another node, or "
@@ -159,7 +165,10 @@ def _framed(writer: BackupWriter, chunks: Iterator[bytes]) -> Iterator[bytes]:
 def _spooled(
     parts: Iterator[bytes], directory: str, has_space: Callable[[], bool]
 ) -> Generator[bytes, None, None]:
-    """Spool all parts to a temporary file, then yield them. If the disk fills up, yield the rest without spooling."""
+    """Buffer all parts in a temporary file, then yield them.
+
+    If disk space runs low, yield what is buffered, and then the remaining parts directly.
+    """
     left: Iterator[bytes] = iter(())
     with SpooledTemporaryFile(IN_MEMORY_BYTES, dir=directory) as file:
         for part in parts:

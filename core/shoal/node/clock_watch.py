@@ -1,6 +1,6 @@
 """Tracks how long the board's clock has been synchronised, by the rules in shoal.model.time.steady_time.
 
-The state is saved in a file that describes the local clock, and so is neither replicated nor part of a backup.
+The result is saved in a file. That file applies only to this board, so it is neither replicated nor backed up.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class ClockWatch:
         self.state()
 
     def state(self) -> ClockState:
-        """Observe the clock and return its state, saving the state when due. Must be called regularly."""
+        """Read the clock and return its state. Call this regularly: it also saves the state to disk periodically."""
         now_ms = self._clock.monotonic_ms()
         state = self._steady.observe(self._clock.wall(), now_ms)
         if now_ms >= self._save_at_ms and not self._closed:
@@ -64,7 +64,7 @@ class ClockWatch:
 
     def _save(self) -> None:
         observed = self._steady.observed
-        # A clock that has been steady only briefly is not worth a disk write.
+        # Avoid a disk write until the clock has been synchronised, without jumps, for `FIRST_SAVE_MS`.
         if observed is not None and observed.steady_ms < FIRST_SAVE_MS:
             observed = None
         if observed != self._saved:
@@ -87,4 +87,6 @@ def _write(path: Path, observed: Observed | None) -> None:
     try:
         write_durably(path, msgspec.json.encode(observed) + b"\n")
     except OSError as error:
-        _log.warning("%s cannot be saved, so removal by age may be delayed after a restart: %s", path, error)
+        _log.warning(
+            "%s cannot be saved, so after a restart, retention by age may remove events late: %s", path, error
+        )

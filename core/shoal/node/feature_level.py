@@ -16,7 +16,7 @@ from shoal.raft.membership import with_level
 
 
 class FeatureLevel:
-    """Reads and raises the feature level. The callback `raise_files` durably records a level in this node's files."""
+    """Reads and increases the feature level. The callback `raise_files` saves a new level to this node's disk."""
 
     def __init__(
         self,
@@ -48,10 +48,10 @@ class FeatureLevel:
         return LevelStatus(confirmed, LATEST_LEVEL, changes_between(confirmed, LATEST_LEVEL), waits_for)
 
     async def confirm(self, level: int) -> None:
-        """Raise the feature level to `level`, if necessary. Earlier releases can then no longer open the data.
+        """Set the feature level to `level`, unless it is already confirmed. Earlier releases then cannot open the data.
 
-        Raises InvalidRequest if `level` is not the latest level, and Unavailable until every member is known to support
-        that level. Also raises NoLeader and Timeout.
+        Raises InvalidRequest if `level` is not the latest level. Raises Unavailable until every member is known to
+        support that level. Also raises NoLeader and Timeout.
         """
         self._changes.require_leader()
         status = self.status()
@@ -71,11 +71,11 @@ class FeatureLevel:
         await self._changes.make(lambda before: with_level(before, status.latest))
 
     async def begin(self) -> None:
-        """Set the history id and feature level of a new Raft group, which has never had a store.
+        """Initialise a new Raft group, which has never had a store, with a history id and a feature level.
 
-        The history id is random, and identifies the group's timeline of events. The feature level is the latest that
-        all members support. A member that has not connected is assumed to run the same release as this node. Raises
-        NoLeader, Unavailable, Timeout.
+        The history id is random, and identifies the group's timeline of events. The feature level is the highest that
+        all members support. A member that has not connected yet is assumed to run this node's release. Raises NoLeader,
+        Unavailable, Timeout.
         """
         understood = min([LATEST_LEVEL, *filter(None, self.others().values())])
         level = max(self._configuration().feature_level, understood)

@@ -1,8 +1,8 @@
-"""A node with a journal and no databases: a witness, or a node whose databases are being copied from the leader.
+"""Handles a node that has a journal but no databases: a witness, or a node still copying them from the leader.
 
-A witness keeps only the entries that a member with databases may still lack. When its journal reaches
-`storage.witness_bytes`, the witness refuses new entries but still votes. It never drops entries to make room, because
-it may have the last copy of acknowledged events.
+A witness keeps an entry only while another member may still need it. When its journal reaches `storage.witness_bytes`,
+the witness refuses new entries but still votes. It never drops entries to make room, because it may have the last copy
+of acknowledged events.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ _log = logging.getLogger("shoal.cluster")
 
 
 class JournalOnly:
-    """Handles a node that has a journal but no databases: a witness, or a node that is rebuilding them.
+    """Handles a node that has a journal but no databases: a witness, or a node that is rebuilding its databases.
 
-    Committed entries are passed to the sequencer only while the node has databases.
+    Committed entries are passed on to be applied only if the node has databases.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Exposes leadership to the stores of a node, and reacts to changes of leader."""
+"""Tells a node's stores which node is the leader, and reacts when the leader changes."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from shoal.store.pipeline.sequencer import Sequencer
 RETRY_S: Final = 1.0
 """Pause before another attempt to create the configured stores."""
 PATIENCE_MS: Final = 2_000
-"""How long requests wait for a leader. An election takes less time, so a longer wait is unlikely to help."""
+"""How long a request waits for a leader. This covers a normal election, so waiting longer is unlikely to help."""
 
 
 _log = logging.getLogger("shoal.node")
 
 
 class NodeLeadership:
-    """Implements shoal.store.pipeline.context.Leadership.
+    """Tracks whether this node is the leader. Implements shoal.store.pipeline.context.Leadership.
 
-    The callbacks in `on_change` run when the role, leader, term or members may have changed. In a new Raft group, the
-    leader calls `begin_group` to initialise the group before it creates the first store.
+    The callbacks in `on_change` run when the role, leader, term or members may have changed. The leader of a new Raft
+    group calls `begin_group` to initialise the group, and then creates the first store.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class NodeLeadership:
         """Returns the error that explains why there is no leader."""
 
     def begin(self, stores: Stores) -> None:
-        """Attach `stores`, which is notified of leadership changes. As leader, this node creates any missing stores."""
+        """Notify `stores` of leadership changes from now on, and create any missing stores when leading."""
         self._stores = stores
 
     @property
@@ -132,10 +132,10 @@ class NodeLeadership:
             task.cancel()
 
     async def _create_configured(self, stores: Stores) -> None:
-        """Create the configured stores that are missing, even if that exceeds the limit on the number of stores.
+        """Create any missing stores that the configuration lists. The limit on the number of stores does not apply.
 
-        A failure during the startup of a standalone node aborts the startup. Any other failure is retried for as long
-        as this node is the leader.
+        If this fails while a standalone node is starting, the startup fails. Otherwise it is retried while this node
+        leads.
         """
         while self.serves:
             try:

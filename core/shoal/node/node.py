@@ -59,7 +59,7 @@ from shoal.store.state.memory import StoreMemory
 __all__ = ["Dependencies", "Node"]
 
 OUTCOME_S: Final = 2.0
-"""How long a closing cluster member waits for pending commands. This is longer than an election takes."""
+"""How long a node in a cluster waits for pending commands at shutdown. The wait outlasts a leader election."""
 
 
 _log = logging.getLogger("shoal.node")
@@ -139,7 +139,7 @@ class Node:
         self._opened, self.notes = opened, opened.notes
         self._journal, self._engine = opened.journal, opened.engine
         await self._clock_watch.load()
-        self.random = Random(int.from_bytes(self.dependencies.entropy(8)))  # noqa: S311 - spreads elections
+        self.random = Random(int.from_bytes(self.dependencies.entropy(8)))  # noqa: S311 - only for jitter
         release_reserve, journal_worker = self._free_space.release_reserve, self._threads.journal
         self._cache = JournalCache(
             self._journal, journal_worker, release_reserve=release_reserve, failed=self.fail
@@ -185,7 +185,7 @@ class Node:
         return self.consensus
 
     def _take_locks(self) -> None:
-        """Lock the data directory, and the directories outside it that are configured for single stores."""
+        """Lock the node's data directory, and the separate directory of each store that has one."""
         for directory in self._layout.data_dirs:
             self._locks.callback(Lock(directory, self.dependencies.files).close)
 
@@ -314,7 +314,10 @@ class Node:
         return self._stores.store(name)
 
     async def await_store(self, name: str) -> None:
-        """Wait for a store that may have just been created. Raises Unavailable on a node without databases."""
+        """Wait until the store `name` exists on this node, in case it has only just been created.
+
+        Raises Unavailable if this node has no databases.
+        """
         self.journal_only.require_stores()
         await self._stores.await_store(name)
 
@@ -383,7 +386,7 @@ class Node:
         )
 
     async def hold(self, job: Callable[[], object] = lambda: None) -> None:
-        """Commit all applied entries to the databases, then run `job` on the writer's thread."""
+        """Commit all applied entries to SQLite, then run `job` on the writer thread."""
         self.sequencer.decider.flush()
         await self._writer.commit_and(job)
 
@@ -436,7 +439,10 @@ class Node:
         }
 
     async def archive_problems(self) -> list[str]:
-        """Return why archives cannot be written, including those that a policy needs and this node lacks."""
+        """Return a message for each archive directory that cannot be written.
+
+        This includes any archive that a retention policy names, but that this node has not configured.
+        """
         policies = (
             each for memory in self.sequencer.decider.stores.values() for each in memory.state.policies
         )

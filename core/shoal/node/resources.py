@@ -1,4 +1,4 @@
-"""The resources that a node passes to its `Consensus` implementation, and the setup of the default, Raft."""
+"""The resources that a node passes to its `Consensus` implementation, and the code that sets up Raft."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ from shoal.storage.recovery import Opened
 
 
 class Resources(msgspec.Struct, frozen=True):
-    """The parts of a node that an implementation of `Consensus` is built from.
+    """What a node provides to its consensus implementation (Raft or JetStream).
 
-    The implementation either writes the journal itself, on `journal_worker`, or passes each committed entry to `cache`.
+    An implementation can write the journal itself, on `journal_worker`. Alternatively, it passes each committed entry
+    to `cache`.
     """
 
     config: Config
@@ -43,11 +44,14 @@ class Resources(msgspec.Struct, frozen=True):
     release_reserve: Callable[[], None]
     """Frees the disk space that was set aside for emergencies."""
     failed: Callable[[BaseException], None]
-    """A callback that stops the node with an error. The consensus adapter may call it only after starting."""
+    """A callback that stops the node with an error. Do not call it before the consensus module has started."""
 
 
 async def open_raft(resources: Resources) -> RaftDriver:
-    """Create the Raft driver from the journal. If there are no members yet, a standalone node becomes the only one."""
+    """Create the Raft driver from the journal.
+
+    If no members are recorded, a standalone node becomes the sole member.
+    """
     config, own, opened, worker = resources.config, resources.own, resources.opened, resources.journal_worker
     journal, clock = opened.journal, resources.dependencies.clock
     if config.mode == "jetstream":
@@ -56,8 +60,8 @@ async def open_raft(resources: Resources) -> RaftDriver:
         alone = [Member(own.node_id, own.incarnation)]
         await run_job(worker, partial(write_first_configuration, journal, alone))
     elif config.mode == "single" and not journal.configuration.members:
-        # No members: the directory was a JetStream node's cache, which an operator is now running standalone to rescue
-        # its data. Make this node the sole voter.
+        # A journal without members was the local cache of a JetStream node. An operator is now running it standalone to
+        # rescue the data, so make this node the sole voter.
         mark = resources.dependencies.entropy(MARK_BYTES)
         await run_job(worker, partial(write_sole_voter, journal, own, journal.last_term, mark))
     start = await run_job(worker, partial(read_start, journal, opened.applied))

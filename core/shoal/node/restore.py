@@ -43,10 +43,11 @@ _LEFTOVER_FILES: Final = frozenset({"LOCK", f"{CURRENT}.new"})
 def restore(
     backups: Sequence[BackupFile], config: Config, dependencies: Dependencies, progress: Callable[[int], None]
 ) -> Identity:
-    """Fill the empty directory `config.data_dir` from the backups, and return the identity of the new one-node cluster.
+    """Restore `backups` into the empty directory `config.data_dir`. Return the new one-node cluster's identity.
 
-    `progress` is called with the size of each chunk read. Raises InvalidRequest if the files do not form a chain,
-    ConfigError if the directory is not empty, DataDirLocked, DiskFull and StorageError.
+    `progress` is called with the size of each chunk read. Raises InvalidRequest unless the files are a full backup
+    followed by consecutive incremental ones. Raises ConfigError if the directory is not empty. Also raises
+    DataDirLocked, DiskFull and StorageError.
     """
     require_restorable(backups)
     layout = layout_of(config)
@@ -61,7 +62,7 @@ def restore(
 
 @contextmanager
 def explaining(directory: Path, files: Files) -> Iterator[None]:
-    """Reword the errors of an import into `directory` for the person who runs the restore."""
+    """Convert errors from restoring a backup into `directory` to messages that an operator can act on."""
     try:
         yield
     except DiskFull as error:
@@ -135,7 +136,11 @@ def _make_journal(
 
 
 def require_restorable(backups: Sequence[BackupFile]) -> None:
-    """Raise InvalidRequest if the files do not form a chain, and StorageError if this release cannot read one."""
+    """Check that the backup files can be restored.
+
+    Raises InvalidRequest unless they are a full backup followed by consecutive incremental ones. Raises StorageError if
+    this release cannot read one of them.
+    """
     require_chain(backups)
     for backup in backups:
         manifest = ChunkReader().read(next(backup.chunks()))

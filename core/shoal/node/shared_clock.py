@@ -1,4 +1,4 @@
-"""A clock that takes the time from other nodes or from an operator, by the rules in shoal.model.time.shared_time.
+"""A clock that is set by other nodes or by an operator, following `shoal.model.time.shared_time`.
 
 The time is saved as an offset from the monotonic clock, so it survives a restart of `shoald` but not a reboot.
 """
@@ -61,7 +61,7 @@ class SharedClock:
         """A callback for each new wall-clock time that another node or an operator supplies."""
 
     def restore(self, known: KnownTime | None) -> None:
-        """Continue with the time that was saved before the restart, if any."""
+        """Restore the wall-clock time that was saved before the restart, unless NTP has already set the clock."""
         if known is not None and self._clock.wall().quality != "ntp":
             self._take(known)
 
@@ -70,7 +70,7 @@ class SharedClock:
         return self._clock.monotonic_ms()
 
     def epoch_ms(self) -> int:
-        """The machine's clock, synchronised or not."""
+        """The machine's own wall clock time in milliseconds, whether or not that clock is synchronised."""
         return self._clock.epoch_ms()
 
     def wall(self) -> WallReading:
@@ -84,7 +84,7 @@ class SharedClock:
         return WallReading(self._known.offset_us + self.monotonic_ms() * 1000, "ntp")
 
     def set_time(self, time_us: int) -> None:
-        """Use the time that an operator gives, unless the machine's clock is synchronised. Raises InvalidRequest."""
+        """Adopt the wall-clock time that an operator supplies, unless NTP has set the clock. Raises InvalidRequest."""
         if not is_plausible(time_us):
             raise InvalidRequest(
                 "the given time is implausible: check the clock of the machine that sent it",
@@ -94,7 +94,10 @@ class SharedClock:
             self._take(self._local_time(time_us, from_operator=True))
 
     def time_message(self) -> TimeMessage:
-        """Return the time report for other nodes. Without synchronisation, extrapolate from the last known time."""
+        """Return the message that tells other nodes this node's time.
+
+        If this node's clock is not synchronised, the time is extrapolated from the last known time.
+        """
         own = self._clock.wall()
         if own.quality == "ntp":
             self._known = self._local_time(own.epoch_us, from_operator=False)
@@ -106,7 +109,7 @@ class SharedClock:
         if known is None:
             return TimeMessage(own.epoch_us, own.quality)
         now_ms = self.monotonic_ms()
-        # Round the age up, so that forwarding never makes a time look more recent.
+        # Round the age up, so that a clock reading never seems fresher after being passed from node to node.
         age_s = -((known.since_ms - now_ms) // 1000)
         source = (
             "ntp"
@@ -121,7 +124,7 @@ class SharedClock:
         return TimeMessage(time_us, source, known.known_by, known.from_operator, age_s, known.hops)
 
     def receive(self, node_id: str, message: TimeMessage, trip_ms: int) -> None:
-        """Use the time from another node, received `trip_ms` after the request was sent."""
+        """Process another node's report of the current time. `trip_ms` is the round-trip time of the request."""
         if not 0 <= message.time_us <= SHOWN_US_MAX:
             return
         now_ms = self.monotonic_ms()
@@ -176,7 +179,11 @@ class SharedClock:
 
 
 class _SavedTime(msgspec.Struct, frozen=True):
-    """The saved time. `boot` is the kernel's boot id, because the offset is invalid after a reboot."""
+    """The node's time estimate, as saved to disk.
+
+    The estimate is an offset from the monotonic clock, so a reboot invalidates it. `boot` is the kernel's boot id,
+    which reveals a reboot.
+    """
 
     boot: str
     known: KnownTime

@@ -34,8 +34,8 @@ from shoal.store.state.memory import StoreMemory
 class Stores:
     """The open stores of a node.
 
-    The callback `history` maps the log index at which a store was created to the store's history id. That id changes
-    when the store is restored or recovered (see shoal.raft.history).
+    The callback `history` returns a store's history id, given the log index at which the store was created. The history
+    id changes when the store is restored or recovered (see shoal.raft.history).
     """
 
     def __init__(
@@ -89,10 +89,10 @@ class Stores:
         return MappingProxyType(self._open)
 
     def store(self, name: str) -> LocalStore:
-        """Return the named store. Raises NotFound if it does not exist.
+        """Return the named store.
 
-        If a missing store is listed in the configuration and this node may still be catching up, raises NoLeader
-        instead.
+        Raises NoLeader if the store is configured but missing, and this node may still be catching up. Raises NotFound
+        for any other missing store.
         """
         found = self._open.get(name)
         if found is None and not self._leadership.serves and self._is_configured(name):
@@ -167,7 +167,8 @@ class Stores:
 
     def _on_catalog(self, command: CatalogCommand) -> None:
         if isinstance(command, ChangeTokens):
-            # A token is revoked only once the writer thread applies the change.
+            # Pass the change to the writer thread now, because a revoked token stays valid until that thread applies
+            # it.
             self._sequencer.decider.flush()
             return
         name = command.store
@@ -283,7 +284,7 @@ class Stores:
     # -- closing ---------------------------------------------------------------------------------
 
     async def close_subscriptions(self) -> None:
-        """Store the acknowledgements received from consumers, and stop retention."""
+        """Close each store's subscriptions, saving their pending acks, and stop enforcing retention policies."""
         self._closed = True
         for store in self._open.values():
             await store.retention.close()
@@ -299,4 +300,4 @@ class Stores:
 
 
 def _nothing() -> None:
-    """Do nothing. Awaiting this job on a worker waits for every job queued before it."""
+    """Do nothing. Callers queue this job on a worker and await it, to wait for all earlier jobs to finish."""

@@ -78,7 +78,10 @@ class Export:
 
 
 def attach_opentelemetry(node_id: str) -> Export:
-    """Start the export. Raises ConfigError without `shoal[otel]`, and AlreadyExists if an export is running."""
+    """Start exporting telemetry to OpenTelemetry.
+
+    Raises ConfigError if `shoal[otel]` is not installed, and AlreadyExists if an export is already running.
+    """
     try:
         from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter

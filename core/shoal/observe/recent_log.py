@@ -45,13 +45,16 @@ class RecentLog:
             self._lines.append(LogLine(self._count, timestamp(epoch_us), level, shown))
 
     def add_record(self, record: logging.LogRecord) -> None:
-        """Keep a log record. Only the type of an exception is kept, because its text can quote any value."""
+        """Add a log record. An exception is recorded only by its type, because its message could contain any data."""
         error = record.exc_info[0] if record.exc_info else None
         cause = "" if error is None else f" ({error.__name__})"
         self.add(int(record.created * 1e6), record.levelname.lower(), record.getMessage() + cause)
 
     def after(self, number: int) -> list[LogLine]:
-        """Return the lines after line `number`, or all lines if `number` is too high, as it can be after a restart."""
+        """Return the lines after line `number`.
+
+        If `number` is beyond the last line, return all lines: the caller has probably kept it from before a restart.
+        """
         with self._lock:
             return [line for line in self._lines if line.number > number or number > self._count]
 

@@ -13,15 +13,17 @@ from shoal.observe.metrics import bytes_written
 WARM_UP_S: Final = 10
 """Disk writes in a node's first seconds are left out of `bytes_per_day`, because they include one-off set-up."""
 SAMPLE_S: Final = 60
-"""The minimum measuring time before `bytes_per_day` is extrapolated."""
+"""`bytes_per_day` is estimated only after disk writes have been measured for at least this long."""
 _DAY_S: Final = 86_400
 
 
 class Wear(msgspec.Struct, frozen=True):
     """The node's disk writes in the `seconds` since it started.
 
-    The node wrote `written_bytes` to disk in order to store `payload_bytes` of events, and `amplification` is the ratio
-    of the two. `bytes_per_day` excludes the writes during startup, and is null for a little more than the first minute.
+    The node wrote `written_bytes` to disk in order to store `payload_bytes` of events. `amplification` is the ratio of
+    the two. `bytes_per_day` excludes the writes during startup. It is null until the node has run for a little over a
+    minute.
+
     `written_bytes`, `amplification` and `bytes_per_day` are null if the kernel does not count written bytes.
     """
 
@@ -33,7 +35,10 @@ class Wear(msgspec.Struct, frozen=True):
 
 
 class WearMeter:
-    """Measures disk writes since its creation. The callback `written` returns the bytes the process has written."""
+    """Measures the bytes written to disk since this meter was created.
+
+    The callback `written` returns the total number of bytes that the process has written.
+    """
 
     def __init__(
         self, written: Callable[[], int | None] = bytes_written, now_s: Callable[[], float] = time.monotonic
@@ -46,7 +51,7 @@ class WearMeter:
         self._warm_bytes = 0
 
     def end_warm_up(self) -> None:
-        """Count what is written from now on towards `bytes_per_day`."""
+        """End the warm-up period. Only bytes written from now on count towards `bytes_per_day`."""
         self._warm_s, self._warm_bytes = self._now_s(), self._written() or 0
 
     def read(self, payload_bytes: int) -> Wear:

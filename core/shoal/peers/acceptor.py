@@ -19,7 +19,7 @@ from shoal.system.listening import bind_address
 UNPROVEN_MAX: Final = 32
 """The limit on simultaneous connections that are not yet trusted."""
 UNPROVEN_PER_SECOND_MAX: Final = 20
-"""The most new connections per second from one host. Connections that become trusted do not count."""
+"""The limit on new connections per second from one host. A connection stops counting once it is trusted."""
 PAUSE_S: Final = 0.1
 """The pause after a failed accept, for example when file descriptors have run out."""
 _BACKLOG: Final = 128
@@ -58,7 +58,7 @@ class Acceptor:
         return bound[0], bound[1]
 
     def proven(self, link: Link) -> None:
-        """Stop counting a connection against the limits, because it is now trusted."""
+        """Stop counting `link` towards the limits on unauthenticated connections, because it is now trusted."""
         source = self._unproven.pop(link, None)
         if source is not None:
             self._recent[source] -= 1
@@ -72,7 +72,7 @@ class Acceptor:
         self._recent.clear()
 
     async def close(self) -> None:
-        """Stop listening. Established connections are left to their owners."""
+        """Stop listening. Connections that are already established stay open."""
         for listening in self._sockets:
             asyncio.get_running_loop().remove_reader(listening)
             listening.close()
@@ -80,7 +80,7 @@ class Acceptor:
         await cancel_and_wait(*self._tasks)
 
     def _accept(self, listening: socket.socket) -> None:
-        """Accept a connection. This is not done in a task, whose cancellation could leak the socket."""
+        """Accept a connection. This is a plain callback, because a cancelled task could leak the accepted socket."""
         try:
             connection, place = listening.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):

@@ -93,7 +93,10 @@ def find_advertised(
 
 
 def advertised_url(url: str, advertise: str | None) -> str:
-    """Return the URL for clients of a node that listens at `url`, or "". `advertise` overrides the address."""
+    """Return the URL that clients should use for a node that listens at `url`, or "" if there is none.
+
+    If `advertise` is given, it replaces the host and port.
+    """
     if url and advertise:
         return f"{url.partition('://')[0]}://{advertise}"
     return next(iter(reachable_urls(url)), "") if url else ""

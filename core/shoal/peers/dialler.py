@@ -29,7 +29,10 @@ _log: Final = logging.getLogger("shoal.transport")
 
 
 class RoundTrips:
-    """The round-trip times of recent pings. Only one ping is timed at once, so a long stall gives only one sample."""
+    """The round-trip times of recent pings.
+
+    Only one ping is timed at a time, so that a long stall adds just one slow sample.
+    """
 
     def __init__(self) -> None:
         self._sent_ms: int | None = None
@@ -45,7 +48,7 @@ class RoundTrips:
         return self._number
 
     def on_pong(self, number: int, now_ms: int) -> int | None:
-        """Record a pong, and return the round-trip time if its ping was measured."""
+        """Record a pong. Return the round-trip time, or None if the pong is not for the ping being timed."""
         if self._sent_ms is None or number != self._number:
             return None
         trip_ms = now_ms - self._sent_ms
@@ -102,7 +105,7 @@ class Dialler:
         if moved:
             self._good = ""
             for trying in self._trying:
-                trying.cancel()  # do not wait seconds for an attempt at the old address
+                trying.cancel()  # abandon attempts to reach the old address, which could take seconds
 
     def rtt_ms(self) -> float | None:
         """The 75th percentile of the recent round-trip times, or None if none was measured."""
@@ -113,9 +116,10 @@ class Dialler:
         self._received_ms = self._clock.monotonic_ms()
 
     def responds(self) -> bool:
-        """Whether the peer is connected and has sent something within `SILENT_MS` plus a round trip.
+        """Whether the peer is connected and has sent a message in the last `SILENT_MS` plus one round-trip time.
 
-        Also sends an extra ping to a quiet peer, so that a single late pong does not make the peer appear down.
+        If the peer has been quiet, this also sends an extra ping. A single late pong then does not make the peer appear
+        down.
         """
         if self.control is None or not self.control.ready:
             return False
@@ -132,7 +136,7 @@ class Dialler:
                 link.ping(self._round_trips.sent(self._clock.monotonic_ms()) if link is self.control else 0)
 
     def on_pong(self, link: Link, number: int) -> int | None:
-        """Handle a pong on either connection. Returns the round-trip time if it was measured."""
+        """Handle a pong, and return the round-trip time. Only pongs on the control connection are timed."""
         if link is not self.control:
             return None
         return self._round_trips.on_pong(number, self._clock.monotonic_ms())
@@ -161,7 +165,7 @@ class Dialler:
                 broken = broken or link.was_ready
                 if link.was_ready and link.age_ticks:
                     failures = 0
-                    continue  # reconnect at once, to learn quickly whether the peer has exited
+                    continue  # reconnect at once: a refused connection shows that the peer has exited
             elif refused and broken:
                 broken = False
                 if not bulk:
@@ -180,7 +184,10 @@ class Dialler:
             pause.cancel()
 
     async def _use(self, link: Link, *, bulk: bool) -> None:
-        """Use a link as the control or bulk connection until it closes."""
+        """Make `link` the peer's bulk connection, or its control connection if `bulk` is false.
+
+        Wait until it closes.
+        """
         if bulk:
             self.bulk = link
         else:

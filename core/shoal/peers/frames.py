@@ -19,7 +19,10 @@ import msgspec
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 """The maximum size of a frame, before and after decompression. Any entry that a cluster accepts fits in one frame."""
 VALUE_BYTES_MAX: Final = 640 * 1024 * 1024
-"""The maximum size of a value that is split across frames, such as a large entry written in standalone mode."""
+"""The maximum size of a value that is split across several frames.
+
+An example is a large log entry that a node wrote before it joined a cluster.
+"""
 DEPTH_MAX: Final = 16
 COMPRESS_BYTES_MIN: Final = 4096
 
@@ -56,7 +59,7 @@ def unpack(value: Any, kind: Any) -> Any:
 
 @cache
 def _holder_of(kind: Any) -> Any:
-    """Wrap `kind` in a one-field struct type, because msgspec caches its analysis of structs but not of unions."""
+    """Wrap the type `kind` in a struct with one field. msgspec caches its type analysis for structs, but not unions."""
     return msgspec.defstruct("Holder", [("value", kind)], array_like=True)
 
 
@@ -145,7 +148,8 @@ class Decoder:
         self._begun_bytes += len(piece)
         if self.bytes_max < FRAME_BYTES_MAX or self._begun_bytes > VALUE_BYTES_MAX:
             raise FrameError(
-                f"a value is too large: it has {self._begun_bytes} bytes and continues in another frame"
+                f"a value is too large: it already has {self._begun_bytes} bytes, "
+                "and it continues in the next frame"
             )
         self._begun.append(piece)
 

@@ -17,7 +17,7 @@ _TEXT_MAX: Final = 256
 _INCARNATION_BYTES_MAX: Final = 64
 _RUN_BYTES_MAX: Final = 16
 STARTS_MAX: Final = 32
-"""How many of its most recent process starts a node reports to peers."""
+"""The maximum number of recent starts of its own process that a node lists in its hello message."""
 KNOWN_MAX: Final = 64
 """The maximum number of other nodes' addresses in a hello."""
 
@@ -98,8 +98,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
     """The reason for closing a connection: a code such as `stranger`, and a sentence for the operator.
 
-    A node that was restored from an old copy of its data is refused with the code `forgotten`. `number` is then the
-    highest boot counter seen from that node.
+    A node that was restored from an old copy of its data is refused with the code `forgotten`. In that case, `number`
+    is the highest boot counter that the refusing node has seen from it.
     """
 
     reason: str
@@ -124,10 +124,10 @@ AnyControlMessage: TypeAlias = Hello | Welcome | Refusal | Ping | Pong
 
 
 class PeerSeen(msgspec.Struct, frozen=True):
-    """A peer authenticated by its certificate, with its hello, its key hash and the connection's `HOST:PORT`.
+    """A peer that has been authenticated by its certificate.
 
-    `reached` is the address at which this node dialled the peer, or empty if this node never dialled it. The peer may
-    advertise different addresses.
+    `hello` is the peer's handshake message, and `address` is the connection's `HOST:PORT`. `reached` is the address
+    that this node dialled, which the peer may not advertise. It is empty if this node never dialled the peer.
     """
 
     hello: Hello
@@ -145,7 +145,10 @@ class PeerSeen(msgspec.Struct, frozen=True):
 
     @property
     def addresses_to_try(self) -> tuple[str, ...]:
-        """The addresses to dial. The address that last worked comes first, because it works even with port mapping."""
+        """The addresses at which to dial the peer.
+
+        The address that worked last comes first, because port mapping can make the advertised addresses unreachable.
+        """
         return tuple(dict.fromkeys((*([self.reached] if self.reached else ()), *self.announced_addresses)))
 
 

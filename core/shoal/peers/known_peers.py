@@ -1,7 +1,6 @@
-"""Persists the members' last known addresses and boot counters, and this node's own boot counter.
+"""Saves the members' last known addresses and boot counters, and this node's own boot counter.
 
-A file that cannot be read or written only causes a warning, because other discovery methods find the nodes
-again.
+A read or write error is only logged as a warning, because the members can also be found by other discovery methods.
 """
 
 from __future__ import annotations

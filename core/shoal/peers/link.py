@@ -35,7 +35,7 @@ class Owner(Protocol):
 
     @property
     def cluster_id(self) -> str:
-        """The cluster whose certificates are accepted."""
+        """The id of this node's cluster. Only peer certificates issued for that cluster are accepted."""
 
     def link_hello(self) -> Hello:
         """This node's hello message."""
@@ -74,15 +74,15 @@ class Owner(Protocol):
         """Called when the connection has closed."""
 
     def link_problem(self, link: Link, text: str) -> None:
-        """Report a problem to the operator, once."""
+        """Report a problem with `link` to the operator, unless it has already been reported."""
 
 
 class Link(asyncio.Protocol):
     """One connection to a peer, managed by `owner`.
 
     - `dialled` is true if this node opened the connection.
-    - `wanted` is the id of the node that a dialled connection must reach.
-    - `probes` is true if the connection is to close after the hello.
+    - `wanted` is the node id that the peer must have, if this node opened the connection.
+    - `probes` is true if the connection only exchanges hello messages and then closes.
     """
 
     def __init__(
@@ -191,7 +191,8 @@ class Link(asyncio.Protocol):
         if self._transport.is_closing():
             self._transport.abort()  # the graceful close has not finished by this tick, so force it
             if self.switched_protocol:
-                # After a protocol switch, asyncio notifies only the new protocol, so notify this link here.
+                # The connection was handed to another asyncio protocol, so asyncio no longer calls this link's
+                # `connection_lost`.
                 self.connection_lost(None)
         elif self._protocol == HTTP:
             pass  # the HTTP server enforces its own timeouts on this connection
@@ -204,7 +205,8 @@ class Link(asyncio.Protocol):
         elif self.silent_ticks > SILENT_TICKS:
             self.end("the peer has stopped sending")
         elif self.silent_ticks == 1 and not self.dialled and self._decoder.unfinished:
-            self._send_control(Pong(0))  # keep-alive: the peer's pings are stuck behind its large message
+            # The peer's pings are queued behind a large message, so send a pong now to show that this node is alive.
+            self._send_control(Pong(0))
 
     def ping(self, number: int) -> None:
         """Send a ping."""
@@ -257,7 +259,7 @@ class Link(asyncio.Protocol):
             raise FrameError(f"the peer sent an unexpected {type(message).__name__.lower()} message")
 
     def _on_hello(self, hello: Hello) -> None:
-        assert self.subject is not None  # noqa: S101 - without one, connection_made has ended it
+        assert self.subject is not None  # noqa: S101 - connection_made ends links without a subject
         refusal = objection_to(hello, self.subject)
         if refusal is None and self._wanted not in (None, hello.node_id):
             refusal = Refusal(

@@ -53,7 +53,10 @@ class Timekeeper(Protocol):
         """Return this node's time, to send to other nodes."""
 
     def receive(self, node_id: str, message: TimeMessage, trip_ms: int) -> None:
-        """Handle another node's time. `trip_ms` is the round-trip time of the ping that requested it."""
+        """Handle a clock reading from another node.
+
+        `trip_ms` is the round-trip time of the ping that requested the reading.
+        """
 
 
 class PeerTransport:
@@ -113,7 +116,7 @@ class PeerTransport:
         self._probing: set[asyncio.Task[None]] = set()
         self._leaving: set[asyncio.Task[None]] = set()
         self.wrong_port_advice: dict[str, str] = {}
-        """Maps each probed address that is not a peer port to advice for the operator, or to "" if there is none."""
+        """Advice to log for each address at which no peer responded. It is "" if probing the address gave no hint."""
         self._logged: set[tuple[str, str]] = set()
         self.ticks = 0
         self._acceptor = Acceptor(
@@ -200,10 +203,10 @@ class PeerTransport:
         return any(peer is not None and peer.hello.node_id == node_id for peer in peers)
 
     def last_contact_of_duplicate(self, seen: PeerSeen) -> tuple[int, str] | None:
-        """Look for a second connected process that uses the same node id as the peer `seen`.
+        """Look for a duplicate of the peer `seen`: another connected process with the same node id.
 
-        Return the time of that process's latest message, and its address. Return None if there is no such process. The
-        time is in seconds, on the scale of `self.ticks`.
+        Return when the duplicate last sent a message, and its address. The time is a value of `self.ticks`, which
+        counts seconds. Return None if there is no duplicate.
         """
         found = [
             (self.ticks - link.silent_ticks, link.address)
@@ -256,7 +259,10 @@ class PeerTransport:
                 link.end()
 
     def reload(self, identity: TlsIdentity) -> None:
-        """Use `identity` for new connections, and keep the open ones. Raises ConfigError if it is another node's."""
+        """Use the certificate and key in `identity` for new connections. Existing connections stay open.
+
+        Raises ConfigError if the certificate belongs to another node.
+        """
         if (identity.cluster_id, identity.node_id) != (self.cluster_id, self.identity.node_id):
             raise ConfigError(
                 "identity", f"the certificate is for another node, {identity.node_id}: restart to use it"
@@ -285,7 +291,7 @@ class PeerTransport:
 
     def link_opened(self, link: Link) -> None:
         self._links.add(link)
-        if self._closed:  # the handshake was still in progress when `close` ended the other links
+        if self._closed:  # `close` ran during this link's handshake, so it did not end this link
             asyncio.get_running_loop().call_soon(link.end)
 
     def link_check_hello(self, link: Link, peer: PeerSeen) -> Refusal | None:
@@ -335,7 +341,7 @@ class PeerTransport:
         if protocol == HTTP:
             known = self._known.get(_node_id(link))
             if known is None or link.subject is None or known.key_hash != link.subject.key_hash:
-                # Refuse HTTP until the peer has sent a hello with the same key on a peer connection.
+                # Refuse HTTP unless this peer has already sent a hello on a Raft connection, using the same TLS key.
                 return None
             peer = PeerSeen(known.hello, link.subject.key_hash, link.address)
             if self._refusal(peer) is not None:
@@ -400,9 +406,9 @@ class PeerTransport:
             _log.debug("no node at %s: %s", address, error)
 
     async def _explain(self, link: Link, otherwise: str) -> None:
-        """Report that no peer responded at an address.
+        """Report that no peer responded at the link's address.
 
-        On the first failure for an address, check whether the address is an HTTP port given by mistake.
+        The first time, also probe the address, to see whether the operator gave an HTTP port instead of the peer port.
         """
         if link.address not in self.wrong_port_advice:
             if len(self.wrong_port_advice) >= _REMEMBERED_MAX:

@@ -1,7 +1,7 @@
-"""The in-memory view of the log: all terms, the latest entries, and the durable and commit indexes.
+"""The in-memory part of the Raft log: terms, recent entries, and the durable and commit indexes.
 
-The journal holds the entries. This view caches those that a member still lacks or that are not durable yet, within
-`CACHE_BYTES`. For all other entries it keeps only the terms, run-length encoded.
+The full log is in the journal. An entry is cached here while it is not durable yet or a member still lacks it, up to
+`CACHE_BYTES` in total. The terms of all entries are kept, run-length encoded.
 """
 
 from __future__ import annotations
@@ -47,9 +47,10 @@ class LogStart(msgspec.Struct):
 
 
 class LogView:
-    """The log, which is synced locally up to `durable` and committed up to `commit`.
+    """The Raft log as the Raft core sees it.
 
-    Entries up to `delivered` have been given to the driver to apply.
+    `durable` is the last index synced to this node's disk, and `commit` is the commit index. `delivered` is the last
+    index handed to the driver to be applied.
     """
 
     def __init__(self, start: LogStart) -> None:
@@ -165,7 +166,8 @@ class LogView:
             raise ProtocolViolation(
                 f"entry {index} would be replaced, but the log is committed up to {self.commit}"
             )
-        # On a node without a state machine the cache may begin after `index`, so the difference can be negative.
+        # On a node without a state machine, such as a witness, the cached entries may begin after `index`. The
+        # difference is then negative.
         kept = max(0, index - self.cached_from)
         self._bytes -= sum(len(entry.data) for entry in self._entries[kept:])
         del self._entries[kept:]

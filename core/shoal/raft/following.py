@@ -21,7 +21,7 @@ class Following:
         self.announced_commit = 0
         """The commit index that the leader announced. This node may not have all entries up to it."""
         self.replicated = 0
-        """The highest index that all members with a state machine have stored, according to the leader."""
+        """The highest log index that every member except the witnesses has stored, according to the leader."""
 
     def on_append(self, sender: str, append: Append) -> None:
         """Handle entries or a heartbeat from the leader of the current term."""
@@ -32,7 +32,7 @@ class Following:
         self.announced_commit = append.commit
         prev_index, prev_term, entries = append.prev_index, append.prev_term, append.entries
         unknown = log.first_index - 1 - prev_index
-        if unknown > 0:  # the message starts with committed entries that this log has already dropped
+        if unknown > 0:  # skip the leading entries that this log has already compacted
             prev_index, prev_term = log.first_index - 1, log.term_at(log.first_index - 1) or 0
             entries = entries[unknown:]
         if log.term_at(prev_index) != prev_term:
@@ -43,7 +43,7 @@ class Following:
             self._reject(sender, prev_index, prev_term)
             return
         log.merge(prev_index, entries)
-        # Committed entries count as matching, because every leader has all of them (paper 5.4.3).
+        # This node's committed entries always match the leader's log, since every leader has them (Raft paper 5.4.3).
         verified = max(prev_index + len(entries), log.commit)
         if self._verified_term != state.term:
             self._verified, self._verified_term = 0, state.term
@@ -54,14 +54,14 @@ class Following:
             self._acknowledge()
 
     def learn_commit(self, index: int) -> None:
-        """Advance the commit index to `index`, which the current leader sent in a read response."""
+        """Advance the commit index towards `index`, which the leader sent in response to a read index request."""
         if self._verified_term == self._state.term:
             log = self._state.log
             log.commit = max(log.commit, min(index, self._verified))
 
     def _accept_leader(self, sender: str, timeout_ms: int) -> None:
         state = self._state
-        # A leader has its own id in `state.leader`, so it also detects a rival.
+        # This check also works on a leader, because a leader has its own id in `state.leader`.
         if state.leader not in (None, sender):
             raise ProtocolViolation(f"{sender} and {state.leader} both lead in term {state.term}")
         state.timeout_ms = timeout_ms
@@ -84,7 +84,7 @@ class Following:
         log = self._state.log
         start = behind.first_index - 1
         agrees = log.commit
-        if agrees < start:  # uncommitted entries may differ from the leader's
+        if agrees < start:  # only committed entries are known to match the leader's log
             if log.term_at(start) == behind.previous_term:
                 agrees = start
             else:

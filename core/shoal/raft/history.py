@@ -1,10 +1,10 @@
 """Gives each history (timeline) of a cluster an id. Event positions are comparable only within one history.
 
 A restored or recovered cluster may have lost acknowledged events, and reuses their positions. It therefore starts a new
-history by adding a *history mark*, four zero bytes and four random bytes, to its configuration.
+history, by adding a *history mark* to its Raft configuration. The mark is four zero bytes and four random bytes.
 
-For compatibility, the mark is stored in the existing field `retired_keys`. shoal's first release would drop a new
-field, and would then compute the wrong checksum for a segment header, which contains the configuration.
+The mark is stored in the existing field `retired_keys`, for compatibility with shoal's first release. That release
+would drop a new field, and so compute a wrong checksum for journal segment headers, which include the configuration.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from shoal.raft.log import Configuration
 KEY_PREFIX_BYTES: Final = 8
 _LEAD: Final = bytes(4)
 MARK_BYTES: Final = KEY_PREFIX_BYTES - len(_LEAD)
-"""The number of random bytes in a history mark.
+"""The number of random bytes in a history mark, the id of the cluster's timeline of events.
 
-The mark changes at a restore or recovery, so clients can detect one.
+A restore or recovery creates a new mark, which lets clients detect that events may have been lost.
 """
 
 
@@ -32,17 +32,18 @@ def prefixes(retired: bytes) -> list[bytes]:
 
 
 def is_mark(prefix: bytes) -> bool:
-    """Return whether an entry of `retired_keys` is the marker of a restore, rather than the hash of a key.
+    """Return whether an entry of `retired_keys` marks a restore from a backup, instead of being a key's hash.
 
-    A real key hash is mistaken for a marker with a probability of 1 in 4 billion.
+    A real key hash is mistaken for such a marker with a probability of 1 in 4 billion.
     """
     return prefix.startswith(_LEAD)
 
 
 def with_new_history(configuration: Configuration, random_bytes: bytes) -> Configuration:
-    """Return `configuration` with a new history mark, which starts a new timeline of event positions.
+    """Return `configuration` with a new history mark, replacing any previous mark.
 
-    The mark is made from `random_bytes` and replaces any previous mark.
+    The mark is a random id, made from `random_bytes`. A new mark signals that earlier event positions may now refer to
+    other events.
     """
     if len(random_bytes) != MARK_BYTES:
         raise ValueError(f"a history mark needs {MARK_BYTES} random bytes, not {len(random_bytes)}")

@@ -1,7 +1,7 @@
-"""The rules for a configuration: membership changes, quorums, and the validity of members' keys.
+"""The rules for a Raft configuration: membership changes, quorums, and which member keys are valid.
 
-Only one voter is added or removed at a time (thesis 4.1, with its correction of 2015). The current keys of members are
-valid; replaced keys and the keys of former members are not.
+Only one voter is added or removed at a time (Raft thesis 4.1, as corrected in 2015). A key becomes invalid when it is
+replaced or its member is removed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from shoal.raft.log import Configuration, Member
 
 MEMBERS_MAX = 9
 RETIRED_MAX: Final = 128
-"""The maximum number of retired keys that a configuration lists, for all current and former members together."""
+"""The maximum number of no longer accepted node keys that a configuration lists, across all members."""
 
 
 def check_change(before: Configuration, after: Configuration) -> None:
@@ -65,7 +65,7 @@ def with_voter(before: Configuration, node_id: str) -> Configuration:
 
 
 def with_learner_again(before: Configuration, node_id: str) -> Configuration:
-    """Demote a voter that has lost entries to a learner, and return the new configuration. Raises ChangeRefused."""
+    """Return the configuration with `node_id` demoted to learner, as needed after data loss. Raises ChangeRefused."""
     _require(before, node_id)
     members = (structs.replace(m, voter=m.voter and m.node_id != node_id) for m in before.members)
     return structs.replace(before, members=tuple(members))
@@ -126,10 +126,10 @@ def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
 
 
 def after_change(before: Configuration, after: Configuration) -> Configuration:
-    """Return `after`, adding to `retired_keys` each member key that is in `before` but not in `after`.
+    """Return the configuration `after`, with the keys of removed or rekeyed members added to `retired_keys`.
 
-    If that list is full, its oldest keys are dropped. The marker of the latest restore, which is stored in the same
-    list (see shoal.raft.history), is always kept.
+    If that list is full, its oldest keys are dropped. The list also holds a marker of the latest restore (see
+    shoal.raft.history), which is never dropped.
     """
     marks = [prefix for prefix in prefixes(after.retired_keys) if is_mark(prefix)]
     used = {member.key_hash[:KEY_PREFIX_BYTES] for member in after.members}

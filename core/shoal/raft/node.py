@@ -95,13 +95,14 @@ class RaftNode:
     def serves(self) -> bool:
         """Whether this node is a leader that can serve requests.
 
-        Such a leader has a state machine and is not transferring leadership. It has also passed all entries of earlier
-        terms to the driver to apply.
+        The leader must have a state machine, and must not be transferring leadership. It must also have handed all
+        entries from earlier terms to the driver, which applies them.
         """
         leading = self._leading
         if leading is None or leading.target is not None or self.stateless:
             return False
-        # `delivered` is the last index passed to the driver. On a slow disk, it may lag far behind the commit index.
+        # `delivered` is the last entry passed to the driver to apply. On a slow disk, it may lag far behind the commit
+        # index.
         return leading.has_committed and self._state.log.delivered >= leading.began
 
     @property
@@ -125,7 +126,7 @@ class RaftNode:
 
     @property
     def replicated(self) -> int:
-        """The highest index that all members with a state machine have stored, as far as this node knows."""
+        """The highest log index that this node knows to be stored on every member except witnesses."""
         return self._following.replicated if self._leading is None else self._leading.replicated
 
     @property
@@ -171,9 +172,10 @@ class RaftNode:
         self._update()
 
     def _is_of_this_term(self, sender: str, message: Message) -> bool:
-        """Return whether to process a message, given its term (paper 5.1).
+        """Check a message's term, and return whether to process the message (Raft paper, section 5.1).
 
-        A higher term is normally adopted. A request with a lower term is answered with the current term.
+        If the message has a higher term, this node normally adopts that term. If a request has a lower term, this node
+        responds with its own term.
         """
         state = self._state
         if message.term > state.term:
@@ -270,7 +272,10 @@ class RaftNode:
     # -- requests --------------------------------------------------------------------------------
 
     def propose(self, data: bytes, now_ms: int) -> int:
-        """Append a command and return its index. Index and current term identify the entry. Raises NotLeader."""
+        """Append a command to the log, and return its index. Raises NotLeader.
+
+        The index and the current term together identify the new entry.
+        """
         self._state.now_ms = now_ms
         return self._require_leading().propose(data)
 
@@ -311,7 +316,10 @@ class RaftNode:
         self._update()
 
     def transfer(self, target: str | None, now_ms: int) -> str:
-        """Transfer leadership to `target` (None: the best voter) and return its id. Raises NotLeader, ChangeRefused."""
+        """Start transferring leadership to `target`, and return the target's id.
+
+        If `target` is None, the leader chooses a voter. Raises NotLeader, ChangeRefused.
+        """
         self._state.now_ms = now_ms
         leading = self._require_leading()
         chosen = target or leading.best_target()
@@ -363,7 +371,7 @@ class RaftNode:
         state = self._state
         if self._leading is None:
             return state.election_ms
-        # Wake up to check for a stalled disk only if there are other voters and no leadership transfer is under way.
+        # The disk stall timeout does not apply if this node is the only voter, or is transferring leadership.
         if self.is_alone or self._leading.target is not None:
             return self._leading.deadline_ms
         return min(self._leading.deadline_ms, self._persisting_since_ms + state.timeout_ms)
@@ -403,7 +411,7 @@ class RaftNode:
 
     @property
     def has_commit_to_announce(self) -> bool:
-        """Whether `announce_commit` has anything to send."""
+        """Whether this node is the leader and has a new commit index to send to followers."""
         return self._leading is not None and self._leading.has_commit_to_announce
 
     def announce_commit(self, now_ms: int) -> None:
@@ -445,7 +453,7 @@ class RaftNode:
         return ready
 
     def advance(self, ready: Ready, now_ms: int) -> None:
-        """Report that the hard state and entries of `ready` are durable, and that its `after` messages were sent."""
+        """Report that the caller has persisted the hard state and entries of `ready`, and has sent `ready.after`."""
         state = self._state
         state.now_ms = now_ms
         if ready is not self._unadvanced:

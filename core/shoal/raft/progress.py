@@ -23,7 +23,10 @@ class SendMode(Enum):
 
 
 class Progress:
-    """A member's replication progress: its durable log matches up to `matched`, and `next_index` is sent next."""
+    """The leader's record of replication to one member.
+
+    `matched` is the last entry known to be durable on that member. `next_index` is the next entry to send.
+    """
 
     def __init__(self, next_index: int, now_ms: int) -> None:
         self.mode = SendMode.PROBE
@@ -33,7 +36,7 @@ class Progress:
         """Whether a probe is in flight or is waiting for its entries to be read from the journal."""
         self.last_seen_ms = now_ms
         self.moved_ms = now_ms
-        """When `matched` last advanced, or when entries were last sent while none were in flight."""
+        """When replication last made progress: `matched` advanced, or sending resumed after being idle."""
         self.preferred_timeout_ms = 0
         self.read_round = 0
         self.announced_commit = 0
@@ -91,7 +94,7 @@ class Progress:
         self.probe(self.matched + 1 if self.mode is SendMode.REPLICATE else self.next_index)
 
     def fall_behind(self) -> None:
-        """Record that the log no longer has the entries that the member needs."""
+        """Record that the member needs entries that the leader has already deleted from its log."""
         self.mode = SendMode.BEHIND
         self.probing = False
         self._in_flight.clear()

@@ -1,9 +1,11 @@
-"""ReadIndex: lets a read see every write acknowledged before it, without relying on clocks (thesis 6.4).
+"""Raft's ReadIndex: linearisable reads that do not rely on clocks (Raft thesis, section 6.4).
 
-The leader notes its commit index, and confirms its leadership with a round of heartbeats that many reads share. A
-follower asks the leader for that index, and serves the read once it has applied the index. The follower's request shows
-that it still accepts the leader. No round is therefore needed if the leader and that follower alone form a quorum (see
-docs/design/raft.md).
+The leader records its commit index, and then confirms its leadership with a round of heartbeats. Many reads can share
+one round. A follower asks the leader for that commit index, and serves the read once it has applied the log up to
+there.
+
+A follower's request proves that the follower still accepts the leader. If these two nodes form a quorum, the heartbeat
+round is skipped (see docs/design/raft.md).
 """
 
 from __future__ import annotations
@@ -31,7 +33,10 @@ class Reads:
         self.states: list[ReadState] = []
 
     def ask(self, read_id: int, leading: Replication | None, *, confirmed: bool) -> None:
-        """Start a read on this node. Its result is added to `states`. If no leader is known, the read fails at once."""
+        """Start a linearizable read on this node, by requesting a read index from the leader.
+
+        The result is added to `states`. If no leader is known, the read fails at once.
+        """
         state = self._state
         if leading is not None:
             self._take(state.own.node_id, read_id, leading, by_round=confirmed)
@@ -74,7 +79,8 @@ class Reads:
             self._round, self._waiting = self._waiting, []
             self._round_index = self._state.log.commit
             self._round_number = leading.read_round + 1
-            leading.begin_round()  # a sole voter confirms at once, which calls this method again
+            # If this node is the only voter, the round completes at once and `resume` is re-entered.
+            leading.begin_round()
 
     def _respond(self, member: str, read_id: int, index: int) -> None:
         if member == self._state.own.node_id:

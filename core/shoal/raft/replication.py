@@ -60,7 +60,7 @@ class Replication:
         return index
 
     def adopt_configuration(self) -> None:
-        """Track the progress of the current members, and of no others."""
+        """Update `progress` after a membership change: add the new members and drop the removed ones."""
         state = self._state
         others = state.others()
         self.progress = {
@@ -75,7 +75,10 @@ class Replication:
 
     @property
     def has_committed(self) -> bool:
-        """Whether an entry of this term is committed. Only then does the leader know the commit index (6.4, 8)."""
+        """Whether an entry of the current term is committed.
+
+        Only then does a new leader know the commit index (Raft thesis 6.4, paper section 8).
+        """
         return self._state.log.commit >= self.began
 
     # -- entries out -----------------------------------------------------------------------------
@@ -104,7 +107,7 @@ class Replication:
         return True
 
     def fetched(self, node_id: str, entries: Sequence[Entry]) -> None:
-        """Send entries that were not in memory and have been read from the journal."""
+        """Send the member `node_id` the older entries that were read from the journal for it."""
         progress = self.progress.get(node_id)
         if progress is None or progress.mode is not SendMode.PROBE:
             return
@@ -150,7 +153,7 @@ class Replication:
         return min(held, default=0)
 
     def heartbeat(self) -> None:
-        """Send a heartbeat to every member. The heartbeat to a member in probe mode doubles as a probe."""
+        """Send a heartbeat to every member. If a member's match index is unknown, the heartbeat also probes its log."""
         state = self._state
         self.heartbeat_ms = state.now_ms + max(1, state.timeout_ms // HEARTBEATS)
         for node_id, progress in self.progress.items():
@@ -250,7 +253,7 @@ class Replication:
             self._confirmed()
 
     def begin_round(self) -> int:
-        """Ask a quorum to confirm that this node is still the leader. Returns the number of the round."""
+        """Start a round of heartbeats to confirm that this node is still the leader. Returns the round's number."""
         self.read_round += 1
         self.count_round()
         if self.progress:
@@ -302,7 +305,8 @@ class Replication:
         state = self._state
         if self.target is None or self._timeout_now_sent:
             return
-        progress = self.progress[self.target]  # no member can be removed during a transfer
+        # The target is still a member: none is removed during a leadership transfer.
+        progress = self.progress[self.target]
         if progress.matched == state.log.last_index:
             self._timeout_now_sent = True
             state.send(self.target, TimeoutNow(state.term))

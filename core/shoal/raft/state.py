@@ -17,7 +17,7 @@ from shoal.raft.messages import Message, Role
 TIMEOUT_MS_MIN = 300
 TIMEOUT_MS_MAX = 5_000
 TIMEOUT_MS_FIRST = 1_000
-"""The election timeout used until round trips and the disk have been measured."""
+"""The initial election timeout, used until the network and disk latencies have been measured."""
 NEVER_MS = 2**62
 
 
@@ -39,7 +39,7 @@ class Own(msgspec.Struct, frozen=True):
 
 
 class Roster:
-    """Facts derived from a configuration, computed once because they are needed for every message."""
+    """Lookups derived from the Raft configuration, such as members by id. Cached, because every message needs them."""
 
     def __init__(self, configuration: Configuration, own: Own) -> None:
         members = configuration.members
@@ -99,7 +99,7 @@ class State:
 
     @property
     def votes(self) -> bool:
-        """Whether this node may campaign: its configuration lists it as a voter, and `abstains` is not set."""
+        """Whether this node may stand for election: it is a voter in its configuration, and is not abstaining."""
         return self.roster.votes and not self.abstains
 
     def find(self, node_id: str) -> Member | None:
@@ -134,7 +134,7 @@ class State:
         return state
 
     def saved(self, state: HardState) -> None:
-        """Mark the hard state given to the driver as durable."""
+        """Record that the driver has persisted `state`, which contains the term and the vote."""
         self._saved, self._saving = state, None
 
     def send(self, node_id: str, message: Message) -> None:
@@ -152,7 +152,7 @@ class State:
         self.wait_for_leader()
 
     def wait_for_leader(self) -> None:
-        """Restart the election timer. Its duration is random, so that split votes are rare (5.2)."""
+        """Restart the election timer. Its duration is random, so that split votes are rare (Raft paper 5.2)."""
         self.election_ms = self.now_ms + self.timeout_ms + self.random.randrange(self.timeout_ms)
 
     @property

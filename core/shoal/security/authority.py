@@ -46,7 +46,7 @@ class Authorities(NamedTuple):
 
 
 def create_authority(directory: Path, cluster_id: str) -> Authorities:
-    """Create an authority in a directory that has none. Raises ConfigError, OSError, CertificateError."""
+    """Create a certificate authority in `directory`. Raises ConfigError, OSError, CertificateError."""
     if (directory / CA_KEY_FILE).exists() or (directory / CA_FILE).exists():
         raise ConfigError("--ca-dir", f"{directory} already contains an authority: choose another directory")
     made = make_ca(cluster_id)
@@ -99,7 +99,10 @@ def rotate(directory: Path, step: Step) -> Authorities:
 
 
 def _next_step(directory: Path, ca_pem: bytes) -> Step:
-    """Derive the next rotation step from the files on disk. An interrupted step is returned again."""
+    """Return the next step of the CA rotation, judging by the files on disk.
+
+    If a step was interrupted, that step is returned.
+    """
     if len(roots(ca_pem)) == 1:
         return "begin"
     try:

@@ -196,7 +196,7 @@ def sign_statement(authority: Authority, statement: bytes) -> bytes:
 
 
 def verify_statement(root: bytes, statement: bytes, signature: bytes) -> None:
-    """Verify a signature of `sign_statement` with the authority's certificate `root`. Raises CertificateError."""
+    """Verify a signature made by `sign_statement`, using the CA certificate `root`. Raises CertificateError."""
     key = _certificate(root).public_key()
     if not isinstance(key, Ed25519PublicKey):
         raise CertificateError("the public key is not Ed25519")

@@ -107,10 +107,10 @@ def write_identity(directory: Path, ca_pem: bytes, certificate: bytes) -> None:
 
 
 def node_key(directory: Path, *, renew: bool = False) -> bytes:
-    """Load the key in `directory`, creating it if necessary. Blocks. Raises OSError, CertificateError.
+    """Load the node's private key from `directory`, or create it. Blocks. Raises OSError, CertificateError.
 
-    With `renew`, return the replacement key in `next-key.pem` instead. Repeated calls return the same replacement until
-    `write_identity` stores a certificate for it.
+    With `renew`, load or create the node's next key, `next-key.pem`, instead. That key is reused until `write_identity`
+    stores a certificate for it.
     """
     path = directory / (NEXT_KEY_FILE if renew and (directory / KEY_FILE).exists() else KEY_FILE)
     try:
@@ -153,7 +153,7 @@ def own_hosts(node_id: str) -> tuple[str, ...]:
 
 
 def _promote_next_key(directory: Path) -> None:
-    """Replace `key.pem` with `next-key.pem` if the certificate was issued for the next key."""
+    """Rename `next-key.pem` to `key.pem` if the node's certificate was issued for the key in `next-key.pem`."""
     try:
         key_hash = key_hash_of((directory / NEXT_KEY_FILE).read_bytes())
         if subject_of((directory / CERTIFICATE_FILE).read_bytes()).key_hash == key_hash:
@@ -166,7 +166,8 @@ def _context(directory: Path, ca_pem: bytes, accepts: bool) -> ssl.SSLContext:  
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
-    # A joining node has no certificate yet. link.py lets such a client use only the enrolment protocol.
+    # Client certificates are optional, because a joining node has none yet. link.py restricts such a client to the
+    # enrolment protocol.
     context.verify_mode = ssl.CERT_OPTIONAL if accepts else ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags(NO_CHECK_TIME)
     context.load_verify_locations(cadata=ca_pem.decode("ascii"))

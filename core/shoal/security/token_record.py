@@ -1,6 +1,6 @@
 """The file `tokens-shared.json`, which tracks the synchronisation of a node's `tokens.json` with the cluster.
 
-Commands that change tokens read this record to see how far a change has propagated.
+After creating or revoking a token, `shoal tokens` reads this file to see which nodes have applied the change.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ _FORMAT: Final = 1
 
 
 class TokenRecord(msgspec.Struct, frozen=True):
-    """The state of the synchronisation between this node's tokens and the cluster's.
+    """Records how far this node's access tokens are in sync with the cluster's tokens.
 
-    `index` is the log entry that last changed the cluster's tokens, or 0 if none has.
+    `index` is the index of the log entry that last changed the cluster's tokens, or 0 if there is none.
     """
 
     format: int = _FORMAT
@@ -29,19 +29,25 @@ class TokenRecord(msgspec.Struct, frozen=True):
     """Whether the nodes of the cluster share their tokens, which they do from feature level 2 on."""
     index: int = 0
     seen: tuple[str, ...] = ()
-    """The ids of the tokens seen in `tokens.json`. A revoked id stays here until its revocation reaches the cluster."""
+    """The ids of the tokens seen in `tokens.json`.
+
+    If a token is revoked on this node, its id stays here until the cluster has recorded the revocation.
+    """
     unshared: tuple[str, ...] = ()
     """The ids of tokens whose creation or revocation on this node has not reached the cluster yet."""
     waits_for: tuple[str, ...] = ()
     """The nodes that this node is still waiting for, because their `tokens.json` may be out of date."""
     incarnation: str = ""
-    """The data directory's random id when this record was written. In another directory, `index` is invalid."""
+    """The random id of the data directory in which this record was written.
+
+    The log index `index` is invalid if the record is loaded in a data directory with a different id.
+    """
 
 
 def load_record(data_dir: Path) -> TokenRecord | None:
-    """Load the record with blocking I/O, or return None if the node was never in a cluster.
+    """Load the `TokenRecord` from `data_dir`, or return None if the node was never in a cluster.
 
-    Raises ConfigError if the file is damaged.
+    Does blocking I/O. Raises ConfigError if the file is damaged.
     """
     path = data_dir / RECORD_FILE
     try:
@@ -58,7 +64,7 @@ def load_record(data_dir: Path) -> TokenRecord | None:
 
 
 def mark_standalone(data_dir: Path) -> None:
-    """Record that the node is standalone, so no other node receives its token changes. Blocks. Raises ConfigError."""
+    """Record that this node no longer shares its access tokens with a cluster. Blocks. Raises ConfigError."""
     record = load_record(data_dir)
     if record is not None and record.shared:
         save_record(data_dir, msgspec.structs.replace(record, shared=False, waits_for=()))

@@ -162,7 +162,7 @@ class TokenFile:
             after = step(held, before)
             if after.tokens is not None and (held is None or set(after.tokens) != set(held)):
                 self._write(after.tokens)
-            # Save the record last, because it describes the token file written above.
+            # Save the `TokenRecord` after the token file, because it describes that file's contents.
             if after.record != before:
                 save_record(self.path.parent, after.record)
             return after
@@ -176,7 +176,7 @@ class TokenFile:
             self._write(tokens)
 
     def _note_revoked(self, token_id: str) -> None:
-        """Add a revocation to the `TokenRecord`, so that it reaches the cluster even if `tokens.json` is removed."""
+        """Record the revocation outside `tokens.json`, so that it is replicated even if that file is deleted."""
         record = load_record(self.path.parent)
         if record is not None:
             seen, unshared = (

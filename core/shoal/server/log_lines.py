@@ -117,7 +117,7 @@ class PrintingHandler(logging.Handler):
             self._dropped += 1
 
     def close(self) -> None:
-        """Write the buffered lines, unless that takes too long."""
+        """Write the buffered lines, but give up after a short timeout."""
         if self._thread.is_alive():
             with suppress(queue.Full):
                 self._buffer.put(None, timeout=CLOSE_S)
@@ -146,7 +146,8 @@ class PrintingHandler(logging.Handler):
     def _next(self) -> tuple[int, str] | None:
         """Wait for the next log line to print, and return it.
 
-        Repeats of a line are suppressed. When the repeats stop, this method queues the last repeat for printing.
+        Repeated lines are suppressed. Once a line has stopped repeating, this method queues its last occurrence for
+        printing.
         """
         while True:
             with self._repeats_lock:

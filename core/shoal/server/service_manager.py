@@ -14,11 +14,11 @@ from typing import Final
 STATUS_S: Final = 30.0
 """The interval between status reports if the service manager has no watchdog."""
 _REPORTS_PER_TIMEOUT: Final = 4
-"""The number of reports per watchdog timeout. With four, the watchdog tolerates one late and one lost report."""
+"""How many status reports are sent per systemd watchdog timeout. Four allows for one late and one lost report."""
 
 
 class ServiceManager:
-    """Sends reports to the service manager's socket, which the variables in `environ` name.
+    """Sends status reports to a service manager such as systemd, at the NOTIFY_SOCKET in `environ`.
 
     `interval_s` is the interval between reports, or None if there is no service manager.
     """

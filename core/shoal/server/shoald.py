@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 DRAIN_S: Final = 10.0
 """How long requests in progress may take at shutdown."""
 PEER_CONNECTIONS: Final = 4096
-"""Maximum number of connections on which other members forward requests."""
+"""The maximum number of incoming connections that carry requests forwarded by other members."""
 OTHER_FILES: Final = 256
 """The number of file descriptors reserved for uses other than connections: journal, databases, readers."""
 

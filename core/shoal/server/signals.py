@@ -47,7 +47,7 @@ def prepare_signals() -> None:
 
 
 def exit_immediately_on(number: signal.Signals) -> None:
-    """Make signal `number` end the process immediately, even as PID 1, where default actions are ignored."""
+    """Make signal `number` end the process at once. PID 1 needs a handler for this, or it ignores the signal."""
     signal.signal(number, _exit if os.getpid() == 1 else signal.SIG_DFL)
 
 
@@ -113,7 +113,7 @@ class Daemon:
         self.stop.set()
 
     async def _report(self, interval_s: float) -> None:
-        """Report the status at each interval, and feed the watchdog only if the disk responds."""
+        """Periodically send the status to systemd, and reset its watchdog timer if the disk responds."""
         problem = ""
         while True:
             await asyncio.sleep(interval_s)

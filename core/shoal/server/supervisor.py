@@ -1,7 +1,8 @@
 """Restarts the background tasks of shoald when they fail.
 
-A task that ends before `close` cancels it has failed. The failure is logged and reported to telemetry, and the task
-restarts after a delay that doubles with each failure. A long run without a failure resets the delay.
+Tasks are meant to run until `close` cancels them, so any earlier exit counts as a failure. The failure is logged and
+reported to telemetry. The task restarts after a delay that doubles with each failure. A long run without a failure
+resets the delay.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class Supervisor:
         return self._closing or (task is not None and task.cancelling() > 0)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """Stop shoald if the loop that restarts a task has itself raised an exception."""
+        """Stop shoald if a task's restart loop has crashed, because nothing would restart that task any more."""
         error, name = None if task.cancelled() else task.exception(), task.get_name()
         if error is None:
             return

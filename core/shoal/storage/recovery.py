@@ -121,9 +121,9 @@ class Opened(msgspec.Struct):
 
 
 def recover(config: Config, dependencies: Dependencies, layout: DataLayout, reserve: Reserve) -> Opened:
-    """Open a node's data directory. Raises the errors of `open_storage`, and DiskFull.
+    """Open a node's data directory. Raises DiskFull, and any error that `open_storage` raises.
 
-    If the disk is full, free space by deleting the preallocated `reserve` file, and try again.
+    If the disk is full, delete the preallocated `reserve` file to free space, and try again.
     """
     storage = config.storage
     attempt: Callable[[], Opened] = partial(
@@ -161,9 +161,10 @@ def recover(config: Config, dependencies: Dependencies, layout: DataLayout, rese
 
 
 def _is_cache(config: Config, files: Files) -> bool:
-    """Return whether the data directory is a local cache of a JetStream log. Mark a new cache as such.
+    """Return whether the data directory is a local cache of a JetStream log.
 
-    Raises ConfigError if the directory belongs to another mode or another JetStream cluster.
+    In JetStream mode, write a marker file into a new directory. Raises ConfigError if the directory belongs to another
+    mode or another JetStream cluster.
     """
     data_dir, marker = config.data_dir, config.data_dir / CACHE
     if config.mode != "jetstream":
@@ -210,13 +211,13 @@ def _open_cache(attempt: Callable[[], Opened], files: Files, layout: DataLayout)
         opened.engine.close()
         opened.journal.close()
         reason = "its databases differed from the leader's"
-    # Delete earlier quarantine directories, so that only one damaged cache is kept. Look only in the data directory:
-    # elsewhere they may belong to another node.
+    # Keep only one damaged cache, so delete the earlier quarantine directories. Search only inside the data directory,
+    # because quarantine directories outside it may belong to another node.
     for earlier in sorted(layout.data_dir.glob("quarantine-[0-9]*")):
         _remove_tree(files, earlier)
     _remove_summaries(files, layout)
-    # Move the journal last. After an interruption, the next start then either rebuilds the databases from the journal
-    # or quarantines the journal too.
+    # Move the journal last, so that a crash here is harmless. The next start then finds the journal, and either
+    # rebuilds the databases from it or quarantines it.
     for directory in (*layout.other_directories, layout.root, layout.data_dir / "journal"):
         _quarantine(files, directory)
     opened = attempt()
@@ -268,7 +269,8 @@ def open_storage(
             notes.append(
                 f"the interrupted install of a Raft snapshot up to entry {install.index} was completed"
             )
-        # Check for this marker only after `complete`, which may have installed the awaited databases.
+        # `AWAITING_COPY` says that this node needs the leader's databases. Check it only after `complete`, which may
+        # just have installed those databases.
         rebuilding = (layout.root / AWAITING_COPY).exists()
         engine = open_databases(files, journal, layout, generation, settings, bare=witness or rebuilding)
     except DatabaseCorrupt as error:
@@ -302,7 +304,10 @@ def _opened(journal: Journal, engine: Engine, notes: list[str], *, witness: bool
 
 
 def _remove_interrupted_copy(files: Files, layout: DataLayout, generation: str, journal: Journal) -> None:
-    """Remove a partial local copy of the databases, but keep a partial Raft snapshot, which can be resumed."""
+    """Remove the files left by an interrupted local copy of the databases.
+
+    A partly received Raft snapshot is kept, because its transfer can be resumed.
+    """
     later = next_generation(generation)
     directory = layout.directory(later)
     if _is_alone(journal) or not (directory / CATALOG).exists():
@@ -315,7 +320,8 @@ def _notes_of_level(journal: Journal, engine: Engine) -> list[str]:
     level = journal.configuration.feature_level
     if level == LATEST_LEVEL or journal.last_index == 0:
         return []
-    # Confirming an update raises the feature level of the database files, then of the cluster. Only the first step ran.
+    # `shoal cluster confirm` first raises the feature level of the database files, and then that of the cluster. It was
+    # interrupted between these steps.
     if engine.file_level > level:
         back = "the confirmation of the last update was interrupted, and the release before this one can no longer"
         return [f"{back} open the data of this node: run `shoal cluster confirm` again"]
@@ -360,7 +366,8 @@ def open_databases(
             remove_orphans(files, engine, layout.others(generation))
     except BaseException as error:
         engine.close()
-        # A constraint fails if the database already has rows of a replayed entry, which means it is corrupt.
+        # A constraint fails only if the database already has the rows that a replayed entry inserts. That means the
+        # database is corrupt.
         if is_corrupt(error) or isinstance(error, apsw.ConstraintError):
             raise DatabaseCorrupt(f"{directory}: {error}") from error
         raise
@@ -387,7 +394,8 @@ def _catch_up(
             f"{engine.oldest_applied}; restore the data directory as a whole"
         )
     through = journal.last_index if cached else _committed(journal, engine)
-    # Raise the files' feature level first, so that an older release cannot resume an interrupted replay.
+    # Record the feature level in the database files before replaying. If the replay is interrupted, an older release
+    # then refuses to open them.
     engine.raise_file_level(level_at(journal.configurations, through))
     records = journal.read(engine.oldest_applied)
     level = level_at(journal.configurations, engine.oldest_applied)
@@ -398,8 +406,8 @@ def _catch_up(
 def _committed(journal: Journal, engine: Engine) -> int:
     """Return the index of the last entry that is known to be committed in Raft.
 
-    For a sole voter, this is the end of the journal. In a cluster, it is the last entry applied to any database; later
-    entries wait until the leader reports them as committed.
+    If this node is the only voter, every entry in its journal is committed. In a cluster, only the entries already
+    applied to a database are known to be committed.
     """
     return journal.last_index if _is_alone(journal) else engine.newest_applied
 
@@ -423,7 +431,7 @@ def _quarantine_all(files: Files, layout: DataLayout, generation: str) -> None:
 
 
 def _remove_summaries(files: Files, layout: DataLayout) -> None:
-    """Durably delete the cached time series, because they may have been built from the unusable databases."""
+    """Durably delete the cached time series, because the databases that they came from are being discarded."""
     if layout.summaries.is_dir():
         empty(files, layout.summaries)
         files.sync_dir(layout.summaries)
@@ -456,7 +464,7 @@ def mark_damaged(directory: Path) -> None:
 
 
 def mark_diverged(files: Files, directory: Path) -> None:
-    """Record durably for the next start that these databases differ from the leader's."""
+    """Durably mark these databases as differing from the leader's. The node reads the mark at its next start."""
     write_atomically(files, directory / DIVERGED, b"")
 
 

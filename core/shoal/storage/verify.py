@@ -94,7 +94,7 @@ def _applied(directory: Path, stores: list[tuple[str, int]]) -> list[int]:
                 row = connection.execute("SELECT value FROM meta WHERE key='applied_index'").fetchone()
                 applied.append(max(begins_after, int(row[0]) if row else 0))
         except (*_UNREADABLE, apsw.SQLError, ValueError, TypeError):
-            continue  # the error is reported when this file itself is verified
+            continue  # skip an unreadable database; a separate check reports it
     return applied
 
 
@@ -109,7 +109,8 @@ def verify_file(
 ) -> None:
     """Verify one store's file on a separate connection, and add any problems to `found`.
 
-    If `running` is true, large files skip SQLite's integrity check, which would block WAL truncation for too long.
+    `running` means that the node is running. SQLite's integrity check is then skipped for a large file, because it
+    would block WAL truncation for too long.
     """
     try:
         with closing(
@@ -127,7 +128,7 @@ def verify_file(
 
 
 def _verify_journal(directory: Path, applied: list[int], found: Verification) -> None:
-    """Verify each segment, the links between segments, and that the journal's range matches the databases."""
+    """Verify the journal's segments, and check that none is missing and that the entries fit the databases."""
     files = RealFiles()
     paths = SegmentFiles(files, directory).paths() if directory.exists() else []
     known = len(found.problems)

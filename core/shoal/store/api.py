@@ -98,8 +98,8 @@ class Streams(Protocol):
     ) -> AppendedMany:
         """Append to several streams atomically, provided that no stored event matches `condition`.
 
-        `skip_known` works as in `append`. The condition and all expected versions are checked if any event is new.
-        Raises ConditionFailed and the errors of `append`.
+        `skip_known` works as in `append`. If all events are already stored, the condition and the expected versions are
+        not checked. Raises ConditionFailed and the errors of `append`.
         """
 
     async def read(
@@ -502,8 +502,8 @@ class Consumer(Protocol):
     async def ack(self, event: Delivered) -> None:
         """Acknowledge that an event was processed. Raises LeaseExpired.
 
-        Acks are sent in batches. The pending acks become durable when the last event of a fetched batch is
-        acknowledged, when `flush` returns, or when the `async with` block ends.
+        Acks are sent in batches. Pending acks become durable at three points: when the last event of a fetched batch is
+        acknowledged, when `flush` returns, and when the `async with` block ends.
         """
 
     async def nack(
@@ -533,7 +533,10 @@ SubscriptionCheck = Callable[[Subscription], None]
 
 
 class Subscriptions(Protocol):
-    """Persistent subscriptions. A `key` is a name, or a type and a name. Names are unique within a store."""
+    """Persistent subscriptions. Their names are unique within a store.
+
+    A method that takes `*key` accepts either a subscription's name, or its type followed by its name.
+    """
 
     def subscribe(
         self,
@@ -653,7 +656,7 @@ class Subscriptions(Protocol):
         return await follow(read, after, count)
 
     async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
-        """Return one page of what `parked` returns, with the position to continue from."""
+        """Return one page of a subscription's parked events, and the position at which the next page starts."""
 
     async def replay_parked(self, name: str, limit: int | None = None, *, position: int | None = None) -> int:
         """Deliver parked events again, and return how many.

@@ -1,8 +1,8 @@
-"""Stores the events that an output of another store sends: once each, and in the order in which they were sent.
+"""Stores events that are copied from another store, in the order sent and without duplicates.
 
-An event is *known* if an event with the same id was appended to its stream before. An *echo* is an event of this store
-that has come back under a longer stream id, because the outputs that forwarded it added prefixes. Known events and
-echoes are skipped, so two stores can send to each other.
+Two kinds of event are skipped, so that two stores can copy to each other without looping. A *known* event has an id
+that was already appended to its stream. An *echo* is one of this store's own events that has come back, with prefixes
+added to its stream id on the way.
 """
 
 from __future__ import annotations
@@ -39,17 +39,16 @@ class Copy(NamedTuple):
 
 
 class LocalCopies:
-    """Receives the events of other stores."""
+    """Stores the events that the output connectors of other stores send to this store."""
 
     def __init__(self, context: StoreContext, documents: RevisedDocuments) -> None:
         self._context = context
         self._documents = documents
 
     async def expect_echoes(self, prefix: str) -> None:
-        """Record that an output prefixes stream ids with `prefix`, which may be empty.
+        """Record the prefix that an output connector adds to stream ids. The prefix may be empty.
 
-        The store uses this to recognise its own events if another store sends them back. The record is replicated to
-        all members.
+        If another store sends this store's events back, the prefix identifies them. It is replicated to all members.
         """
         known = await self._prefixes()
         if prefix not in known.value:
@@ -63,14 +62,17 @@ class LocalCopies:
         )
 
     async def append(self, copies: list[Copy]) -> dict[int, str]:
-        """Atomically append the events that the store lacks. Returns {`Copy.place`: reason} for the refused events."""
+        """Atomically append the copied events that this store does not have yet.
+
+        Return the reason for each refused event, keyed by the event's index in the request.
+        """
         context = self._context
         level = context.leadership.feature_level
         require_level(level, CONNECTORS, "receiving from an output", pointer="feature_level")
         prefixes = (await self._prefixes()).value
         refused: dict[int, str] = {}
-        # A store that also sends events to other stores may get its own events back, so it removes known events before
-        # appending. Other stores rarely receive known events, so they look for them only after an append conflicts.
+        # If this store also sends events to other stores, its own events may come back, so filter out duplicates first.
+        # Otherwise duplicates are rare, so look for them only if the append fails.
         if prefixes:
             copies = await context.read_applied(_missing, context.queries, copies, prefixes, refused)
         while copies:
@@ -126,7 +128,10 @@ def _missing(
 
 
 def _origins(stream_id: str, prefixes: Collection[str]) -> list[str]:
-    """Return the ids that `stream_id` may have had before output connectors added any of `prefixes` to it."""
+    """Return the ids that the stream may have had before it was copied to this store.
+
+    An output connector may add one of `prefixes` to the id of a stream that it copies.
+    """
     return [
         stream_id[at + len(prefix) :]
         for prefix in prefixes

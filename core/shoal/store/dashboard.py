@@ -41,14 +41,14 @@ class DashboardChart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def revision_of(charts: Sequence[DashboardChart]) -> str:
     """Return the dashboard's revision, which is a hash of its charts.
 
-    A counter would not work: its values would repeat after a restore, and it would reveal changes to charts that a
-    token may not see.
+    A counter would repeat its values after a restore. It would also reveal changes to charts that are hidden from a
+    client.
     """
     return hashlib.sha256(msgspec.json.encode(charts)).hexdigest()[:16]
 
 
 async def load_charts(store: LocalStore) -> list[DashboardChart]:
-    """Return the charts that this node knows, in order. Raises Unavailable, StorageError."""
+    """Return the dashboard's charts in order, as stored on this node. Raises Unavailable, StorageError."""
     return _decode((await store.documents.load(_DOCUMENT, _content)).value)
 
 

@@ -29,9 +29,9 @@ _NOT_LEADER: Final = "this node is no longer the leader: try again"
 class PrivateDocument:
     """A replicated JSON document in which the leader keeps internal state. Call `load` first.
 
-    An instance is valid for a single Raft term. A former leader's save can arrive late, and must not replace a newer
-    save. Each leader therefore saves under a higher version than all earlier leaders, and `load` reads only the highest
-    version.
+    An instance is valid for a single Raft term. A write from a former leader can arrive late, and must not overwrite
+    newer data. Each leader therefore writes with a higher version number than all earlier leaders, and `load` reads
+    only the highest version.
     """
 
     def __init__(self, context: StoreContext, name: str) -> None:
@@ -59,8 +59,8 @@ class PrivateDocument:
             partial(context.queries.snapshots, version=None, latest=False), self._id
         )
         self._outdated = [snapshot.version for snapshot in saved]
-        # Each leader saves at a higher version than the leaders before it. The Raft term alone would not ensure that,
-        # because restoring a backup resets the term.
+        # Each new leader must save the document under a higher version than any earlier leader. The Raft term alone is
+        # not enough as the version, because restoring a backup resets the term.
         self._version = max(self._outdated, default=0) + self._term
         return (saved[-1].data_raw, saved[-1].metadata_raw) if saved else (None, None)
 
@@ -126,17 +126,18 @@ class PrivateCollection:
         while (saved := await self._load_next_slot()) is not None:
             items |= saved
             self._slot_of |= dict.fromkeys(saved, len(self._slots) - 1)
-        # Each item is saved in a numbered document, its slot. A former leader's save to the lowest free slot may still
-        # be in flight. Put the next new item in that slot to override the late save, so that no item ends up in two
-        # slots.
+        # Items are stored in numbered documents, called slots. A former leader may still have a save in flight to the
+        # lowest free slot. Use that slot for the next new item, which overwrites such a save. Otherwise one item could
+        # end up in two slots.
         self._first_free = self._lowest_free()
         return items | self._shared_items
 
     async def save(self, changes: Mapping[str, Item | None]) -> None:
         """Save the items in `changes`. A value of None removes the item.
 
-        Once the feature level allows one document per item, this call first moves all items out of the shared document,
-        even if `changes` is empty. Raises Unavailable, in which case the caller must save the same names again.
+        At older feature levels, all items share one document. At newer levels, each item has its own document, and this
+        call first migrates any items that remain in the shared one. Raises Unavailable, after which the caller must
+        save the same items again.
         """
         if not self.separate:
             if changes:
@@ -147,7 +148,8 @@ class PrivateCollection:
         if self._shared_items:
             for name, item in self._shared_items.items():
                 await self._save_slot(name, item)
-            # Empty the shared document only after every item has its own document, so that a crash cannot lose an item.
+            # Clear the document that held all items only after each item is saved separately, so that a crash loses
+            # none.
             await self._shared.save(*_encode({}))
             self._shared_items = {}
         for name, changed in changes.items():
@@ -169,8 +171,8 @@ class PrivateCollection:
             self._first_free = None
         if self._slot_of[name] == len(self._slots):
             await self._load_next_slot()
-        # Check again that the term is unchanged. If it changed during the load above, the loaded document would belong
-        # to the new term, and would wrongly accept this save.
+        # Check again that this node is still leader in the same term. Otherwise the document that was just loaded would
+        # belong to a newer term, and its own term check would let this stale save through.
         if not self.writable:
             raise NoLeader(_NOT_LEADER)
         await self._slots[self._slot_of[name]].save(*_encode({} if item is None else {name: item}))
@@ -191,7 +193,7 @@ class CollectionWriter:
         self._unsaved: dict[str, None] = {}
 
     def changed(self, name: str) -> None:
-        """Mark an item as changed in memory."""
+        """Mark the named item as modified, so that it will be saved."""
         self._unsaved[name] = None
 
     async def save_changes(self) -> None:
@@ -234,7 +236,10 @@ Decode = Callable[[bytes | None, bytes | None], T]
 
 
 class Revision(NamedTuple, Generic[T]):
-    """One revision of a document. `number` is 0 if it was never saved. `value` is shared, so do not modify it."""
+    """One revision of a document. `number` is 0 if the document was never saved.
+
+    `value` is cached and shared between callers, so do not modify it.
+    """
 
     document_id: str
     number: int

@@ -42,19 +42,22 @@ PAUSE_MAX_S: Final = 600.0
 """The longest pause between retention runs. Without this cap, one slow run could cause a pause of hours."""
 MIN_EVENTS: Final = 1_000
 MIN_FRACTION: Final = 16
-"""To save disk writes, retention waits until it can remove MIN_EVENTS events or 1/MIN_FRACTION of a stream."""
+"""To save disk writes, events are removed only once MIN_EVENTS, or 1/MIN_FRACTION of the stream, can go."""
 
 HELD_S: Final = 600.0
 """If a subscription still needs a stream's old events, retention skips that stream for this many seconds."""
 
 NOTES_MAX: Final = 10
-"""A `RetentionPlan` has a note for each stream whose old events cannot be removed, up to this many streams."""
+"""The most notes in a `RetentionPlan`. Each note is about a stream whose old events cannot be removed."""
 
 _log = logging.getLogger("shoal.store")
 
 
 class _Found(NamedTuple):
-    """The events that a retention policy would remove from one stream. `recent` is the first unexpired version."""
+    """The events that a retention policy would remove from one stream.
+
+    `recent` is the version of the first event that is not too old to keep.
+    """
 
     stream_id: str
     surplus: Surplus
@@ -74,7 +77,7 @@ class LocalRetention(Retention):
         self._logged_wait: bool | None = None
         """Whether the clock was synchronised when `_log_wait` last logged a message.
 
-        None unless retention is waiting for a reliable clock.
+        None while retention is not waiting for a reliable clock.
         """
         self._timer = self._loop.call_later(INTERVAL_S, self._poll)
 
@@ -129,7 +132,9 @@ class LocalRetention(Retention):
                     if blocked <= NOTES_MAX:
                         notes.append(f"old events of {found.stream_id!r} stay because {reason}")
         if blocked > NOTES_MAX:
-            notes.append(f"old events also stay in {blocked - NOTES_MAX:,} more streams")
+            notes.append(
+                f"{blocked - NOTES_MAX:,} more streams also have old events that cannot be removed yet"
+            )
         notes += filter(None, [await self._context.archives.problem(name) for name in sorted(archives)])
         plan = RetentionPlan(
             *astuple(policy),
@@ -210,7 +215,7 @@ class LocalRetention(Retention):
         self._evaluation.add_done_callback(self._on_evaluated)
 
     def _log_wait(self) -> None:
-        """Log why events cannot be removed by age yet. The message is repeated only when the reason changes."""
+        """Log why the clock is not yet trusted for removing events by age. An unchanged reason is not repeated."""
         context = self._context
         clock = context.clock_state()
         reason = waiting_reason(clock)

@@ -18,7 +18,7 @@ _NOT_PLAIN = "shoal.sync needs a plain function as handler; for `async def`, use
 
 
 class _Job(NamedTuple):
-    """An event for the caller's thread to handle. `failure` resolves to the handler's exception, or to None."""
+    """An event to handle on the caller's thread. The future `failure` gets the handler's exception, or None."""
 
     event: Delivered
     failure: Future[Exception | None]
@@ -32,7 +32,9 @@ class _Job(NamedTuple):
         except Exception as error:  # noqa: BLE001 - any error means that the event has failed
             self.failure.set_result(error)
         else:
-            if iscoroutine(result):  # An async handler would never run here, so fail instead of acking.
+            # An async handler has only returned a coroutine, which nothing here awaits. Raise, so that the unprocessed
+            # event is not acknowledged.
+            if iscoroutine(result):
                 result.close()
                 raise TypeError(_NOT_PLAIN)
             self.failure.set_result(None)

@@ -1,7 +1,7 @@
 """Runs an event loop in a dedicated thread, and lets other threads run coroutines on that loop.
 
-The garbage collector can run in any thread at any time, and a finalizer may close a store, a tail or a consumer. Two
-rules therefore prevent deadlocks. A thread never waits for a lock that it may already hold. A thread never waits for a
+A finalizer may close a store in any thread, whenever the garbage collector runs. To avoid deadlocks, this module
+follows two rules. First, a thread never waits for a lock that it may already hold. Second, a thread never waits for a
 loop that may be waiting for that thread.
 """
 
@@ -61,7 +61,7 @@ class LoopCall(Generic[T]):
             self._task.cancel()
 
     def refuse(self) -> None:
-        """End the call without running the coroutine. Does nothing if the coroutine has already started."""
+        """End the call without running its coroutine. Does nothing if the coroutine has already started."""
         if self._task is None:
             self._coroutine.close()
             self._end(None)
@@ -124,7 +124,7 @@ class LoopThread:
                 call.refuse()
             return wait()
         except BaseException:
-            # The error is usually Ctrl-C. If the coroutine itself raised it, `abandon` is a harmless no-op.
+            # Cancel the call, typically because of Ctrl-C. If the call has already failed, `abandon` does nothing.
             self._submit(call.abandon)
             raise
         finally:
@@ -189,7 +189,8 @@ class LoopThread:
         try:
             loop.run_until_complete(self._serve(started))
         finally:
-            # `asyncio.run` would start a thread to wait for the pool, which is impossible while the interpreter exits.
+            # Do not wait for the thread pool. `asyncio.run` waits by starting a new thread, which fails while the
+            # interpreter is exiting.
             helpers.shutdown(wait=False, cancel_futures=True)
             loop.close()
             for call in list(self._calls):
@@ -204,7 +205,7 @@ class LoopThread:
         await self._stopping.wait()
         try:
             await self.at_end()
-        except Exception as error:  # noqa: BLE001 - `stop` raises it
+        except Exception as error:  # noqa: BLE001 - `stop` re-raises the error
             self._failure = error
         self._refusing = True
         while left := asyncio.all_tasks() - {asyncio.current_task()}:

@@ -52,7 +52,7 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
                 continue
             top /= controller
         group = top / path.lstrip("/")
-        if not group.is_dir():  # a container may see the host's path, which does not exist inside it
+        if not group.is_dir():  # in a container, `path` may be a host path that is not mounted here
             group = top
         yield group
         while group != top:

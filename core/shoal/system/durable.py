@@ -20,7 +20,10 @@ else:
     HAS_FCNTL = True
 
 _CANNOT_SYNC: Final = UNSUPPORTED | {errno.ENOENT, errno.EBADF, errno.ENOTTY}
-"""The errno values of network shares that cannot sync a directory. I/O errors and ENOSPC are excluded."""
+"""The errno values with which a network share reports that it cannot sync a directory.
+
+I/O errors and ENOSPC are real failures, so they are not listed.
+"""
 _lenient: Final = ContextVar("lenient", default=False)
 
 

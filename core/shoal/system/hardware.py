@@ -51,8 +51,8 @@ def _is_container(root: Path) -> bool:
 def _permanent_addresses(root: Path) -> list[str]:
     """Return the factory MAC addresses of the built-in (not virtual or USB) interfaces.
 
-    If any of these interfaces uses a changed address, as laptops often do for Wi-Fi, return an empty list. The only
-    address left might then be that of a docking station, which would not identify this machine.
+    Returns an empty list if any of them has a changed address, as laptops often do for Wi-Fi. The remaining addresses
+    would be unreliable: they might belong to a docking station, not to this machine.
     """
     try:
         devices = [(each, each / "device") for each in (root / "sys/class/net").iterdir()]

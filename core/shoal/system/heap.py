@@ -17,7 +17,7 @@ QUIET_S: Final = 3.0
 _MAP_BYTES: Final = 1024 * 1024
 """malloc uses a separate mmap for each allocation of at least this size.
 
-A lower threshold makes 1 MB appends 50% more expensive.
+With a lower threshold, appending 1 MB costs 50% more.
 """
 _TRIM_BYTES: Final = 8 * 1024 * 1024
 _ARENAS: Final = 2
@@ -29,7 +29,10 @@ _M_MMAP_THRESHOLD: Final = -3
 
 
 def limit_heap() -> None:
-    """Make malloc mmap large blocks and share arenas. This is process-wide, so call it only in shoal's programs."""
+    """Configure glibc's malloc to use less memory: it mmaps large blocks, and creates few arenas.
+
+    This affects the whole process, so call it only from shoal's own programs.
+    """
     set_option = _glibc_function("mallopt")
     if set_option is not None:
         set_option(_M_MMAP_THRESHOLD, _MAP_BYTES)
@@ -48,7 +51,10 @@ class HeapTrimmer:
         self._timer: asyncio.TimerHandle | None = None
 
     def served(self, size: int) -> None:
-        """Record a request or response of `size` bytes. If it is large, restart the timer that trims the heap."""
+        """Note that a request or response had `size` bytes.
+
+        After a large one, restart the timer that frees unused memory.
+        """
         if size >= LARGE_BYTES:
             self.close()
             self._timer = asyncio.get_running_loop().call_later(QUIET_S, self._begin)

@@ -43,7 +43,8 @@ async def bind_address(address: str) -> list[socket.socket]:
 def _bind(endpoints: Sequence[_Endpoint], *, missing: bool) -> list[socket.socket]:
     """Bind a socket to each endpoint.
 
-    An IP address that this machine does not have is bound anyway if `missing` is true, and is skipped otherwise.
+    `missing` decides what happens with an IP address that this machine does not have. If true, the address is bound
+    anyway. If false, it is skipped.
     """
     bound: list[socket.socket] = []
     try:

@@ -15,9 +15,12 @@ FREE: Final = 3
 PAUSE_S_MIN: Final = 60.0
 PAUSE_S_MAX: Final = 86_400.0
 QUIET_S: Final = 600.0
-"""A message that has not occurred for this long counts as new."""
+"""The rate limit of a log message is reset once the message has not occurred for this long."""
 ENDED_AFTER_S: Final = 60.0
-"""After this long without a repeat, the last suppressed message is logged, so that the log shows the final state."""
+"""Once a message has stopped repeating for this long, its last suppressed occurrence is logged after all.
+
+The log then shows the final state.
+"""
 REMEMBERED_MAX: Final = 512
 
 _NUMBERS: Final = re.compile(r"(?<![\w-])[0-9]+(?![\w-])")
@@ -76,9 +79,9 @@ class LogRateLimiter(Generic[T]):
         return any(repeats.last is not None for repeats in self._repeats.values())
 
     def take_ended(self) -> list[tuple[T, int]]:
-        """Return the suppressed messages that have not recurred for `ENDED_AFTER_S`.
+        """Return and clear the suppressed log messages that have not recurred for `ENDED_AFTER_S`.
 
-        Each item is the message's last suppressed record, and the number of repeats suppressed before it.
+        Each result is a pair: the last suppressed record, and how many earlier repeats were suppressed.
         """
         found = []
         for repeats in self._repeats.values():

@@ -1,6 +1,6 @@
-"""Records which event loop each thread works for.
+"""Records, for each thread, the event loop that it runs or that is waiting for it.
 
-A thread that waited for its own event loop would deadlock, and this record lets callers detect that.
+Such a thread would deadlock if it blocked on that loop. Callers use this record to detect that case.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ _thread = threading.local()
 
 
 def work_for(loop: asyncio.AbstractEventLoop) -> None:
-    """Record that this thread runs `loop`, or runs work that the loop waits for."""
+    """Record that the current thread runs `loop`, or is a worker thread that `loop` waits for."""
     _thread.loop = loop
 
 

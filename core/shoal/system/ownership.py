@@ -36,8 +36,8 @@ def if_supported() -> Iterator[None]:
 def give_to_owner(descriptor: int, directory: Path) -> None:
     """Give a new file or directory the owner and group of `directory`. Does nothing unless run as root.
 
-    If `directory` belongs to root and to a non-root group, a service presumably accesses it through that group. The
-    group then gets the same permissions on the new file as on `directory`.
+    If the owner of `directory` is root but its group is not, a service presumably gains access through that group. The
+    group's permissions on `directory` are then copied to the new file too.
     """
     if not is_root():
         return

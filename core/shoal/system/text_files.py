@@ -18,7 +18,10 @@ _NO_TEXT: Final = {
 
 
 def read_text(raw: bytes) -> str:
-    """The text of a whole file, with Unix line endings. Raises ValueError, which names the line and the remedy."""
+    """Decode a whole file, and convert its line endings to Unix ones.
+
+    Raises ValueError, whose message names the invalid line and says how to fix it.
+    """
     content = beginning_of_text(raw).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     try:
         return content.decode()

@@ -31,7 +31,7 @@ class FakeClock:
         return self._epoch_us // 1000
 
     def advance(self, ms: float) -> None:
-        """Let `ms` milliseconds pass on both clocks."""
+        """Advance the monotonic clock and the wall clock by `ms` milliseconds."""
         if ms < 0:
             raise ValueError("cannot advance by a negative time; use set_wall to set the wall clock back")
         self._monotonic_us += round(ms * 1000)

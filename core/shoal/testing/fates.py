@@ -1,7 +1,7 @@
-"""Chooses, with a seeded generator, which unsynced changes survive a power cut.
+"""Randomly chooses, from a seed, which unsynced changes survive a simulated power cut.
 
-Each file and directory is treated independently, because bugs tend to appear when one file survives and another is
-lost.
+The choice is made separately for each file and directory, because bugs tend to appear when one file survives and
+another is lost.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ def surviving_bytes(
 def _choose(
     durable: bytearray, waiting: Sequence[Write | Resize], fate: Fate, rng: random.Random
 ) -> tuple[list[int], int]:
-    """Return a bit mask of the surviving sectors for each write, and the number of surviving size changes.
+    """Choose which unsynced writes and file size changes survive a simulated power cut.
 
-    A file's size is metadata, which the file system journals. Size changes therefore survive in order, but
-    independently of the data.
+    Returns a bit mask of the surviving sectors for each write, and the number of surviving size changes. Size changes
+    survive in order and independently of the data, because the file system journals them.
     """
     count = len(waiting)
     if fate == "kept":
@@ -91,9 +91,9 @@ def _size_changes(durable: bytearray, waiting: Sequence[Write | Resize]) -> int:
 def _rebuild(
     durable: bytearray, waiting: Sequence[Write | Resize], masks: Sequence[int], sizes_kept: int
 ) -> bytearray:
-    """Apply the surviving operations to a copy of `durable`, and return the copy.
+    """Return a copy of the file content `durable` with the operations that survived the power cut applied.
 
-    Data beyond the surviving file size is dropped. Within that size, gaps left by lost writes read as zeros.
+    Data beyond the resulting file size is dropped. Gaps left by lost writes read as zeros.
     """
     content = bytearray(durable)
     cached = size = len(durable)
@@ -108,8 +108,8 @@ def _rebuild(
         elif op.size < cached and changes <= sizes_kept:
             del content[op.size :]
         elif op.size < cached:
-            # The power cut lost this truncation. Ignore later writes beyond the truncation point, because they went to
-            # newly allocated disk blocks that the surviving file does not reference.
+            # The file's truncation did not survive the power cut. Drop later writes beyond the truncation point too:
+            # they went to new disk blocks, which the untruncated file does not use.
             ceiling = op.size if ceiling is None else min(ceiling, op.size)
         cached = op.size
     resize(content, size)

@@ -19,7 +19,7 @@ from shoal.types import ANY_VERSION, Consistency
 Kind = Literal["append", "read", "read_all", "delete", "subscribe", "pull", "ack"]
 
 DRAIN = "drain"
-"""The name of the client that drains the subscription after all faults are healed."""
+"""The name of the test client that consumes all remaining events after the injected faults have ended."""
 
 CONFLICT = "wrong-expected-version"
 """The value of `Operation.error` for an append that was refused with a version conflict."""
@@ -99,7 +99,7 @@ class AppendAttempts:
 
 
 class History:
-    """A test run's operations, the events that the store held at the end (in read order), and indexes of both."""
+    """The operations of a test run, and the events that the store held at the end, in the order they were read."""
 
     def __init__(self, operations: Iterable[Operation], final: Iterable[HistoryEvent]) -> None:
         self.operations = sorted(operations, key=lambda operation: (operation.invoked_us, operation.number))

@@ -78,7 +78,7 @@ def check_unique(history: History) -> list[str]:
 
 
 def check_order(history: History) -> list[str]:
-    """Check that versions and positions have no gaps, and increase in the order of acknowledgements."""
+    """Check that versions and positions have no gaps, and that positions follow the real-time order of operations."""
     found = []
     for stream_id, events in history.streams.items():
         first = min(events) if stream_id in history.deletes else 0
@@ -176,8 +176,9 @@ def check_linearizable(history: History) -> list[str]:
 def check_deliveries(history: History) -> list[str]:
     """Check that every event delivered to a subscriber exists in the store.
 
-    If the test ended by draining the subscription, also check that no event was missed, and that the drain repeated no
-    acknowledged event. Duplicates before the drain are allowed, because a deposed leader may still deliver events.
+    A test may end with a drain, in which one client consumes all remaining events. In that case, also check that no
+    event was missed, and that the drain received no event that was already acknowledged. Duplicates before the drain
+    are allowed, because a deposed leader may still deliver events.
     """
     pulls = [each for each in history.operations if each.kind == "pull" and each.applied]
     delivered: set[str] = set()
@@ -217,7 +218,7 @@ def _redelivered(history: History, drained: list[Operation]) -> list[str]:
 class _Point:
     """The range, `low` to `high`, in which an operation's linearization point may lie.
 
-    Points are positions doubled: 2 * p is the event at position p, and odd numbers lie between two events.
+    The bounds are doubled event positions: 2 * p is the event at position p, and 2 * p + 1 is the gap after that event.
     """
 
     operation: Operation
@@ -262,10 +263,11 @@ def _observations(history: History) -> Iterator[_Point]:
 
 
 def _contradictions(points: Iterable[_Point]) -> Iterator[tuple[_Point, _Point]]:
-    """Yield each pair (a, b) in which a completed before b began, but a cannot be ordered before b.
+    """Yield pairs of operations that violate linearizability.
 
-    Each operation is assigned the earliest linearization point that real time allows. If every assigned point is within
-    its operation's range, a valid order exists. This takes O(n log n).
+    In each pair, the first operation completed before the second began, yet cannot be ordered before it. The check
+    gives each operation the earliest linearization point that real time allows. A valid order exists if every such
+    point lies between its operation's `low` and `high`. The check takes O(n log n).
     """
     # A heap of the operations in progress, ordered by completion time. Each entry is (completion time, sequence number,
     # assigned linearization point, the operation that forced that point).
@@ -306,7 +308,7 @@ def _gaps(history: History) -> Iterator[str]:
 
 
 def _range(history: History, operation: Operation) -> Iterator[HistoryEvent]:
-    """Return the stored events that a read could have returned: from its start to the head that it reported."""
+    """Return the stored events between the read's starting point and the latest event that the read reported."""
     if operation.kind == "read":
         stream = history.streams.get(operation.stream_id, {})
         head = -1 if operation.version is None else operation.version
@@ -316,7 +318,7 @@ def _range(history: History, operation: Operation) -> Iterator[HistoryEvent]:
 
 
 def _only_sender(history: History, event_id: str) -> Operation | None:
-    """The operation that sent an event, or None if several did."""
+    """The operation that tried to append the event, or None if several operations did."""
     operations = history.sent[event_id].operations
     return operations[0] if len(operations) == 1 else None
 

@@ -92,7 +92,11 @@ class Memory:
         return max((version for name, version in self.saved if name == document_id), default=0)
 
     def require(self, history: str | None, position: int, pointer: str = "after") -> None:
-        """Raise OtherHistory if `history` is not this log's id, or InvalidRequest if `position` is past its end."""
+        """Check that a client's `position` is valid in this store.
+
+        Raises OtherHistory if `history` is not the store's history id. Raises InvalidRequest if `position` is beyond
+        the last event.
+        """
         if history and history != self.history:
             check_history(history)
             raise OtherHistory(history, self.history)
@@ -148,7 +152,7 @@ class Memory:
         return decision.result
 
     def removable(self, stream_id: str, end: int) -> tuple[list[Row], Removed]:
-        """Return a stream's readable rows before version `end`, and a summary of their types and tags."""
+        """Return a stream's readable rows before version `end`, and the last position of each type and tag in them."""
         rows = [row for row in self.readable() if row[STREAM_ID] == stream_id and row[VERSION] < end]
         tags = {tag: row[POSITION] for row in rows if row[TAGS] is not None for tag in decode_tags(row[TAGS])}
         last = rows[-1][POSITION] if rows else 0

@@ -470,7 +470,7 @@ class MemoryStore:
         self._memory.require(None, position, pointer)
 
     async def wait_for(self, position: int, timeout_ms: int) -> None:
-        """Wait until the head has reached `position`. Raises Timeout."""
+        """Wait until the store's last position is at least `position`. Raises Timeout."""
         memory = self._memory
         try:
             async with asyncio.timeout(timeout_ms / 1000), memory.grown:

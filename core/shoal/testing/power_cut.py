@@ -157,5 +157,5 @@ class PowerCutDisk:
         return sorted(str(path.relative_to(self.root)) for path in wrong)
 
     def close(self) -> None:
-        """Unregister the VFS; the files and the log stay."""
+        """Unregister the SQLite VFS. The files and the recorded write log are kept."""
         self._vfs.unregister()

@@ -1,7 +1,7 @@
-"""Builds images from a `WriteLog`. An image is a directory as a power cut might have left it.
+"""Builds disk images from a `WriteLog`. Each is a directory in a state that a power cut could leave behind.
 
-An image contains everything that was synced before the cut, and its seed decides which unsynced changes survive. The
-files of the previous image are overwritten in place, which allows thousands of images per second.
+An image contains everything that was synced before the cut. A random seed decides which unsynced changes survive. For
+speed, each image overwrites the files of the previous image in place.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ from shoal.testing.write_log import ROOT, Entry, Write, WriteLog
 
 
 class Decision(NamedTuple):
-    """Records that `kept` of the `total` unsynced changes to `path` survived. `size` is None for a directory."""
+    """What a simulated power cut did to `path`: `kept` of its `total` unsynced changes survived.
+
+    `size` is the file's size, or None for a directory.
+    """
 
     path: str
     fate: Fate
@@ -32,7 +35,10 @@ class Decision(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """A directory at `path` as a power cut left it. `marks` are the `Mark` entries logged before the cut."""
+    """A copy of a directory, at `path`, in the state in which a simulated power cut left it.
+
+    `marks` holds the markers that the test added to the write log before the cut.
+    """
 
     path: Path
     cut: int
@@ -42,7 +48,7 @@ class Image:
     last: Entry | None
 
     def describe(self) -> str:
-        """Describe what was lost, and the arguments with which `build_image` reproduces this image."""
+        """Describe which unsynced writes this disk image lost, and how to reproduce it with `build_image`."""
         lines = [f"image seed {self.seed}, cut after {self.cut} entries, the last {_brief(self.last)}"]
         for path, fate, kept, total, size in self.decisions:
             what = "names" if size is None else f"writes, size {size}"
@@ -67,9 +73,9 @@ def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image
 
 
 def build_image(log: WriteLog, target: Path, cut: int, seed: int) -> Image:
-    """Build the directory that a power cut after `cut` log entries might leave.
+    """Build a directory as a power cut might leave it after the first `cut` file operations in `log`.
 
-    `seed` decides which unsynced changes survive. Pass an image's `Image.seed` to reproduce that image.
+    `seed` decides which unsynced changes survive. To reproduce an image, pass its `Image.seed`.
     """
     state = DiskState()
     for entry in log.entries[:cut]:

@@ -1,4 +1,4 @@
-"""An apsw VFS that records SQLite's file operations in the same write log as the journal's.
+"""An apsw VFS that records SQLite's file operations, in the write log that also records those of shoal's journal.
 
 As in SQLite's unix VFS (`UNIXFILE_DIRSYNC` in os_unix.c), the first sync of a new rollback journal or WAL also syncs
 the directory. Unnamed temporary files and the `-shm` file are not recorded, because recovery does not use them.
@@ -56,21 +56,25 @@ class RecordingVFS(apsw.VFS):
 
 
 class RecordingFile(apsw.VFSFile):
-    """An open database, journal or WAL."""
+    """An open SQLite file (database, journal or WAL) whose writes are recorded for power cut simulation."""
 
     def __init__(self, recorder: Recorder, name: str | apsw.URIFilename, flags: list[int]) -> None:
         self._recorder = recorder
         super().__init__("", name, flags)
 
     def bind(self, node: int, directory: Path | None) -> None:
-        """Set the file's inode number in the write log. The file's first sync also syncs `directory`, if given."""
+        """Set the inode number under which this file's writes are recorded.
+
+        If `directory` is given, the first sync of the file also syncs that directory.
+        """
         self._node = node
         self._directory = directory
 
     def xLock(self, level: int) -> None:  # noqa: N802
         """Lock as the default VFS does, but report an I/O error as "busy".
 
-        Locking fails when the last reader closes the database. SQLite ignores the error, but apsw would raise it.
+        Such an error occurs when the last reader closes the database. It is harmless to SQLite, but apsw would raise it
+        as an exception.
         """
         try:
             super().xLock(level)
@@ -90,7 +94,7 @@ class RecordingFile(apsw.VFSFile):
             self._recorder.resize(self._node, newsize)
 
     def xSync(self, flags: int) -> None:  # noqa: ARG002, N802 - every kind of sync persists the file size
-        """Record the sync. The scratch file itself does not need to be synced."""
+        """Record the sync in the write log, without syncing the real file."""
         with self._recorder.lock:
             self._recorder.sync(self._node)
             if self._directory is not None:
@@ -98,7 +102,7 @@ class RecordingFile(apsw.VFSFile):
                 self._directory = None
 
     def xFileControl(self, op: int, ptr: int) -> bool:  # noqa: N802
-        """Behave like the default VFS, but ignore size hints: they would resize the file without being recorded."""
+        """Behave like the default VFS, but ignore size hints, which would cause an unrecorded resize."""
         if op == apsw.SQLITE_FCNTL_SIZE_HINT:
             return True
         return super().xFileControl(op, ptr)

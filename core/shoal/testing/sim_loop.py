@@ -19,7 +19,7 @@ from unittest import mock
 TURNS_MAX: Final = 200_000
 """The maximum number of callbacks at one simulated instant. Beyond it, the simulation assumes an infinite loop."""
 LATE_S: Final = 0.0005
-"""The most by which a timer fires late. Like a real timer, a simulated one never fires early."""
+"""The maximum time by which a simulated timer fires late. Like a real timer, it never fires early."""
 START_S: Final = 1_000.0
 
 _process: ContextVar[SimProcess | None] = ContextVar("process", default=None)
@@ -43,7 +43,10 @@ class SimProcess:
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """The simulated loop. `errors` collects exceptions from callbacks and unawaited tasks of running processes."""
+    """An event loop that runs on simulated time.
+
+    `errors` collects the unhandled exceptions of callbacks and tasks, for simulated processes that are still running.
+    """
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__()
@@ -158,7 +161,7 @@ class SimLoop(asyncio.BaseEventLoop):
         """Do nothing. A cancelled timer stays in the queue and is skipped."""
 
     def _write_to_self(self) -> None:
-        """Do nothing, because this loop never sleeps."""
+        """Do nothing. A real event loop wakes itself from `select` here, but this loop never blocks."""
 
     def _process_events(self, event_list: object) -> None:
         """Do nothing, because there are no I/O events."""

@@ -1,8 +1,8 @@
-"""A simulated network. As in the real transport, each node dials every other and sends on its outgoing connections.
+"""A simulated network. As in the real transport, a node sends only on connections that it has dialled.
 
-A link models two TCP connections, one for control and one for bulk data. When a link breaks, some frames in flight are
-lost, and the others may arrive late. The `repeats` and `drops` probabilities add faults that TCP would prevent, but
-that the Raft core must tolerate.
+A link models two TCP connections: one for control messages and one for bulk data. When a link breaks, some frames in
+flight are lost, and the others may arrive late. Frames can also be duplicated (`repeats`) or lost (`drops`) on a
+working link. TCP would prevent that, but the Raft core must tolerate it.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ class SimNetwork:
             self._in_process(link.process, host.broken, name[1])
 
     def _poll(self) -> None:
-        """Break, resume and establish links. This runs every tenth of a second."""
+        """Update the connection state of every simulated link. Runs every tenth of a second."""
         for name in [(a, b) for a in self.hosts for b in self.hosts if a != b]:
             self._poll_link(name)
         self._loop.call_later(0.1, self._poll)

@@ -38,14 +38,17 @@ from shoal.testing.sim_worker import SimWorker
 from shoal.testing.write_log import WriteLog
 
 CUT_WITHIN = ("journal", "writer")
-"""The workers whose jobs a power cut may interrupt midway.
+"""The worker threads whose jobs a simulated power cut may interrupt midway.
 
-Dropping part of such a job's writes is safe, because nothing reads them until the job ends.
+The simulation can discard some of such a job's writes afterwards, because nothing reads them before the job ends.
 """
 
 
 class SimClock:
-    """One board's clock. The wall clock is off by `wall_us`, and the monotonic clock drifts slightly."""
+    """A simulated board's clock.
+
+    The wall clock differs from the true time by `wall_us`. The monotonic clock runs slightly fast or slow.
+    """
 
     def __init__(self, loop: SimLoop, rng: random.Random) -> None:
         self._loop = loop
@@ -74,7 +77,7 @@ class _NodeDependencies(Dependencies):
 
 
 class _Kept(Node):
-    """A node that stores itself in `dependencies.node`, so that the simulation can close it during startup."""
+    """A node that registers itself in `dependencies.node`, so that the simulation can close it even mid-startup."""
 
     def __init__(self, config: Config, dependencies: Dependencies) -> None:
         super().__init__(config, dependencies)
@@ -89,8 +92,7 @@ class _Kept(Node):
 class SimNode:
     """One simulated node across all its restarts. The `node` attribute is set while the node is open.
 
-    Each restart uses a new directory. Even a store that is configured with its own `data_dir` is placed in that
-    directory.
+    Each restart uses a new directory for all stores, including stores configured with their own `data_dir`.
     """
 
     def __init__(
@@ -109,7 +111,7 @@ class SimNode:
         self.clock = SimClock(loop, rng)
         self.usual = DiskFaults(sync_delay_ms=rng.choice((0.05, 1, 10, 40)))
         self.faults = self.usual
-        """The disk's current faults, which equal `usual` while it is healthy."""
+        """The disk faults being injected now. While the disk is healthy, they are `usual`: only a sync delay."""
         self.process: SimProcess | None = None
         self.node: Node | None = None
         self.opening = False
@@ -258,9 +260,9 @@ class SimNode:
         shutil.rmtree(old)
 
     def _left(self, entries: list[Any]) -> list[Any]:
-        """Return the recorded disk writes in `entries` that survive a power cut.
+        """Return the recorded disk writes in `entries` that happened before the simulated power cut.
 
-        A worker job that was still running loses its writes from a random point onwards.
+        Each worker job that was still running is cut off at a random point, and its later writes are dropped.
         """
         left: list[Any] = list(entries)
         for name in CUT_WITHIN:
@@ -277,7 +279,7 @@ class SimNode:
             await self.node.close()
 
     def closed(self) -> None:
-        """End the process after `stop`, and copy its files to the directory that the restarted node will use."""
+        """Finish a clean shutdown: end the simulated process, and move its files to the next run's directory."""
         if self.process is not None:
             self._loop.kill(self.process)
         old = self._directory()

@@ -90,7 +90,8 @@ class WriteLog:
     def cuts(self) -> list[int]:
         """Return the points at which power can be cut, each as the number of log entries before the cut.
 
-        A `Mark` changes nothing on disk, so the point just before it is omitted in favour of the point after it.
+        A `Mark` changes nothing on disk, so cuts just before and just after it are equivalent. Only the later is
+        returned.
         """
         end = len(self.entries)
         return [k for k in range(self.start, end) if not isinstance(self.entries[k], Mark)] + [end]
@@ -104,10 +105,10 @@ class _Node:
 
 
 class Recorder:
-    """Appends to a `WriteLog`, and models the page cache: the current contents and names of all files.
+    """Records file operations in a `WriteLog`, and tracks the current name and contents of every file.
 
-    A caller must hold `lock` while it performs the real operation and records it. The log then has the true order, even
-    with several threads.
+    A caller must hold `lock` while it performs the real operation and records it. This keeps the log in the true order
+    when several threads write.
     """
 
     def __init__(self, root: Path) -> None:
@@ -192,7 +193,7 @@ class Recorder:
         self.log.entries.append(SyncDir(self._find(path).id))
 
     def mark(self, value: object) -> None:
-        """Record a value that the test supplies."""
+        """Add a marker with `value` to the log of writes, for example to note when an append was acknowledged."""
         self.log.entries.append(Mark(value))
 
     def files(self) -> Iterator[tuple[Path, bytes]]:

@@ -24,14 +24,15 @@ def read_celsius(sensor: Path) -> float:
     if "YES" not in text or text.startswith("00 " * 9):
         raise ValueError("no valid response; check the data wire and its resistor")
     celsius = int(text.rpartition("t=")[2]) / 1000
-    # A sensor that lost power reports 85 or 127.9 degrees. A false 85 is recognised by the value 0c in byte 6.
+    # After losing power, a sensor reports 85 or 127.9 degrees. As 85 can also be a real temperature, reject it only if
+    # byte 6 has its power-on value, 0c.
     if celsius > 125 or (celsius == 85 and text.split()[6] == "0c"):
         raise ValueError("the sensor did not measure; check its 3.3 V wire")
     return celsius
 
 
 def record(store: shoal.sync.Store) -> None:
-    """Append one reading of each sensor. Print the reason for each reading that is missing."""
+    """Append one reading from each sensor. If a reading cannot be taken or stored, print the reason."""
     sensors = sorted(DEVICES.glob("28-*"))
     if not sensors:
         print(f"There is no DS18B20 in {DEVICES}. Enable 1-Wire, and check the wiring.")

@@ -20,7 +20,8 @@ def on_edge(pin: "Pin") -> None:
     """Count one pulse when the contact closes, ignoring bounces. Interrupt handlers must not call `emit`."""
     global pulses, last_edge_ms, was_open  # noqa: PLW0603 - shared with the interrupt handler
     now_ms = time.ticks_ms()  # type: ignore[attr-defined]  # only in MicroPython
-    # An edge after the contact was open counts as a pulse, even if the contact has reopened before this handler runs.
+    # If the contact was open at the previous edge, this edge closed it. Count it even if the contact has already
+    # reopened.
     if was_open and abs(now_ms - last_edge_ms) > 20:
         pulses += 1
     last_edge_ms, was_open = now_ms, pin.value()
@@ -30,13 +31,17 @@ if not SIMULATED:
     from machine import Pin
 
     contact = Pin(4, Pin.IN, Pin.PULL_UP)
-    time.sleep(0.02)  # the pull-up has to charge the cable and the capacitor first
+    # Wait for the pull-up resistor to charge the cable and the capacitor before reading the pin.
+    time.sleep(0.02)
     was_open = contact.value()
     contact.irq(on_edge, Pin.IRQ_FALLING | Pin.IRQ_RISING)
 
 
 async def main(device: Device) -> None:
-    """Report new pulses each second. `urgent` writes each event to flash at once, which costs a flash erase."""
+    """Report new pulses each second.
+
+    `urgent=True` writes each event to flash at once, so each event costs one flash erase.
+    """
     reported = 0
     while True:
         count = 1 if SIMULATED else pulses - reported

@@ -1,4 +1,7 @@
-"""Started by /sbin/init. If this process ends, the kernel panics and restarts the board."""
+"""The entry point of the board's init process, which /sbin/init starts.
+
+If this process ends, the kernel panics and restarts the board.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,7 @@ def _log(text: str) -> None:
     append_log(_PATHS, "system", line)
     with suppress(OSError):  # a board may have no console
         os.write(1, line)
-    with suppress(OSError):  # stdout is the serial console, so also write to the display
+    with suppress(OSError):  # stdout goes only to the serial console, so write to the display too
         display = os.open("/dev/tty0", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
         with os.fdopen(display, "wb", buffering=0) as file:
             file.write(line)

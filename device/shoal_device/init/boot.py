@@ -93,7 +93,7 @@ class Boot:
         return preferred == self.slot
 
     def _replace_broken_slot(self) -> None:
-        """If the preferred slot failed to boot, prefer the running slot, so that restarts skip the broken one."""
+        """If the preferred firmware slot failed to boot, make the running slot the preferred one for later boots."""
         if _SPARE in self._arguments and not self._is_preferred():
             self.problems.report(
                 "slot", "The other slot is damaged, so this earlier version runs. Update the board."
@@ -126,7 +126,8 @@ class Boot:
             directory.mkdir(mode, exist_ok=True)
             if directory.stat().st_uid != user:
                 os.chown(directory, user, user)
-        os.sync()  # the store syncs its own files, but not the creation of its data directory
+        # Make the new directories durable. The store syncs only the files inside its data directory.
+        os.sync()
 
     def _renew_seed(self) -> None:
         """Feed the saved random seed to the kernel, and save a new seed.

@@ -30,7 +30,7 @@ _SETTINGS: Final = (
     "max_connections 512",
     "memory_limit 134217728",
     "set_tcp_nodelay true",
-    # Leave out `information`, which would log each time the broker saves its database.
+    # Do not enable the log type `information`: it logs a line each time the broker saves its database.
     "log_type error",
     "log_type warning",
     "log_type notice",
@@ -57,7 +57,7 @@ class Broker:
                 os.chown(paths.broker_data, BROKER_USER, BROKER_USER)
 
     def services(self) -> dict[str, Service]:
-        """Return the broker's service, or nothing if the board has no broker."""
+        """Return the MQTT broker's service by name. The dict is empty if the board runs no broker."""
         return self._services
 
     def check(self, services: Mapping[str, ServiceStatus]) -> None:

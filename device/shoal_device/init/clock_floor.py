@@ -11,10 +11,10 @@ SAVE_EVERY_S: Final = 3600
 
 
 def starting_time(now_s: float, built_s: int, file: Path) -> int | None:
-    """Return the time to set at boot: the later of `built_s` and the time saved in `file`. Raises OSError.
+    """Return the time to set the clock to at boot, or None to leave it unchanged. Raises OSError.
 
-    Returns None if the clock is already at or past `built_s`, the firmware's build time. Such a clock is trusted more
-    than the saved time.
+    `built_s` is the firmware's build time. A clock that has reached `built_s` is trusted and left unchanged. Otherwise
+    the result is the later of `built_s` and the time saved in `file`.
     """
     if now_s >= built_s:
         return None

@@ -16,9 +16,9 @@ KEPT_NOTES: Final = 10
 
 
 class _File(msgspec.Struct, frozen=True):
-    """The contents of the file in which init records why the board was reset.
+    """The contents of the file in which init records why the board was reset, with one note for each reset.
 
-    `recent` is how many of the newest notes count towards `RESET_LIMIT`.
+    Only the newest `recent` notes count towards `RESET_LIMIT`.
     """
 
     notes: tuple[CrashNote, ...] = ()
@@ -55,7 +55,10 @@ class CrashNotes:
         self._save(_File((*self.notes, note)[-KEPT_NOTES:], self._file.recent + 1))
 
     def start_counting_again(self) -> None:
-        """Clear the count of board resets. Call this once the store has worked for an hour. Raises OSError."""
+        """Reset the count of recent crashes to zero. Raises OSError.
+
+        Call this once the store has run for an hour without problems.
+        """
         if self._file.recent:
             self._save(_File(self.notes))
 

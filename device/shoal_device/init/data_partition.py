@@ -37,8 +37,8 @@ class Kernel(Protocol):
 def format_once(card: Card, card_size: int, layout: Layout, kernel: Kernel) -> bool:
     """Grow and format the data partition on the first boot only. Returns whether it did so. Raises OSError.
 
-    Only the marker in the card's `first-boot` block permits formatting. A failed mount does not, because that file
-    system may still contain events.
+    The partition is formatted only if the card's `first-boot` block holds its marker. A partition that fails to mount
+    is never reformatted, because it may still contain events.
     """
     permission = layout.blocks["first-boot"]
     if card.read(permission.offset, len(FIRST_BOOT)) != FIRST_BOOT:

@@ -37,7 +37,7 @@ class Heartbeat:
         self.expect_start(now_s)
 
     def expect_start(self, now_s: float) -> None:
-        """Extend the deadline for a store that is about to start."""
+        """Postpone the deadline for the store's next heartbeat, to give the store time to start."""
         self._due_s = now_s + self._timeout_s + START_S
 
     def receive(self, message: bytes, now_s: float) -> None:
@@ -53,20 +53,20 @@ class Heartbeat:
     def ended(self, now_s: float) -> None:
         """Record that the store's process has exited.
 
-        If the process had become ready, extend the heartbeat deadline to allow for a restart. Otherwise keep the
-        deadline, so that a process that keeps crashing at startup misses it.
+        If the process had become ready, extend the heartbeat deadline to allow for a restart. Otherwise leave the
+        deadline unchanged, so that repeated crashes at startup eventually count as a failure.
         """
         if self.ready_since_s is not None:
             self.expect_start(now_s)
         self.ready_since_s, self.status = None, ""
 
     def is_overdue(self, now_s: float) -> bool:
-        """Whether the store hangs, or keeps failing to start."""
+        """Whether the store's heartbeat is overdue, which means that the store hangs or keeps failing to start."""
         return now_s > self._due_s
 
 
 class StoreHealth:
-    """Decides whether to restart an unhealthy store or, if a reset could help, to reset the whole board."""
+    """Decides whether an unhealthy store needs a restart of its process or a reset of the whole board."""
 
     def __init__(
         self,
@@ -103,8 +103,8 @@ class StoreHealth:
         if store is None or not heartbeat.is_overdue(uptime_s):
             return "none"
         if data == "ok" and not self.repair:
-            # Reset only after saving the crash note. The reset limit counts these notes, so without them the board
-            # could reset forever.
+            # Reset the board only if a note of this crash could be saved. The limit on resets works by counting these
+            # notes, so without them the board could reset forever.
             with self._problems.trying("write its crash notes"):
                 notes.add(self._note(failure, uptime_s, time_s))
                 return "reset-board"

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 
 class Problems:
-    """Holds one message for each subject, and passes each new message to `log`."""
+    """The board's current problems, at most one per subject. Each new problem is also passed to `log`."""
 
     def __init__(self, log: Callable[[str], None]) -> None:
         self._log = log
@@ -30,7 +30,7 @@ class Problems:
         """Catch any error in the `with` block and report it as a problem, so that the board still finishes booting."""
         try:
             yield
-        except Exception as error:  # noqa: BLE001 - reported; if init exited, the board would boot in a loop
+        except Exception as error:  # noqa: BLE001 - if init exited, the board would reboot endlessly
             self.report(action, f"The board cannot {action}: {error}. {advice}".strip())
         else:
             self.report(action, None)

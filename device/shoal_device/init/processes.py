@@ -47,9 +47,10 @@ class _Supervised:
 
 
 class Processes:
-    """The supervised processes. `clean_up` is called whenever the process of a service has exited.
+    """Starts, restarts and stops the processes of services.
 
-    Each process's output pipe is registered with `selector`, with a callback that reads the pipe as `SelectorKey.data`.
+    `clean_up` is called whenever a service's process has exited. Each process's output pipe is registered with
+    `selector`. The registration's `data` is a callback that reads the pipe.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class Processes:
         self._all: dict[str, _Supervised] = {}
 
     def reconcile(self, wanted: Mapping[str, Service], now_s: float) -> None:
-        """Start the wanted services, and stop all others. A service whose description changed is restarted."""
+        """Start the services in `wanted`, and stop all others. Restart a service if its definition has changed."""
         for name, each in list(self._all.items()):
             if each.process is not None and (code := each.process.poll()) is not None:
                 self._ended(name, f"exit code {code}" if code >= 0 else f"signal {-code}", now_s)
@@ -125,7 +126,7 @@ class Processes:
         except OSError as error:
             self._ended(name, f"it cannot be started: {error}", now_s)
             return
-        assert process.stdout is not None  # noqa: S101 - it is a pipe
+        assert process.stdout is not None  # noqa: S101 - stdout is a pipe
         self._selector.register(
             process.stdout, selectors.EVENT_READ, partial(self._collect, name, process.stdout)
         )
@@ -134,7 +135,7 @@ class Processes:
                 Path(f"/proc/{process.pid}/oom_score_adj").write_text(str(service.oom_score))
 
     def _ended(self, name: str, how: str, now_s: float) -> None:
-        self.send(name, signal.SIGKILL)  # kill leftover children, or the restart would duplicate them
+        self.send(name, signal.SIGKILL)  # kill its leftover child processes before it is restarted
         each = self._all[name]
         self._clean_up(each.service)
         ran_long = now_s - each.start_s > 2 * LONGEST_DELAY_S

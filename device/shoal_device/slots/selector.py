@@ -22,10 +22,10 @@ class SlotSelector(Protocol):
         """The slot that an ordinary reset boots."""
 
     def disable(self, slot: Slot) -> None:
-        """Stop `slot` from being booted, before it is overwritten. Raises ValueError for the preferred slot."""
+        """Make `slot` unbootable, so that it can be safely overwritten. Raises ValueError for the preferred slot."""
 
     def try_once(self, slot: Slot) -> str:
-        """Schedule a single trial boot of this slot, and return the argument to pass to the reboot."""
+        """Schedule one trial boot of the firmware in `slot`. Return the argument that the reboot call needs for it."""
 
     def confirm(self, slot: Slot) -> None:
         """Make this slot the preferred one."""

@@ -1,4 +1,4 @@
-"""Selects a slot through the two copies of the environment that U-Boot's boot script reads."""
+"""Selects the firmware slot to boot by setting variables in both copies of U-Boot's environment."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ class UBootSelector:
 
     def disable(self, slot: Slot) -> None:
         if slot == self.preferred():
-            raise ValueError(f"slot {slot} is the preferred one: confirm the other slot first")
+            raise ValueError(
+                f"slot {slot} is the preferred one, so it cannot be disabled: confirm the other slot first"
+            )
         self._write(BOOT_ORDER=self.preferred())
 
     def try_once(self, slot: Slot) -> str:
@@ -42,6 +44,7 @@ class UBootSelector:
         return decode_environment(self._card.read(block.offset, block.size))
 
     def _write(self, **variables: str) -> None:
-        # Write the spare copy before the one in use, so that a power cut always leaves one intact copy.
+        # U-Boot's environment is stored twice. Write the copy in use last, so that a power cut always leaves one intact
+        # copy.
         for block in reversed(self._copies) if self._read(self._copies[0]) else self._copies:
             self._card.write(block.offset, encode_environment(variables, block.size))

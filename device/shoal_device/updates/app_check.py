@@ -24,13 +24,16 @@ class AppCheck:
         self._since_s = self._now_s = 0.0
 
     def observe(self, service: ServiceStatus | None, now_s: float) -> None:
-        """Record the program's current status. `service` is None if init has not started a program."""
+        """Record the current status of the user's program. `service` is None if init has not started it."""
         if service != self._service:
             self._service, self._since_s = service, now_s
         self._now_s = now_s
 
     def state(self, service: ServiceStatus | None) -> AppState:
-        """Classify the user program's status `service`. After an update, the program must do at least as well."""
+        """Classify the user program as running, finishing or stopped, from its service status.
+
+        After an update, the program's state must be no worse than before.
+        """
         if service is None:
             return "stopped"
         if service.pid is not None and (service.last_exit is None or self._has_run(service, LATER_RUN_S)):
@@ -38,9 +41,9 @@ class AppCheck:
         return "finishing" if service.last_exit == CLEAN_EXIT else "stopped"
 
     def examine(self, before: AppState) -> FailedCheck | None:
-        """Check the user program, and return a reason to reject the new firmware, or None.
+        """Check the user's program, and return a reason to reject the new firmware, or None.
 
-        Such a failure never bans the firmware, because the cause may be a loose sensor or the program itself.
+        The rejected firmware may be installed again, because the cause may be a loose sensor or the program itself.
         """
         service = self._service
         if service is None:
@@ -53,7 +56,7 @@ class AppCheck:
             return FailedCheck("Your program has not been running for long enough yet.", own_fault=False)
         return FailedCheck(
             f"Your program does not keep running ({service.last_exit}). "
-            "To update anyway, use --ignore-app, and then `shoal app push`.",
+            "To update anyway, use --ignore-app. Then send a corrected program with `shoal app push`.",
             own_fault=False,
         )
 

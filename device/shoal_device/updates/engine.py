@@ -10,7 +10,7 @@ from shoal.firmware.layout import Slot
 
 
 class SignedBundle(NamedTuple):
-    """The manifest of a bundle whose signature is valid."""
+    """The manifest fields of a firmware bundle, returned once the bundle's signature has been verified."""
 
     compatible: str
     version: str

@@ -65,9 +65,9 @@ class Gate:
         return None
 
     async def why_unreadable(self, firmware: Firmware | None, running: Firmware) -> str | None:
-        """Return why `firmware` could not read the store's data, or None if no reason is known.
+        """Return the reason why `firmware` would be unable to read the store's data, or None.
 
-        Also returns None if the store does not respond, so that an update can repair a broken store.
+        If the store does not respond, return None, so that an update can still repair a broken store.
         """
         if firmware is None or firmware.feature_level >= running.feature_level:
             return None

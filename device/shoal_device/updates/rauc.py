@@ -1,4 +1,7 @@
-"""The update engine of real boards. It runs RAUC and a root-only D-Bus, both started on demand to save memory."""
+"""Installs firmware updates on real boards, using RAUC.
+
+RAUC and the D-Bus daemon that it needs are started on demand, to save memory. Only root can use that bus.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The stored record of a board's updates. Both the old and the new version read it, so fields may only be added."""
+"""The stored record of a board's firmware updates.
+
+Both the old and the new firmware read this record, so fields may be added but never changed or removed.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,13 @@ from shoal.firmware.update import Firmware, UpdateFailure
 AppState = Literal["unknown", "running", "finishing", "stopped"]
 """How the user's program behaved before an update.
 
-A `finishing` program ends without an error, and is started again. A `stopped` one keeps failing, or is not installed.
-The state is `unknown` if the previous firmware did not record it.
+`finishing` means that the program exits without an error and is then restarted. `stopped` means that it keeps failing,
+or is not installed. `unknown` means that the previous firmware did not record the state.
 """
 
 
 class Connectivity(msgspec.Struct, frozen=True):
-    """A board's connectivity. A new version only has to regain the connectivity that the old version had."""
+    """What a board can reach. To be kept, new firmware only has to reach what the old firmware could."""
 
     network: bool = False
     peers: frozenset[str] = frozenset()
@@ -27,7 +30,10 @@ class Connectivity(msgspec.Struct, frozen=True):
 
 
 class FailedCheck(msgspec.Struct, frozen=True):
-    """A reason not to keep the firmware on trial. `own_fault` is false if the cause may lie outside the firmware."""
+    """A failed health check of newly installed firmware.
+
+    `own_fault` is true if the firmware is to blame, and false if the cause may lie elsewhere.
+    """
 
     reason: str
     own_fault: bool

@@ -29,13 +29,19 @@ from shoal_device.uploads import Uploads, require_space
 
 _TIMEOUT_MS: Final = 15_000
 _NO_CHECK_TIME: Final = 0x200000
-"""OpenSSL's flag to ignore validity dates. Importing it from shoal.security.identity would load `cryptography`."""
+"""OpenSSL's flag to ignore certificate validity dates.
+
+It is repeated here because importing it from shoal.security.identity would load `cryptography`.
+"""
 BUNDLE_BYTES: Final = 352 * MIB
 """The maximum size of a bundle: the size of a slot, plus a tenth for checksums."""
 
 
 class UpdateService:
-    """Provides the updater and the uploaded bundles. The card is read lazily, so a bad card cannot stop the agent."""
+    """Provides the firmware updater and the uploaded bundles.
+
+    The SD card is not read until the updater is needed, so a faulty card cannot keep the agent from starting.
+    """
 
     def __init__(self, paths: BoardPaths, make_engine: Callable[[Layout], UpdateEngine]) -> None:
         self._paths = paths

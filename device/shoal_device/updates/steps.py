@@ -23,9 +23,9 @@ _UNEXPLAINED: Final = (
 
 
 class UpdateSteps:
-    """The steps of a firmware update that run during one boot.
+    """The steps of a firmware update. An instance lasts for one boot of the board.
 
-    The methods do blocking I/O and may raise OSError. `save` must store the update record durably.
+    The methods do blocking I/O and may raise OSError. The callback `save` must store the update record durably.
     """
 
     def __init__(
@@ -83,7 +83,10 @@ class UpdateSteps:
         return pending
 
     def write(self, pending: Pending, fill: Callable[[Slot], None]) -> bool:
-        """Call `fill` to write the slot, and return whether it succeeded. A failure is saved in the update record."""
+        """Call `fill` to write the update into its boot slot, and return whether that succeeded.
+
+        A failure is saved in the update record.
+        """
         try:
             fill(pending.slot)
         except OSError as error:
@@ -102,7 +105,10 @@ class UpdateSteps:
         self._store(replace(self.record, pending=Pending(self._other, previous, "written")))
 
     def prepare_restart(self, contacts: Connectivity, app: AppState = "unknown") -> str:
-        """Schedule a trial boot of the newly installed version, if any. Returns the argument for the reboot call."""
+        """If new firmware has been installed, arrange for the next boot to try it once.
+
+        Returns the argument to pass to the `reboot` system call.
+        """
         pending, system = self.record.pending, self._system
         if pending is None or self._phase() != "installed":
             return ""
@@ -128,7 +134,7 @@ class UpdateSteps:
         self.on_trial = False
 
     def record_failed_trial(self, objection: FailedCheck) -> None:
-        """Record why the trial failed, so that the previous version can report it after the restart."""
+        """Record why the new firmware failed its trial, so that the old firmware can report it later."""
         if self.record.pending is not None:
             self._store(replace(self.record, pending=replace(self.record.pending, objection=objection)))
 
@@ -157,7 +163,8 @@ class UpdateSteps:
                 break
             if crash.slot == pending.slot:
                 return FailedCheck(crash.reason, own_fault=crash.data == "ok", log=crash.log)
-        # A kernel that fails to boot looks like a power cut. Blame the firmware only if this happens repeatedly.
+        # No crash was recorded, so either the kernel failed to boot or the power was cut. Blame the new firmware only
+        # if this happens repeatedly.
         before = sum(
             (each.firmware, each.reason) == (pending.firmware, _UNEXPLAINED) for each in self.record.failures
         )

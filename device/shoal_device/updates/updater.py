@@ -26,11 +26,14 @@ from shoal_device.updates.record import Connectivity, FailedCheck, Pending, Upda
 from shoal_device.updates.steps import UpdateSteps
 
 STEADY_S: Final = 10
-"""New firmware is made permanent once it has passed the health checks for this long without a restart of the store."""
-GIVE_UP_S: Final = TRIAL_S - 60
-"""The uptime at which the agent rolls back failing firmware.
+"""New firmware is made permanent after passing its health checks for this long.
 
-Init would roll back a minute later, but the agent can report the cause more precisely.
+The store must not restart during that time.
+"""
+GIVE_UP_S: Final = TRIAL_S - 60
+"""The uptime at which the agent rolls back new firmware that still fails its health checks.
+
+The init process would roll back a minute later anyway. The agent acts first because it can report a more precise cause.
 """
 
 
@@ -110,9 +113,14 @@ class Updater:
                 await self._confirm()
 
     def ignore_app(self) -> None:
-        """Let the version on trial pass even if the user's program does not run. The other checks still apply."""
+        """Allow the firmware on trial to be kept even if the user's program does not run.
+
+        The other health checks still apply.
+        """
         if not self._steps.on_trial:
-            raise InvalidRequest("the board is not trying a version: send this request after its restart")
+            raise InvalidRequest(
+                "the board is not trying out a new version: send this request after it has restarted into one"
+            )
         self._app_before = "stopped"
 
     async def rollback(self, system: SystemStatus) -> None:
@@ -173,7 +181,7 @@ class Updater:
             await self._confirm()
             return
         if system.store_ready and await self._why_unreadable(self.status().previous):
-            await self._confirm()  # a rollback is impossible: the previous version cannot read the data
+            await self._confirm()  # keep the update: the previous firmware can no longer read the data
             return
         self._waiting_for = (
             objection.reason if objection else f"The store has to keep working for {STEADY_S} s."
@@ -183,12 +191,14 @@ class Updater:
             await self._fall_back(msgspec.structs.replace(objection, log=log))
 
     async def _examine_engine(self) -> FailedCheck | None:
-        """Reject the firmware on trial if it cannot install updates, because it could then never be replaced."""
+        """Check that newly installed firmware can itself install updates. Otherwise it could never be replaced."""
         if not self._engine_works:
             try:
                 await asyncio.to_thread(self._engine.check)
             except OSError as error:
-                return FailedCheck(f"This version could not install further updates: {error}", own_fault=True)
+                return FailedCheck(
+                    f"This version would be unable to install further updates: {error}", own_fault=True
+                )
             self._engine_works = True
         return None
 
@@ -211,8 +221,8 @@ class Updater:
         try:
             await asyncio.to_thread(self._steps.record_failed_trial, objection)
         finally:
-            # Roll back even if the failed trial cannot be recorded, since the new firmware may be the cause of that
-            # error.
+            # Restart into the previous firmware even if recording the failure raised an error. The new firmware may be
+            # the cause of that error.
             await self._request_restart("")
 
     async def _restart(self, system: SystemStatus) -> None:

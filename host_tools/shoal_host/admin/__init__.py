@@ -1,4 +1,4 @@
-"""The logic of the commands that administer running clusters and boards.
+"""The logic behind the commands that administer running clusters and boards.
 
-It has their HTTP clients, the diagnosis of a cluster, and the procedures with several steps, such as adoption.
+It includes HTTP clients, cluster diagnosis, and procedures that take several steps.
 """

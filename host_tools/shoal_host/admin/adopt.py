@@ -37,7 +37,7 @@ MAX_CONFLICTS_SHOWN: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class Adopted:
-    """The totals that were copied to the cluster, and the path to which the node's data directory was moved."""
+    """The result of adopting a node: how much was copied to the cluster, and where its data directory was moved."""
 
     stores: int
     streams: int
@@ -54,7 +54,7 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
     raises NotFound, DataDirLocked, InvalidRequest and Failure.
     """
     await asyncio.to_thread(require_node_data, data_dir)
-    # Open in cluster mode, so that a former member's data is read unchanged and the node does not make itself leader.
+    # Use cluster mode, so that opening the data does not change it. In single mode, the node would make itself leader.
     config = Config(data_dir=data_dir, mode="cluster", telemetry_handlers=(), stores=(StoreConfig("main"),))
     digest = hashlib.sha256()
     async with AsyncExitStack() as stack:
@@ -82,9 +82,10 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
 
 
 async def _require_no_member(node: Node, target: Target) -> None:
-    """Raise InvalidRequest if the data belongs to a stopped member of this cluster, which only needs a restart.
+    """Raise InvalidRequest if the node's data must not be adopted into the cluster.
 
-    Also raise it if the cluster runs on JetStream, because such a cluster has no member list to add the node to.
+    If the data belongs to a stopped member of this cluster, that member only needs a restart. If the cluster runs on
+    JetStream, it has no member list to add the node to.
     """
     info = node.info()
     async with open_cluster(target) as client:
@@ -109,7 +110,10 @@ def _warn_unconfirmed(node: Node) -> None:
     """Warn about log entries that this node does not know to be committed."""
     unconfirmed = node.driver.core.log.last_index - node.sequencer.decider.applied_index
     if unconfirmed > 0 and not node.driver.core.is_alone:
-        note(f"the journal ends with {unconfirmed} entries that no leader has confirmed: they are not copied")
+        note(
+            f"the journal ends with {unconfirmed} entries that no leader has confirmed "
+            "as committed: they are not copied"
+        )
 
 
 def _require_no_conflicts(conflicts: Sequence[str]) -> None:
@@ -155,9 +159,9 @@ class _StoreCopy:
         return conflicts
 
     async def _is_continuation(self, stream: str) -> bool:
-        """Return whether the local and the remote `stream` agree, up to the end of the shorter one.
+        """Return whether the local copy of `stream` and the cluster's copy are equal, or one continues the other.
 
-        Only the event at the last version that both have is compared.
+        Only one event is compared: the one at the highest version that both copies have.
         """
         theirs = await self._remote.streams.get_version(stream)
         last = max(0, min(theirs, await self._local.streams.get_version(stream, consistency="local")))
@@ -232,7 +236,7 @@ class _StoreCopy:
 
     @staticmethod
     async def _digest(store: Store, stream: str, count: int, consistency: Consistency) -> bytes:
-        """Return a digest of the stream's first `count` events, over the fields that copying preserves."""
+        """Return a digest of the stream's first `count` events. It covers only the fields that a copy preserves."""
         digest = hashlib.sha256(stream.encode())
         async for page in _pages(store, stream, consistency):
             for event in page:

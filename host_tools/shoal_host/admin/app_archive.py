@@ -73,7 +73,9 @@ def _walk(directory: Path, top: Path) -> Iterator[Path]:
             yield path
         else:
             raise Failure(
-                f"{path} is neither a file nor a link to a file of the program: copy or remove it", USAGE
+                f"{path} is neither a regular file nor a link to a file inside "
+                "the program's directory: copy or remove it",
+                USAGE,
             )
 
 

@@ -1,7 +1,7 @@
 """`shoal ca rename`: give a copied SD card its own node name and key.
 
-The data is moved aside, because a cluster can lose events if two nodes start from copies of the same Raft state. Other
-files, such as access tokens, stay.
+The card's journal and databases are moved to another directory. Otherwise two nodes would start from the same Raft
+state, and the cluster could lose events. Other files, such as access tokens, stay in place.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ def rename_card(authorities: Authorities, node_id: str, tls_dir: Path, data_dir:
     """
     certificate = tls_dir / identity.CERTIFICATE_FILE
     if certificate.exists() and subject_of(certificate.read_bytes()).node_id == node_id:
-        raise ConfigError("NODE_ID", f"{tls_dir} already belongs to {node_id}: give the copy another name")
+        raise ConfigError(
+            "NODE_ID", f"{tls_dir} already belongs to {node_id}: give the copied card another name"
+        )
     if not data_dir.is_dir():
         raise ConfigError("--data-dir", f"{data_dir} is not a directory: specify the card's data directory")
     with closing(Lock(data_dir)):
@@ -63,7 +65,8 @@ def _put_data_aside(data_dir: Path) -> Path | None:
 def _has_entries(journal_dir: Path) -> bool:
     """Return whether the journal has entries, which means that the node has joined or bootstrapped a cluster."""
     if not journal_dir.exists():
-        return (journal_dir.parent / "db").exists()  # an earlier, interrupted run already moved the journal
+        # An interrupted run of this command has already moved the journal away.
+        return (journal_dir.parent / "db").exists()
     nobody = Identity("", "", b"")
     journal = open_journal(
         RealFiles(), journal_dir, lambda: nobody, segment_bytes=0, floor_bytes=0, may_create=False

@@ -67,7 +67,7 @@ class DeviceClient:
         state = await self.get(path, Upload)
         while not state.complete:
             progress(state.received_bytes, total)
-            # Always send at least one byte, so that a board that restarted after the last chunk still verifies the
+            # Always send at least one byte. If the board restarted just after the last chunk, this makes it verify the
             # file.
             start = min(state.received_bytes, total - 1)
             try:

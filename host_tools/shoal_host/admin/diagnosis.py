@@ -76,7 +76,7 @@ def _clusters(found: Sequence[View]) -> Iterator[Finding]:
         yield Finding(
             "error",
             f"the queried nodes belong to {len(ids)} clusters: {', '.join(ids)}",
-            "specify nodes of one cluster only",
+            "specify only nodes that belong to the same cluster",
         )
 
 

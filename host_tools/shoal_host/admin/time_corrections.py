@@ -78,8 +78,9 @@ async def of_time(store: Store, since_us: int, until_us: int) -> EventRange:
     for other in (*before, *after):
         if other.position < last:
             raise InvalidRequest(
-                f"events in this time range are at positions {first} to {last}, but the one at {other.position} has "
-                "another time: correct the events before and after it with --from-position and --to-position",
+                f"events in this time range are at positions {first} to {last}, "
+                f"but the event at {other.position} has another time, outside the range: "
+                "correct the events before and after it with --from-position and --to-position",
                 pointer="--events-of",
             )
     return EventRange(begin[0], end[0])

@@ -22,8 +22,8 @@ def shares_tokens(
 ) -> bool:
     """Return whether the node belongs to a cluster that replicates its access tokens. Raises ConfigError.
 
-    The answer is read from a file that the node writes. If the node has only just joined, wait a few seconds for that
-    file.
+    The answer comes from a file that the node writes. A node that has just joined may not have written the file yet, so
+    this function waits a few seconds for it.
     """
     until_s = now_s() + _STARTUP_S
     while (record := load_record(data_dir)) is None:
@@ -67,7 +67,8 @@ def wait_for_all_nodes(
         )
         if _on_jetstream(data_dir):
             note(
-                "the change is lost if this cache is deleted first: run the command on a node that is running"
+                "the change is lost if the data directory is deleted before this node starts: "
+                "run the command on a node that is running"
             )
         return False
     until_s, reported = now_s() + patience_s, ""
@@ -81,7 +82,8 @@ def wait_for_all_nodes(
     if not _on_jetstream(data_dir):
         note(f"every node of the cluster {what}")
         return True
-    # JetStream clusters have no member list, so a disconnected node cannot be told from a retired one.
+    # Make no claim about disconnected nodes. A JetStream cluster has no member list that says which nodes still belong
+    # to it.
     note(f"every node that is connected to NATS {what}")
     if not made:
         note("a node that is cut off from NATS accepts it for local reads for up to five minutes")

@@ -73,7 +73,10 @@ class Age(NamedTuple):
 
 
 class WarnOfMinutes(click.ParamType[Age]):
-    """A Click type for options that remove events. It wraps `inner`, and warns that `6m` is minutes, not months."""
+    """Wraps the Click type `inner`, and warns that an age such as `6m` means minutes, not months.
+
+    It is meant for options that remove events, where this mistake would lose data.
+    """
 
     def __init__(self, inner: click.ParamType[int]) -> None:
         self.name = inner.name

@@ -195,7 +195,7 @@ ca_dir_option: Final = click.option(
     type=click.Path(file_okay=False, path_type=Path),
     default="./shoal-ca",
     show_default=True,
-    help="The authority's directory, or a node's --tls-dir with ca-key.pem.",
+    help="The certificate authority's directory, or a node's --tls-dir that contains ca-key.pem.",
 )
 
 

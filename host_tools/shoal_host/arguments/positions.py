@@ -39,7 +39,7 @@ from_option = click.option(
     "start_from",
     type=parse_start,
     metavar="[beginning|end]",
-    help="Begin with the first event, or with the next new one.",
+    help="Begin with the first stored event, or with the next event that is appended.",
 )
 after_option = click.option(
     "--after", type=click.IntRange(0, MAX_VERSION), metavar="POSITION", help="Begin after this position."

@@ -63,7 +63,8 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
 def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone: tzinfo | None) -> int:
     """Convert a local date or time to microseconds since 1970.
 
-    If the input is ambiguous, `since` takes its earliest meaning and `until` its latest, which gives the widest range.
+    A date without a time is ambiguous, and so is a time during a daylight saving change. If `edge` is "until", the
+    latest meaning is used. If it is "since", the earliest is used.
     """
     if day == "yesterday":
         on = today - timedelta(days=1)
@@ -82,7 +83,7 @@ def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone:
 def _to_utc(local: datetime, zone: tzinfo | None) -> datetime:
     """Convert a local time to UTC.
 
-    A local time that occurs twice gives two different UTC times, depending on `fold`.
+    If daylight saving makes the local time occur twice, `local.fold` selects which occurrence is meant.
     """
     return (local if zone is None else local.replace(tzinfo=zone)).astimezone(UTC)
 
@@ -99,7 +100,7 @@ class When(click.ParamType[int]):
         if isinstance(value, int):
             return value
         if self._edge != "at" and _NUMBER.fullmatch(value):
-            # Do not validate the number here. The node checks whether it is too small to be in microseconds.
+            # Treat the number as microseconds. If it is implausibly small for that unit, the node will notice.
             return int(value)
         try:
             return read_time(value, self._edge, datetime.now(UTC))

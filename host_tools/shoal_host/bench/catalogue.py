@@ -45,7 +45,9 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("append-long-stream", "append to a long stream and to a new stream", reads.long_stream),
         Scenario("subscription-latency", "time from an append to its delivery", subscriptions.latency),
         Scenario(
-            "subscription-catch-up", "1 and 50 consumers catch up with a full store", subscriptions.catch_up
+            "subscription-catch-up",
+            "1 and 50 consumers work through a store's backlog",
+            subscriptions.catch_up,
         ),
         Scenario("subscription-live-sse", "events pushed over HTTP as they are appended", push.live),
         Scenario("subscription-idle", "1,000 idle subscriptions and 64 writers", idle.idle),
@@ -87,7 +89,11 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario(
             "output-postgresql", "an output to PostgreSQL, compared with COPY", connectors.to_postgresql
         ),
-        Scenario("output-shoal", "an output to another node, compared with appending", connectors.to_shoal),
+        Scenario(
+            "output-shoal",
+            "an output connector to another node, compared with direct appends",
+            connectors.to_shoal,
+        ),
         Scenario("output-memory", "RSS with a large and a small backlog", connectors.backlog_memory),
         Scenario("peers", "the same appends in shoal, eventsourcing and umadb", other_stores.others),
         Scenario("release", "appends and reads, compared with the version in --release", release.rows),
@@ -96,4 +102,4 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
 CLUSTER: Final = tuple(name for name in SCENARIOS if name.partition("-")[0] == "cluster")
 """The scenarios that use three nodes."""
 HEADLINE: Final = ("http", "subscription-catch-up", "cluster-http", "peers", "release")
-"""The scenarios that compare speed with other products and with an earlier release."""
+"""The scenarios that compare shoal's speed with that of other products, or of an earlier shoal release."""

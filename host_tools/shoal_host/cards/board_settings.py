@@ -91,7 +91,10 @@ def given_store_settings(file: SettingsFile, board: BoardTable) -> dict[str, Any
             else {name: value}
         )
     if reserved := _RESERVED.intersection(flat):
-        raise ConfigError(f"shoald.{min(reserved)}", "remove it, because provisioning sets it")
+        raise ConfigError(
+            f"shoald.{min(reserved)}",
+            "remove it from the file, because provisioning sets this value automatically",
+        )
     return flat
 
 
@@ -111,7 +114,8 @@ def given_files(board: BoardTable, cluster_id: str, base: Path) -> dict[KeyFile,
         if (identity.cluster_id, identity.node_id) != (cluster_id, board.node_id):
             raise ConfigError(
                 "tls_dir",
-                f'these keys need cluster = "{identity.cluster_id}" and node_id = "{identity.node_id}"',
+                "these keys are for another cluster or node; to use them, set "
+                f'cluster = "{identity.cluster_id}" and node_id = "{identity.node_id}"',
             )
         files |= {name: read_small_file(directory / name) for name in _IDENTITY_FILES}
     if board.https_dir is not None:

@@ -21,7 +21,10 @@ from shoal_host.cards.sudo import give_to_caller
 
 
 class InventoryEntry(msgspec.Struct, frozen=True):
-    """How a card was provisioned. The inventory keeps these facts because they cannot be read from a booted card."""
+    """The settings with which one SD card was provisioned.
+
+    They are recorded on the developer's computer, because they cannot be read from the card once it has booted.
+    """
 
     https: bool
     join_token_sha256: str
@@ -49,7 +52,8 @@ class ClusterKeys:
         if found and cluster_id and found != cluster_id:
             raise ConfigError(
                 "cluster",
-                f"{directory} has the keys of {found!r}: write that cluster id, or pass another --ca-dir",
+                f"{directory} has the keys of cluster {found!r}: write that cluster id, "
+                "or pass another --ca-dir",
             )
         self.cluster_id = found or cluster_id or "shoal"
 
@@ -67,9 +71,10 @@ class ClusterKeys:
             return msgspec.json.decode(file.read_bytes(), type=Inventory) if file.exists() else Inventory()
 
     def update_inventory(self, change: Inventory, *, forget_others: bool) -> None:
-        """Merge the cards of `change` into the inventory, and replace the list of boards that bootstrap the cluster.
+        """Update the saved inventory of provisioned SD cards from `change`.
 
-        With `forget_others`, drop the cards that are not in `change`.
+        The cards in `change` are added or replaced. With `forget_others`, all other cards are dropped. The list of
+        boards that bootstrap the cluster is always replaced.
         """
         with locked(self.directory):
             cards = ({} if forget_others else self.inventory().cards) | change.cards

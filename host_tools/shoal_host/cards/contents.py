@@ -19,12 +19,15 @@ _FIRST_SECTORS: Final = struct.Struct("<446x" + "8xI4x" * 4 + "2x")
 
 
 def image_pieces(layout: Layout, image: Path) -> Sectors:
-    """Return the sectors that turn any card, new or used, into a copy of `image`. Raises Failure, OSError."""
+    """Return the sectors to write so that a card, new or used, becomes a copy of `image`.
+
+    Raises Failure, OSError.
+    """
     manifest, card = read_manifest(layout, image), CardFile(image)
     if has_booted(layout, card):
         raise Failure(
-            f"{image} is a card that has been booted, and its data would not be copied. Write an image from "
-            "`shoal image build`, and move events with `shoal backup`",
+            f"{image} is an image of a card that has been booted, and its data would not be "
+            "copied. Write an image from `shoal image build`, and move events with `shoal backup`",
             USAGE,
         )
     # Zero the start of each partition. Otherwise a used card would keep its old file systems in the data partition and

@@ -36,13 +36,16 @@ def warn_of_ignored_settings(release: Release, boards: Sequence[BoardRecords]) -
 
 
 def print_next_steps(keys: ClusterKeys, boards: Sequence[BoardRecords]) -> None:
-    """Print advice on stderr, and an `export` line for the shell on stdout."""
+    """Print what to do next with the boards on stderr, and a shell `export` line for reaching them on stdout."""
     for board in boards:
         name, expected = board.provisioning.node_id, board.provisioning.shoald["bootstrap_expect"]
         if board.credentials.files.keys().isdisjoint({"key.pem", "join-token"}):
             note(f"{name} keeps its events, its identity and its tokens.")
         elif expected == 0:
-            note(f"{name} waits to be added. With the URL of a member, run: shoal cluster add {name}")
+            note(
+                f"{name} must be added to the cluster. With the URL of a member, run: "
+                f"shoal cluster add {name}"
+            )
         else:
             note(
                 f"{name} starts the new cluster {keys.cluster_id} "

@@ -45,7 +45,10 @@ class BoardRecords(NamedTuple):
 
 
 class Provisioner:
-    """Builds the records for all cards that one command writes. Methods may raise ConfigError and OSError."""
+    """Builds the settings and credentials for each SD card that one command writes.
+
+    Methods may raise ConfigError and OSError.
+    """
 
     def __init__(self, file: SettingsFile, base: Path, keys_dir: Path) -> None:
         self.keys = ClusterKeys(keys_dir, file.cluster)
@@ -99,19 +102,21 @@ class Provisioner:
     def same_card(
         self, board: BoardTable, previous: Provisioning | None, pending: Credentials
     ) -> BoardRecords:
-        """Return new records for an already provisioned card, which keeps its identity.
+        """Return new settings and credentials for an already provisioned SD card, keeping the board's identity.
 
-        `pending` contains the credentials on the card that the board has not imported yet.
+        `pending` contains the credentials that are on the card, but that the board has not imported yet.
         """
         made, before = self._made.get(board.node_id), previous.shoald if previous else {}
         if made is None or before.get("cluster_id", self.keys.cluster_id) != self.keys.cluster_id:
             raise ConfigError(
                 "--ca-dir",
-                f"{board.node_id} was not made with {self.keys.directory}: pass the directory that has its keys",
+                f"{board.node_id} was not made with {self.keys.directory}: "
+                "pass the directory of keys that this board was provisioned with",
             )
         if made.https and not self._file.https and "key.pem" not in pending.files:
             raise ConfigError(
-                "https", "the board has stored its certificate, and will keep using it: remove this line"
+                "https",
+                "the board has stored its certificate, and will keep using it: remove the https setting",
             )
         records = self._checked(board, before.get("bootstrap_expect", 0))
         given = records.credentials.files
@@ -166,7 +171,7 @@ class Provisioner:
         # which the certificate does not cover.
         if self._file.https:
             shoald.setdefault("advertise", address)
-        with as_config_error(board.node_id):  # validate the record by decoding it as the board will
+        with as_config_error(board.node_id):  # decode the record as the board will, to validate it
             record = msgspec.json.decode(
                 msgspec.json.encode(replace(system, shoald=shoald)), type=Provisioning
             )
@@ -181,8 +186,8 @@ class Provisioner:
     def _has_secret(self, board: BoardTable) -> bool:
         """Return whether the board's card should contain the secret that signs discovery announcements.
 
-        A board that joins a cluster set up elsewhere gets no newly generated secret, because that cluster already has a
-        different one.
+        If the board joins a cluster that was set up elsewhere, no secret is generated for it. That cluster already has
+        its own secret.
         """
         return self.keys.secret_file.exists() or not (
             board.join_token_file or (board.tls_dir and self._file.seeds)

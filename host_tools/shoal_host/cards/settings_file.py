@@ -18,7 +18,7 @@ _FILE_BYTES_MAX: Final = 64 * 1024
 
 
 class WifiTable(msgspec.Struct, frozen=True):
-    """The `[wifi]` table. `password` is required, so that an omission is noticed. For an open network it is ""."""
+    """The `[wifi]` table. `password` is always required. For an open network, set it to an empty string."""
 
     ssid: str
     password: str
@@ -86,7 +86,9 @@ def read_settings(file: Path) -> SettingsFile:
         ("address", [board.address.partition("/")[0] for board in settings.board if board.address]),
     ):
         if len(set(values)) < len(values):
-            raise ConfigError(key, "two boards have the same value: give each its own")
+            raise ConfigError(
+                key, "two boards have the same value for this setting: make it unique for each board"
+            )
     return settings
 
 

@@ -112,7 +112,7 @@ def _open(path: Path, flags: int) -> int:
 
 
 def _lock(path: Path, descriptor: int) -> None:
-    """Lock an image file. QEMU holds the same kind of lock on the cards of running boards."""
+    """Lock an image file. Fails if QEMU is running a board from that file, because QEMU takes the same lock."""
     if not HAS_FCNTL:
         return
     import fcntl

@@ -17,7 +17,7 @@ class Target(Protocol):
     """A device or file that is read and written in whole sectors. Calls block, and raise OSError."""
 
     def size(self) -> int:
-        """Return the size in bytes that the device reports. A counterfeit card stores less."""
+        """Return the size in bytes that the device reports. A counterfeit card can hold less than it reports."""
 
     def read(self, offset: int, size: int) -> bytes:
         """Read `size` bytes at `offset`. The result is shorter if the device ends first."""

@@ -25,13 +25,13 @@ _WITH_COMMA: Final = re.compile(r"-?[0-9]+,([0-9]{1,2}|[0-9]{4,})")
 
 
 def number_reader(decimal: str | None, *, with_commas_between: bool) -> Callable[[str], str | None]:
-    """Return a function that converts a cell to the text of a JSON number, or raises ValueError.
+    """Return a function that converts a table cell to the text of a JSON number, or raises ValueError.
 
     The function returns None for an empty cell and for a placeholder such as "n/a".
 
-    `decimal` is "point", "comma" or None. With None, a point is assumed, but 1.500 is refused, because some locales
-    write 1500 that way. Those locales do not separate cells with commas, so 1.500 is accepted if `with_commas_between`
-    is true.
+    `decimal` is the decimal sign: "point", "comma", or None to assume a point. With None, a cell like 1.500 is refused
+    as ambiguous, because some locales write 1500 that way. It is accepted in a comma-separated file
+    (`with_commas_between`), since those locales use another separator.
     """
     sign = _SIGNS[decimal or "point"]
     number = re.compile(rf"-?(0|[1-9][0-9]*)({re.escape(sign)}[0-9]+)?([eE][+-]?[0-9]+)?")

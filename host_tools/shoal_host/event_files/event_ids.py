@@ -48,9 +48,10 @@ def with_chained_ids(records: Iterable[Record], stream_id: str) -> Iterator[Reco
 class RowIds:
     """Generates event ids for the rows of a table with a time column.
 
-    An id is a hash of the stream, the row's time and content, and the number of identical rows before it. Older
-    releases of shoal used `with_chained_ids` instead. A row that such a release imported is looked up in the stream and
-    keeps its id.
+    An id is a hash of the stream id, the row's time and content, and the number of identical rows before it.
+
+    Older releases of shoal generated different ids, with `with_chained_ids`. If a row is already in the stream under
+    such an id, that id is reused, so the row is not stored twice.
     """
 
     def __init__(self, stream_id: str) -> None:

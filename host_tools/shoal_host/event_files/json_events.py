@@ -62,7 +62,7 @@ class _Positioned(msgspec.Struct):
 
 
 def whole_event(raw: bytes, place: str) -> NewEvent:
-    """Parse an event from a JSON object, in the append format or the output format. Raises InvalidRequest."""
+    """Parse a JSON object as a complete event, as sent in an append or as printed by a read. Raises InvalidRequest."""
     if raw.startswith(b'{"shoal":'):
         raise InvalidRequest(
             f"{place} is not an event, but part of an export: store the file with `shoal import`"
@@ -86,8 +86,8 @@ def whole_event(raw: bytes, place: str) -> NewEvent:
 
 
 def read_whole_events(lines: Lines, *, of_file: bool) -> Iterator[Record]:
-    """Read complete events as `read_json_events` does, but also accept the output of `shoal read --json`."""
-    if _next_object(lines).strip() == b"{":  # a document that a tool such as jq has indented
+    """Read events with all their fields from JSON input, which may also be the output of `shoal read --json`."""
+    if _next_object(lines).strip() == b"{":  # a lone "{" starts an indented document, such as jq's output
         number, document = lines.number + 1, bytearray()
         for piece in lines.pieces():
             document += piece
@@ -103,7 +103,10 @@ def read_whole_events(lines: Lines, *, of_file: bool) -> Iterator[Record]:
 
 
 def _next_object(lines: Lines) -> bytes:
-    """Peek at the next line if it starts a JSON object, or else return b"". An array might not fit in memory."""
+    """Peek at the next line, and return it if it starts a JSON object. Otherwise return b"".
+
+    Other lines are not read, because a line with a JSON array might not fit in memory.
+    """
     return lines.beginning() if lines.beginning(0).lstrip().startswith(b"{") else b""
 
 
@@ -173,7 +176,8 @@ def _line_events(lines: Lines, make: MakeEvent, *, of_file: bool) -> Iterator[Re
                 error.add_note("a table needs --format csv")
             raise
         if (lines.follows_zeros or not lines.has_end) and line.strip()[-1:].isdigit():
-            lines.warn_of_missing_part()  # The line ends in a digit, so it may be a truncated number.
+            # Part of this line may be missing. A truncated number would still parse, so warn.
+            lines.warn_of_missing_part()
         began = True
         yield Record(lines.number, event)
 
@@ -208,13 +212,13 @@ def _elements(pieces: Iterable[bytes], line: int) -> Iterator[tuple[int, bytes]]
 
 
 class _Array:
-    """Splits a JSON array that arrives in pieces into its elements, buffering at most one element and one piece."""
+    """Parses a streamed JSON array into its elements. It buffers at most one element and one input chunk."""
 
     def __init__(self, line: int) -> None:
         self.closed = False
         self._line = line
         self._held = bytearray()
-        self._start = 0  # the current element's offset in `_held`; `_line` is its line number
+        self._start = 0  # where the current JSON element starts in `_held`
         self._at = 0  # how far `_held` has been scanned
         self._depth = 0
         self._in_text = False

@@ -116,7 +116,8 @@ def cleaned(row: list[str]) -> list[str]:
 def fitted(cells: list[str], names: list[str]) -> list[str]:
     """Pad or trim the row `cells` to the length of the header `names`.
 
-    If any surplus cell or surplus column name is not empty, the row is returned unchanged.
+    Only empty cells are trimmed, and only unnamed columns are padded. If that is not enough, the row is returned
+    unchanged.
     """
     if len(cells) == len(names) or any(cells[len(names) :]) or any(names[len(cells) :]):
         return cells
@@ -181,15 +182,15 @@ def _without_header(sample: list[str], form: TableOptions) -> Layout:
 def _best(sample: list[str], form: TableOptions) -> _Header | None:
     """Return the most likely header row in `sample`, or None if there is no candidate.
 
-    Prefer the first candidate that is not a title and whose columns fit all rows below it. Otherwise choose the
-    candidate whose columns fit the most rows.
+    Prefer the first row that matches the columns of all rows below it, unless it looks like a title line. Otherwise
+    choose the row that matches the most rows below it.
     """
     best = None
     for header in _headers(sample, form):
         if best is not None and header.names == best.names:
-            break  # the same column names appear again, so `best` is a header row, not a title
+            break  # a later row repeats the column names of `best`, so `best` is the header
         if best is not None and best.fits_all and best.fitting and header.separator != best.separator:
-            continue  # the separator of `best` already splits all rows evenly, so ignore other separators
+            continue  # the separator of `best` gives a consistent column count, so try no other
         if header.fits_all and (header.fitting or best is None or form.literal_names):
             best = header
             if not _may_be_title(header):
@@ -200,7 +201,7 @@ def _best(sample: list[str], form: TableOptions) -> _Header | None:
 
 
 def _may_be_title(header: _Header) -> bool:
-    """Return whether `header` could be a title line, even though its columns fit the rows below it."""
+    """Return whether the line chosen as the header might be a title instead of the column names."""
     has_words_below = any(not any(map(_VALUE.match, row)) for row in header.below[:UNIT_ROWS])
     return _could_be_data(header.names) and (header.has_values or has_words_below)
 
@@ -249,9 +250,9 @@ def _has_columns(names: list[str], form: TableOptions) -> bool:
 
 
 def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool) -> bool:
-    """Return whether the rows `above` the candidate `header` are clearly title lines.
+    """Return whether the rows in `above`, which precede the possible header row `header`, are clearly titles.
 
-    The test is strict, because mistaking a data row for the header would drop all data above that row.
+    The check is strict, because mistaking a data row for the header would drop all data above that row.
     """
     names, values = header.names, header.first_values
     if header.has_values or any(map(NO_READING.fullmatch, names)):
@@ -292,8 +293,8 @@ def _unit_rows(header: _Header, form: TableOptions) -> int:
     count = sum(1 for _ in takewhile(lambda row: _has_units(row, header, form), rows[:UNIT_ROWS]))
     if form.time_columns or form.number_columns:
         return count
-    # No column was declared as a number or a time, so a word such as "m" may be data. Treat the rows as units only if
-    # the next row contains a number, a date or a time.
+    # Without a declared number or time column, a word such as "m" could be data instead of a unit. So count these rows
+    # as units only if the row after them contains a number, a date or a time.
     return count if any(_VALUE.match(cell) for row in rows[count : count + 1] for cell in row) else 0
 
 
@@ -308,7 +309,7 @@ def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
         return _has_units_beside_time(row, " ".join(row[at] for at in times), numbers, header.first_values)
     words = [row[at] for at in numbers or range(len(row)) if row[at]]
     others = [cell for at, cell in enumerate(row) if at not in numbers]
-    if all(map(NO_READING.fullmatch, words)):  # "-" is ambiguous: no unit, or no reading
+    if all(map(NO_READING.fullmatch, words)):  # "-" can mean "no unit" or "no reading"
         return bool(others) and not any(others) and set(words) == {"-"}
     return (any if numbers else all)(_UNIT.fullmatch(word) for word in words if word != "-")
 

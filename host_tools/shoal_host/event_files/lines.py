@@ -23,15 +23,17 @@ class Lines:
 
     `number` is the current line number. Raises InvalidRequest for binary input or a line longer than `LINE_BYTES`.
 
-    A power cut can leave zero bytes in a file. A line is skipped up to its last zero byte, with a call to `warn`. If
-    `growing` is true, the file is still being written, so an unterminated last line is not returned.
+    A power cut can leave NUL bytes in a file. If a line contains any, only the text after the last one is kept, and
+    `warn` is called.
+
+    Set `growing` if the file is still being written. The last line is then not returned unless it has a line end.
     """
 
     def __init__(self, source: BinaryIO, warn: Callable[[str], None], *, growing: bool = False) -> None:
         self.number = 0
         self.warn = warn
         self.growing = growing
-        self.has_end = True  # whether the last line returned had a line end
+        self.has_end = True  # whether the last line returned ended with a line break
         # True if NUL bytes came directly before the last line returned. The start of that line may be missing.
         self.follows_zeros = False
         self._last_has_end = True
@@ -70,8 +72,8 @@ class Lines:
     def ahead(self, count: int) -> Iterator[list[bytes]]:
         """Peek at the next `count` lines, without consuming them.
 
-        Yield a list of the lines that are already buffered. Then read more input and yield the list again, until it is
-        complete or the input ends.
+        First yield a list of the lines that are already buffered. After each further read, yield the list so far. Stop
+        once the list has `count` lines or the input ends.
         """
         while True:
             yield [line.rpartition(b"\0")[2] for line in islice(self._ready, count)]
@@ -94,7 +96,7 @@ class Lines:
     def has_more(self) -> bool:
         """Return whether a non-blank line is buffered.
 
-        After `pieces()` has been called, the input is no longer split into lines, and the result is always True.
+        Always returns True once `pieces()` has been called, because that method stops the splitting into lines.
         """
         return self._in_pieces or any(line.strip() for line in self._ready)
 
@@ -138,7 +140,7 @@ class Lines:
                 self._last_has_end = False
             return False
         if b"\0" in chunk:
-            chunk = _ZEROS.sub(b"\0", chunk)  # a preallocated file may end in a long run of zero bytes
+            chunk = _ZEROS.sub(b"\0", chunk)  # collapse runs of zero bytes, which pad preallocated files
         chunk = self._with_one_line_end(chunk)
         first, *others = chunk.split(b"\n")
         self._rest += first
@@ -154,7 +156,7 @@ class Lines:
             chunk += more  # a byte-order mark may be split across reads
         self._began = True
         if chunk.startswith(b"\0" * 4):
-            return chunk  # no text encoding starts with four zero bytes, so skip the encoding check
+            return chunk  # this is not text in any encoding, so do not try to detect one
         try:
             return beginning_of_text(chunk)
         except ValueError as error:

@@ -32,7 +32,7 @@ def write_parquet(table: EventTable, file: BinaryIO, advance: Callable[[int], ob
 
 
 def _kind(value: object) -> str:
-    if type(value) is int and abs(value) > MAX_VERSION:  # a double would round it
+    if type(value) is int and abs(value) > MAX_VERSION:  # a 64-bit float cannot hold this integer exactly
         return "long" if -(2**63) <= value < 2**63 else "str"
     return type(value).__name__
 

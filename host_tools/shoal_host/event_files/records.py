@@ -1,4 +1,4 @@
-"""The results of an import: a record for each event, and a report of warnings and missing values."""
+"""The results of parsing an import file: a record for each event, and a report of warnings and missing values."""
 
 from __future__ import annotations
 

@@ -23,16 +23,20 @@ class TimedRow(NamedTuple):
     line: int
     event: NewEvent
     when: datetime
-    misread: datetime | None = None  # the wrong time that older shoal releases may have stored
+    misread: datetime | None = None  # the wrong time that an import by an older shoal release may have stored
 
     @property
     def since_epoch(self) -> timedelta:
-        """The time since 1970. Compare rows by this value: Python ignores DST when comparing times in one zone."""
+        """The time since 1970, for comparing rows.
+
+        Comparing the datetimes would be wrong, because Python ignores daylight saving time if both are in the same
+        zone.
+        """
         return self.when - EPOCH
 
     @property
     def shift(self) -> timedelta:
-        """If this local time occurs twice because daylight saving ends, the interval between the two. Else zero."""
+        """If this local time occurs twice as daylight saving ends, the gap between the occurrences, else zero."""
         return self.when.replace(fold=1) - EPOCH - self.since_epoch
 
 
@@ -117,11 +121,10 @@ def _disambiguated(
 def _is_clock_change(
     rows: list[TimedRow], turn: int, shift: timedelta, before: _Before | None, after: timedelta | None
 ) -> bool:
-    """Return whether the backward jump in local time at index `turn` is the end of daylight saving time.
+    """Return whether local time jumps backward at row `turn` because daylight saving time ended.
 
-    The jump could also be two rows in the wrong order. For example, if 02:30 is followed by 02:29, a clock change would
-    imply a gap of 59 minutes. An implied gap of over half an hour is believed only if the other rows are about that far
-    apart.
+    The alternative is that two rows are out of order. For example, 02:30 followed by 02:29 would mean a 59-minute gap
+    if the clocks changed. A gap of over half an hour is accepted only if the other rows are about that far apart.
     """
     pause = abs(rows[turn].since_epoch - rows[turn - 1].since_epoch)
     times = [row.since_epoch for row in rows]

@@ -31,7 +31,7 @@ from shoal_host.event_files.times import EPOCH, checked_format, misread_time, ti
 CELL_CHARS: Final = 16 * 1024 * 1024
 """The maximum length of a cell. A longer cell has probably lost its closing quote."""
 OCCURRED_AT: Final = "occurred_at"
-"""The metadata key for a copy of the row's time. The same time is also set as the event's `occurred_at`."""
+"""The metadata key under which a row's timestamp is stored, in addition to the event's own `occurred_at` field."""
 
 _CLOCK: Final = re.compile(r"\d\d?:\d\d[^/]*")
 _DATE: Final = re.compile(r"\d{1,4}[-./ ]\w{1,3}[-./ ]\d{1,4}")
@@ -145,8 +145,8 @@ def _decoded(lines: Lines, undecodable: list[str]) -> Iterator[str]:
 def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[list[str]]) -> Iterator[_Row]:
     """Yield the data rows, skipping repeated headings and truncated rows.
 
-    A row with too few cells counts as truncated if it is the last row or is next to NUL bytes, which a power cut can
-    leave in a file.
+    A row counts as truncated if it has too few cells, and is either the last row or next to NUL bytes. A power cut can
+    leave NUL bytes in a file.
     """
     short = None
     for row in rows:
@@ -216,7 +216,8 @@ class _Table:
             at for pattern in form.number_columns for at in self._find_columns(pattern, wildcards=True)
         }
         self._data = [at for at in range(len(self.names)) if at != self._type and at not in self.times]
-        # Name each field as the caller spelled its column, so that the letter case of the header does not matter.
+        # If the caller named a column, use the caller's spelling as the field name. The field name then does not depend
+        # on the letter case in the header.
         spelled = {self._find_columns(name)[0]: name for name in form.literal_names}
         self._fields = [spelled.get(at, name) for at, name in enumerate(self.names)]
         self._keys = [_encode(name) + b":" for name in self._fields]
@@ -303,7 +304,10 @@ class _Table:
             ) from error
 
     def _find_time_columns(self, time_format: str | None, first_row: list[str]) -> list[int]:
-        """Return the indexes of the time columns, adding a date or time-of-day column that the caller omitted."""
+        """Return the indexes of the time columns.
+
+        If the date and the time of day are in two columns, both are returned, even if the caller named only one.
+        """
         named = list(dict.fromkeys(self._find_columns(name)[0] for name in self._form.time_columns))
         cells = dict(enumerate(first_row[: len(self.names)]))
         clocks = [at for at, cell in cells.items() if _CLOCK.fullmatch(cell) and not _DATE.search(cell)]
@@ -356,11 +360,13 @@ class _Table:
         if not found:
             there = ", ".join(map(shown, self.names))
             raise InvalidRequest(
-                f"line {self._line} has no column {shown(pattern)}, but {there:.500}: pass one of these columns"
+                f"line {self._line} has no column {shown(pattern)}. Its columns are {there:.500}: "
+                "pass one of these columns"
             )
         if not wildcards and len({self.names[at] for at in found}) > 1:
             raise InvalidRequest(
-                f"line {self._line} has the columns {self.named(found)}: write {shown(pattern)} exactly as one of them"
+                f"line {self._line} has the columns {self.named(found)}, which all match {shown(pattern)}: "
+                "write one of these names exactly"
             )
         return found
 
@@ -373,6 +379,6 @@ def _members(metadata: Mapping[str, Any] | msgspec.Raw | None) -> Mapping[str, A
 
 
 def _with_time(metadata: Mapping[str, Any] | msgspec.Raw | None, time: str) -> msgspec.Raw:
-    """Return `metadata` (raw JSON or None) with an `occurred_at` key added, without re-encoding the rest."""
+    """Add an `occurred_at` key to `metadata` (raw JSON or None), without re-encoding the existing keys."""
     others = bytes(metadata).strip()[1:-1].strip() if isinstance(metadata, msgspec.Raw) else b""
     return msgspec.Raw(b"{" + others + b"," * bool(others) + _encode({OCCURRED_AT: time})[1:])

@@ -91,10 +91,10 @@ _ZONE_IN_FORMAT: Final = re.compile(
 
 @cache
 def checked_format(form: str) -> str:
-    """Validate the time format `form`, and return it normalized for `time_reader`.
+    """Validate the time format `form`, and return it normalised for `time_reader`.
 
-    Any time zone in the format is replaced by a trailing `%z`. Raises ValueError if parsing with the format would lose
-    a part of the time.
+    Any time zone in the format is replaced by a trailing `%z`. Raises ValueError if the format is incomplete, for
+    example if it has no year.
     """
     if form in {"%s", "%s.%f"}:
         return "seconds"
@@ -113,8 +113,9 @@ def checked_format(form: str) -> str:
     if read.date() != evening.date():
         lost = "the year" if (read.month, read.day) == (evening.month, evening.day) else "the date"
         raise ValueError(
-            f"leaves out {lost}: it needs year, month and day (%Y, %m, %d). If the date has a column of its own, "
-            "name both, as in --time-column Date --time-column Time, and give the format of both"
+            f"leaves out {lost}: it needs year, month and day (%Y, %m, %d). "
+            "If the date has a column of its own, pass both columns, as in --time-column Date "
+            "--time-column Time, and give one format that covers both"
         )
     if read.hour == evening.hour - 12 or ("%I" not in form and re.search(r"%p|(?<!%)[AaPp][Mm]\b", form)):
         raise ValueError("loses PM: write %I with %p for a 12-hour clock, or %H alone for a 24-hour clock")
@@ -156,7 +157,8 @@ def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime
         first, second = _offsets(when, local)
         if first < second:
             raise ValueError(
-                f"never came in {local}, where clocks skipped that hour: if the logger's clock is never changed, "
+                f"never came in {local}, where clocks skipped that hour: if the logger's clock "
+                "ignores daylight saving time, "
                 f"pass its offset, as in --time-zone={when.replace(tzinfo=local):%z}"
             )
         return when.replace(tzinfo=local)
@@ -303,7 +305,9 @@ def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> 
     if not name or name in _UNIVERSAL:
         return timezone(_offset(named))
     if name in {"AM", "PM"}:
-        raise ValueError(f"has {name}, which the format lacks: use %I and %p, as in '%m/%d/%Y %I:%M:%S %p'")
+        raise ValueError(
+            f"has {name}, which is not in the time format: use %I and %p, as in '%m/%d/%Y %I:%M:%S %p'"
+        )
     if zone is not None:
         folds = (when.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
         if offsets := {local.utcoffset() or timedelta() for local in folds if local.tzname() == name}:
@@ -325,7 +329,8 @@ def _choose_offset(name: str, meanings: list[timedelta], when: datetime, zone: t
             )
     if len(meanings) != 1:
         raise ValueError(
-            f"is in {name}, which is ambiguous or unknown: name a zone that uses it, as in --time-zone America/Chicago"
+            f"is in time zone {name}, which is ambiguous or unknown: "
+            "give the full zone name, as in --time-zone America/Chicago"
         )
     return timezone(meanings[0])
 
@@ -336,5 +341,8 @@ def _offset(named: re.Match[str]) -> timedelta:
 
 
 def _offsets(when: datetime, zone: tzinfo) -> tuple[timedelta, timedelta]:
-    """Return the zone's earlier and later UTC offset at `when`. They differ only in a repeated or skipped hour."""
+    """Return the two possible UTC offsets of the local time `when` in `zone`.
+
+    They are equal, except in an hour that a clock change repeats or skips.
+    """
     return zone.utcoffset(when) or timedelta(), zone.utcoffset(when.replace(fold=1)) or timedelta()

@@ -86,8 +86,8 @@ def _bootloader(board: BoardModel, tree: Path, directory: Path) -> list[Path]:
 def unattended_u_boot(u_boot: bytes) -> bytes:
     """Patch U-Boot to run only the card's boot script, without console input or USB. Raises Failure.
 
-    The patch replaces the built-in environment, because U-Boot silently falls back to it whenever `uboot.env` is
-    unreadable.
+    The patch changes the default environment inside the binary. Changing `uboot.env` would not be enough, because
+    U-Boot silently uses its defaults whenever that file is unreadable.
     """
     found = re.search(rb"bootcmd=[^\0]+\0bootdelay=(?:[^\0]+\0)+", u_boot)
     if found is not None and b"\0nulldev\0" in u_boot:
@@ -109,7 +109,7 @@ def _kernel(board: BoardModel, tree: Path, directory: Path) -> None:
 
 
 def _root(board: BoardModel, tree: Path, root: Path) -> list[Path]:
-    """Fill `root` with the Debian files that the board needs, and return the files copied from `tree`."""
+    """Copy the Debian files that the board needs from `tree` to `root`, and return their paths in `tree`."""
     patterns = (
         *recipe().files,
         *board.files,
@@ -119,13 +119,13 @@ def _root(board: BoardModel, tree: Path, root: Path) -> list[Path]:
     modules = module_files(tree, (*recipe().modules, *board.modules))
     copy_files(tree, [*matching(tree, patterns), *modules], recipe().leave_out, root)
     used = [tree / path.relative_to(root) for path in root.rglob("*") if not path.is_dir()]
-    # The remaining steps replace the packages' installation scripts, which are never run.
+    # The installation scripts of the Debian packages are never run, so the steps below do their work.
     run("depmod", "--basedir", root, "--config", os.devnull, kernel_version(tree))
     for file in list(root.glob("lib/firmware/regulatory.db*-upstream")):
         file.rename(file.with_name(file.name.removesuffix("-upstream")))
     authorities = sorted(tree.glob("usr/share/ca-certificates/*/*.crt"))
-    # Install the certificates as separate files, which OpenSSL loads on demand. A single bundle would be parsed in full
-    # whenever aiohttp is imported.
+    # Install each CA certificate as a separate file, which OpenSSL loads on demand. A single file with all of them
+    # would be parsed in full whenever aiohttp is imported.
     for file in authorities:
         add_file(root, f"etc/ssl/certs/{file.name}", file.read_bytes())
     run("openssl", "rehash", root / "etc/ssl/certs")

@@ -55,7 +55,10 @@ _NOT_IN_BASE: Final = ("README.md", "system.conf.in")
 def new_release(
     board: str, version: str, selector: Selector = "u-boot", interfaces: Collection[str] = ()
 ) -> Release:
-    """Return the `Release` for an image of the running shoal. The build time is fixed, for reproducibility."""
+    """Return the `Release` record for a firmware image that contains this version of shoal.
+
+    The build time is a constant, so that builds are reproducible.
+    """
     optional = tuple(sorted(set(interfaces) - {ALWAYS_ON}))
     return Release(board, version, BUILD_EPOCH_US // 1_000_000, selector, LATEST_LEVEL, optional)
 

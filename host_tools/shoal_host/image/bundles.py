@@ -33,15 +33,18 @@ def slot_extents(manifest: ImageManifest) -> dict[str, Extent]:
 def make_bundle(image: Path, keys: Path, output: Path) -> None:
     """Write the update bundle for `image`, and sign it with `keys`.
 
-    Raises Failure, for example if the image does not trust `keys`. May also raise OSError.
+    Raises Failure, for example if a board running `image` would refuse updates signed with `keys`. May also raise
+    OSError.
     """
     require("rauc", "mksquashfs", "unsquashfs")
     manifest = read_manifest(card_layout(), image)
     if not read_certificates(keys).trusted_by(manifest.keyring):
         raise Failure(
-            f"{image} trusts {describe_keyring(manifest.keyring)}, so a board that runs it would refuse further "
-            f"updates signed with {keys}. Use the same --keys for building and bundling. To move boards to other "
-            "keys, re-sign the resulting bundle with `shoal image sign`, using the keys that the boards trust now",
+            f"{image} trusts {describe_keyring(manifest.keyring)}, "
+            f"so a board that runs it would refuse further updates signed with {keys}. "
+            "Use the same --keys for building and bundling. To move boards to other keys, "
+            "build and bundle with the new keys. Then use `shoal image sign` "
+            "to re-sign the bundle with the keys that the boards trust now",
             USAGE,
         )
     with TemporaryDirectory(dir=output.absolute().parent, prefix=".bundle-") as temporary:
@@ -102,7 +105,8 @@ def _pack(content: Path, release: Release | Bundle, keys: Path) -> Path:
     """Pack the images in the directory `content` into a signed bundle next to it, and return the bundle's path."""
     (content / "manifest.raucm").write_text(_manifest(release, _python_in(content / "rootfs.img")))
     bundle, signing = content.with_suffix(".raucb"), _signing_options(keys, content.parent)
-    # Do not compress the images a second time, which would hide unchanged data from the delta algorithm.
+    # Turn off squashfs compression. It would make unchanged parts of the images look different, and so enlarge delta
+    # updates.
     run("rauc", "bundle", *signing, "--mksquashfs-args=-noD -noF", content, bundle)
     return bundle
 

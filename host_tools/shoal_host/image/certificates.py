@@ -1,8 +1,8 @@
-"""Creates and rotates the certificates with which updates are signed. This module does no I/O.
+"""Creates and rotates the certificates that sign firmware updates. This module does no I/O.
 
-To revoke a key, its issuer gets a new X.509 name. New images trust only that name, so they reject certificates issued
-under the old name. The old name cross-signs the new name, so older images accept the new keys. See
-docs/design/firmware.md.
+To revoke a key, the certificate authority (CA) that issued it gets a new X.509 name. New images trust only the new
+name, so they reject certificates issued under the old name. The old CA cross-signs the renamed CA, so that older images
+accept the new keys. See docs/design/firmware.md.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ _PRODUCTION: Final = x509.NameAttribute(NameOID.ORGANIZATION_NAME, "shoal")
 class Certificates(msgspec.Struct, frozen=True):
     """The certificates of a set of firmware signing keys, in PEM.
 
-    `root` and `intermediate` are self-signed. `chain` links the current intermediate to the authorities that were in
-    use before each key rotation. `root_chain` links the current root to them in the same way. Both list the newest
-    certificate first.
+    `root` and `intermediate` are self-signed. After a key rotation, boards may still trust only an older key. `chain`
+    holds the certificates that link the current intermediate to the older keys, and `root_chain` does the same for the
+    current root. Both list the newest certificate first.
     """
 
     root: str
@@ -105,8 +105,8 @@ def describe_keyring(keyring: str) -> str:
 def _below_root(
     issuer: _Identity, chain: tuple[str, ...], keys: dict[Role, EllipticCurvePrivateKey]
 ) -> Certificates:
-    # Give the root a new X.509 name. New images trust only this name, which revokes all certificates that were issued
-    # under the previous name.
+    # Give the root certificate a new X.509 name. New firmware images trust only this name, so certificates issued under
+    # the old name are in effect revoked.
     root = _identity(keys, "root", development=_DEVELOPMENT in issuer.name)
     root_chain = (_certify(root, issuer), *chain)[:CHAIN_LENGTH]
     return Certificates(_certify(root, root), *_signers(issuer, chain, keys), root_chain)

@@ -1,4 +1,7 @@
-"""Compiles Python modules and the C extension for an image, on a host with another Python and processor."""
+"""Compiles Python modules and the C extension for a firmware image.
+
+The build host may differ from the board in both its Python version and its processor.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,8 @@ from shoal_host.image.sources import NATIVE_SOURCES, recipe
 C_COMPILER: Final = "aarch64-linux-gnu-gcc"
 HOST_PYTHON: Final = "tree/usr/bin/host-python"
 
-# The host's C library may be too old for this Python, so the script uses the loader and libraries from the packages.
-# With --argv0, `sys.executable` is the script, so that child processes start in the same way.
+# This script starts the downloaded Python with the downloaded loader and libraries, because the host's C library may be
+# too old. --argv0 makes `sys.executable` point to the script, so child processes use it too.
 _LAUNCHER: Final = """#!/bin/sh
 usr=$(readlink -f "$0")
 usr=${{usr%/bin/*}}
@@ -22,7 +25,7 @@ exec "$usr/{loader}" --library-path "$usr/{loader.parent}" --argv0 "$0" "$usr/bi
 
 
 def unpack_host_python(directory: Path) -> None:
-    """Unpack the image's version of Python for this machine's processor. `directory / HOST_PYTHON` runs it."""
+    """Unpack a build of the image's Python version that runs on this machine, as `directory / HOST_PYTHON`."""
     usr = directory / "tree/usr"
     unpack_packages(recipe().suite, ("python3",), usr.parent)
     loader = next(usr.glob("lib/*-linux-gnu*/ld*.so.*")).relative_to(usr)
@@ -44,8 +47,9 @@ def compile_extension(tree: Path, directory: Path) -> None:
     run(
         C_COMPILER,
         *("-shared", "-fPIC", "-O2", "-s", "-fvisibility=hidden"),
-        "-ffp-contract=off",  # a fused multiply-add would round differently from the pure version
-        # Do not link the image's C library: an older linker cannot read it, and Python loads it anyway.
+        "-ffp-contract=off",  # a fused multiply-add would round differently from the Python fallback
+        # Do not link against the board's C library, which an older linker on the build machine cannot read. At run
+        # time, Python has already loaded that library.
         "-nostdlib",
         *(f"-I{path}" for path in headers),
         *sorted(path.name for path in NATIVE_SOURCES.glob("*.c")),

@@ -40,9 +40,9 @@ def cache_delta_base(image: Path) -> None:
 
 
 def make_delta(bundle: Path, running_version: str, output: Path) -> bool:
-    """Write a delta from `running_version` to `bundle`, and return True. Raises Failure.
+    """Write a delta that updates a board from `running_version` to `bundle`, and return True.
 
-    Return False if `running_version` is not cached for the bundle's kind of board.
+    Return False if this computer's firmware cache lacks `running_version` for that kind of board. Raises Failure.
     """
     try:
         described = checked_bundle(bundle)
@@ -97,10 +97,10 @@ def _encode(path: Path, bundle: Bundle, boot: bytes, root: bytes) -> bytes:
 
 
 def _window_offset(base: bytes, segment: bytes, position: int) -> int:
-    """Return the offset of the window of `base` against which `segment` is diffed.
+    """Return the offset of the part of `base` (the old version) that `segment` is compared with.
 
-    The segment's data may have moved between versions. Samples of the segment are therefore searched for in `base`, and
-    the window is centred on the matches.
+    Data may have moved between the versions. This function therefore looks for samples of `segment` in `base`, and
+    centres the compared part on the matches.
     """
     starts = []
     for at in range(0, len(segment), SEGMENT_BYTES // 8):

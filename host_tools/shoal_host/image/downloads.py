@@ -16,7 +16,10 @@ _PACKAGE_FIELDS = r"${Package} ${Version} ${Architecture}\n"
 
 
 def unpack_debian(recipe: Recipe, directory: Path) -> None:
-    """Unpack the recipe's Debian packages into `directory/tree`, and list their files in `directory/packages`."""
+    """Unpack the Debian packages named in `recipe` into `directory/tree`.
+
+    A list of each package's files is written to `directory/packages`.
+    """
     (directory / "packages").mkdir()
     describe = (
         'for deb in "$1"/var/cache/apt/archives/*.deb; do '
@@ -40,7 +43,7 @@ def unpack_packages(suite: str, packages: Iterable[str], tree: Path, *options: s
     run(
         "mmdebstrap",
         *("--mode=chrootless", "--variant=extract"),
-        "--skip=check/chrootless",  # that check guards against package scripts, and none are run
+        "--skip=check/chrootless",  # safe to skip, because no package scripts are run
         "--components=main,non-free-firmware",
         f"--include={','.join(packages)}",
         *(*options, suite, tree),
@@ -66,8 +69,8 @@ def install_wheels(requirements: Path, python: str, directory: Path, *options: s
         *("--target", directory, "--requirement", requirements, *options),
         env={"PIP_CONSTRAINT": ""},
     )
-    # Remove what depends on the build machine: the scripts contain the path of its Python, and the RECORD files contain
-    # the scripts' checksums.
+    # Remove the files that differ between build machines. The scripts in bin/ contain the path of this machine's
+    # Python, and the RECORD files contain the scripts' checksums.
     if (directory / "bin").exists():
         shutil.rmtree(directory / "bin")
     for record in directory.glob("*.dist-info/RECORD"):

@@ -9,32 +9,38 @@ from typing import Final
 from shoal_host.image.device_tree import DeviceTree, Value
 
 FROM_FIRMWARE: Final = (
-    # Newer revisions of the Pi 4's chip address memory differently. With the wrong ranges, the card and USB fail.
+    # These DMA ranges differ between revisions of the Pi 4's chip. With the wrong ranges, the SD card and USB do not
+    # work.
     ("/emmc2bus", "dma-ranges"),
     ("/scb/pcie@7d500000", "dma-ranges"),
     ("/scb/ethernet@7d580000/mdio@e14/ethernet-phy@1", "reg"),
     ("/system", "linux,revision"),  # GPIO libraries identify the board by this number
     ("/chosen", "kaslr-seed"),
 )
-"""The properties that the Pi's firmware sets at boot. U-Boot itself adds the memory size and the MAC address."""
+"""The device tree properties that the Pi's firmware sets at boot.
+
+The memory size and the MAC address are not listed, because U-Boot adds them itself.
+"""
 
 ALWAYS_ON: Final = "i2c"
-"""The hardware interface that is on even without `--enable`, as it was in earlier releases."""
+"""The pin header interface that is always on, even without `--enable`, for compatibility with earlier releases."""
 
-# The image has no drivers for graphics, sound, cameras and Bluetooth. The console on HDMI needs none.
+# Device tree entries that get no driver: the image supports no graphics, sound, cameras or Bluetooth. The text console
+# on HDMI works without these drivers.
 _UNUSED: Final = (
     *("*-hdmi", "*-hdmi[01]", "*-hvs", "*-pixelvalve?", "*-txp", "*-v3d", "*-vc[45]", "*-vec"),
     *("*-pwm", "*-vchiq", "i2c-mux-pinctrl", "*-bt"),
-    "*-system-timer",  # only 32-bit kernels use it
+    "*-system-timer",  # only 32-bit kernels use this timer
 )
-# The values of `brcm,function` and `brcm,pull`, and the flags of a GPIO, from Linux's device tree bindings.
+# Constants from Linux's device tree bindings: pin functions (`brcm,function`), pull resistors (`brcm,pull`) and GPIO
+# flags.
 _INPUT, _ALT0, _ALT5 = 0, 4, 2
 _NO_PULL, _PULL_UP = 0, 2
 _ACTIVE_LOW, _OPEN_DRAIN = 1, 6
 
 
 def number_card_first(tree: DeviceTree) -> None:
-    """Make the SD card device 0. Otherwise the Wi-Fi chip's controller gets that number on a Pi 4."""
+    """Give the SD card the device number 0 (`mmc0`). On a Pi 4, that number would go to the Wi-Fi chip's controller."""
     card = tree.path("emmc2" if _is_pi_4(tree) else "sdhost")
     tree.root.add("aliases", {"mmc0": card, "mmc1": tree.path("sdhci")})
 
@@ -49,7 +55,8 @@ def adapt_for_linux(tree: DeviceTree, interfaces: Collection[str]) -> None:
     # them.
     for name in ("pinctrl-names", "pinctrl-0"):
         tree.node("gpio").properties.pop(name, None)
-    # Add two placeholders, which the boot script overwrites with values from the Pi's firmware. See FROM_FIRMWARE.
+    # Add placeholders for two of the properties in FROM_FIRMWARE. The boot script fills them with values from the Pi's
+    # firmware.
     tree.root.add("system", {"linux,revision": 0})
     tree.root.add("chosen", {"kaslr-seed": (0, 0)})
     for name, enable in INTERFACES.items():
@@ -79,7 +86,7 @@ def _spi(tree: DeviceTree) -> None:
     pins = _pins(tree, "spi", dict.fromkeys((9, 10, 11), _ALT0))
     spi.update({"status": "okay", "cs-gpios": (gpio, 8, _ACTIVE_LOW, gpio, 7, _ACTIVE_LOW), **pins})
     for select in (0, 1):
-        # Linux refuses the name "spidev" here, so the node names a chip that the spidev driver accepts.
+        # Linux refuses "spidev" as a `compatible` value, so name an arbitrary chip that the spidev driver accepts.
         chip: dict[str, Value] = {"compatible": "rohm,dh2228fv", "spi-max-frequency": 125_000_000}
         spi.add(f"spidev@{select}", {**chip, "reg": select})
     tree.root.add("aliases", {"spi0": tree.path("spi")})
@@ -90,14 +97,14 @@ def _one_wire(tree: DeviceTree) -> None:
 
 
 def _serial(tree: DeviceTree) -> None:
-    """Connect the full UART to the GPIO header instead of Bluetooth.
+    """Route the Pi's full UART to the GPIO header, instead of to the Bluetooth chip.
 
-    The header normally has the mini UART, which does not support parity.
+    By default the header gets the mini UART, which does not support parity.
     """
     uart = tree.node("uart0")
     # Pins 30 to 33 lead to the Bluetooth chip. They must be released, or the UART would have two inputs.
     functions = {14: _ALT0, 15: _ALT0} | dict.fromkeys(range(30, 34), _INPUT)
-    # On some boards, the UART's pin groups include a clock for the wireless chip. Keep that group.
+    # On some boards, one of the UART's pin groups supplies the wireless chip's clock. Keep that group.
     clock = [group for group in uart.cells("pinctrl-0") if group == tree.phandle("gpclk2_gpio43")]
     uart.update(_pins(tree, "serial", functions, *clock, pulled_up=(15,)))
     uart.properties.pop("uart-has-rtscts", None)
@@ -144,4 +151,4 @@ INTERFACES: Final[Mapping[str, Callable[[DeviceTree], None]]] = {
     "pwm": _pwm,
     "ds3231": _ds3231,
 }
-"""The choices of `shoal image build --enable`. No two of them share a pin."""
+"""The hardware interfaces that `shoal image build --enable` accepts. No two of them share a pin."""

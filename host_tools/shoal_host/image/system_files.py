@@ -27,7 +27,10 @@ _LINKS: Final = {
 
 
 def add_system_files(root: Path, release: Release, modules: Iterable[str]) -> None:
-    """Add the overlay and the generated files to `root`. `modules` lists the kernel modules to load at boot."""
+    """Copy the `overlay` directory into the root file system `root`, and add the generated configuration files.
+
+    `modules` lists the kernel modules to load at boot.
+    """
     add_directory(root, SOURCES / "overlay")
     for name in _MOUNT_POINTS:
         (root / name).mkdir(exist_ok=True)
@@ -57,9 +60,9 @@ def add_file(root: Path, name: str | Path, content: bytes, *, executable: bool =
 
 
 def _vacate(root: Path, name: str | Path) -> Path:
-    """Remove whatever exists at `name` in `root`, and return the path.
+    """Delete anything at the path `root / name`, and return that path.
 
-    The existing file may be a link into the build cache or the build machine, so it must not be overwritten in place.
+    The old file may be a link to a file outside the image. Writing to it in place would change that outside file.
     """
     path = root / name
     if not path.parent.resolve().is_relative_to(root.resolve()):

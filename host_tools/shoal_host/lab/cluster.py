@@ -26,7 +26,7 @@ _TIMEOUT: Final = aiohttp.ClientTimeout(total=1.0)
 _STOP_S: Final = 10.0
 _LAB_TOKEN: Final = "shoal lab"  # noqa: S105 - this is the token's name, not its secret
 
-# Use small storage limits, so that the nodes reach them constantly during a run.
+# Use small storage limits, so that even a short run has many journal segments, commits and database copies.
 _STORAGE: Final = {
     "SHOAL_STORAGE_SEGMENT_BYTES": str(128 * 1024),
     "SHOAL_STORAGE_RESERVE_BYTES": str(1024 * 1024),
@@ -81,7 +81,7 @@ class LabNode:
     async def start(self) -> None:
         """Start the process. Call `ready` to wait until it serves requests."""
         if self._watching is not None:
-            await self._watching  # Let the watcher handle the previous exit before its flags are reset.
+            await self._watching  # Let `_watch` finish with the old process before resetting its flags.
         if not self.place.listen.startswith("127.") and self.token is None:
             self.token = await asyncio.to_thread(TokenFile(self.place.data_dir).add, "admin", name=_LAB_TOKEN)
         self._exit_expected = self.may_stop_when_full = False
@@ -232,7 +232,10 @@ class LabCluster:
         return leader_index(infos) is not None and all(info and info["stores"] for info in infos)
 
     async def until_serving(self, since: str) -> None:
-        """Wait until every node completes a linearizable read. Raises Unavailable."""
+        """Wait until every node completes a linearizable read. Raises Unavailable.
+
+        `since` names the preceding step, for the error message.
+        """
         for node in self.nodes:
             try:
                 await asyncio.wait_for(poll(node.serves_reads), READY_S)

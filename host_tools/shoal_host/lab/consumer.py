@@ -25,7 +25,7 @@ _PAUSE_AFTER_ERROR_S: Final = 0.1
 
 
 class Consumer:
-    """One consumer. Every consumer creates the subscription, with an identical definition."""
+    """A subscription consumer in a lab run. Each consumer creates the shared subscription if it is missing."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -40,8 +40,8 @@ class Consumer:
     async def pull_and_ack(self) -> list[dict[str, Any]] | None:
         """Pull one batch of events and return it, or return None if the pull failed.
 
-        The batch is acknowledged, except that about one batch in ten is left unacknowledged to test redelivery. The
-        final drain acknowledges every batch.
+        To test redelivery, about one batch in ten is left unacknowledged. The consumer that drains the subscription at
+        the end of the run acknowledges every batch.
         """
         if not self._subscribed:
             subscribe = self._caller.begin("subscribe")

@@ -106,7 +106,8 @@ class Injector:
             case "slow-disk":
                 await node.set_disk_faults(DiskFaults(sync_delay_ms=fault.amount_ms))
             case "full-disk":
-                # A node on JetStream cannot refuse committed entries, so it stops once its reserve is used up.
+                # A node on JetStream cannot refuse committed entries, so it stops once its reserved disk space is used
+                # up.
                 node.may_stop_when_full = self._cluster.nats is not None
                 await node.set_disk_faults(DiskFaults(full=True))
 

@@ -33,7 +33,7 @@ class Direction:
         self._open.clear()
 
     def heal(self) -> None:
-        """Remove the cut and the delay. Buffered data is forwarded first."""
+        """Restore normal forwarding in this direction, starting with the data that was held back."""
         self.delay_s = 0.0
         self._open.set()
 
@@ -45,7 +45,7 @@ class Direction:
 class Proxy:
     """Forwards one node's connections to another node.
 
-    `out` is the direction away from the dialling node, and `back` is the reverse direction.
+    `out` controls the traffic from the node that opened the connection, and `back` controls the traffic to that node.
     """
 
     def __init__(self, host: str, port: int, out: Direction, back: Direction) -> None:
@@ -78,7 +78,8 @@ class Proxy:
         assert task is not None  # noqa: S101 - the server runs this callback in a task
         self._tasks.add(task)
         try:
-            with suppress(asyncio.CancelledError):  # cancellation by `drop` is not an error
+            # The `drop` method cancels this task on purpose, so that is not an error.
+            with suppress(asyncio.CancelledError):
                 await self._connect(reader, writer)
         finally:
             self._tasks.discard(task)

@@ -134,8 +134,8 @@ def untested_faults(rows: Iterable[FaultRow], nodes: int) -> list[str]:
                 f"under {row.fault} there were {row.operations} operations and {row.acked} acknowledgements"
             )
         elif row.fault in NATS_KINDS:
-            # A NATS election can outlast the fault, so appends may all fail. The fault injector checks failover
-            # separately.
+            # All appends may fail during a NATS fault, because the NATS election can take longer than the fault lasts.
+            # The fault injector has its own check that failover works.
             continue
         elif row.acked_during == 0 and nodes >= MIN_TOLERANT_NODES and row.stayed_ms > ELECTION_LIMIT_MS:
             found.append(f"during {row.fault} nothing was acknowledged, although a majority was healthy")

@@ -86,7 +86,7 @@ async def _run_episodes(
     recorder: Recorder,
     log: Callable[[str], None],
 ) -> None:
-    """Run the fault episodes one after another under load. An episode that starts late is not shortened."""
+    """Inject each episode's faults in turn while clients run. An episode lasts its full time even if it starts late."""
     injector = Injector(cluster, lambda what: log(f"{recorder.now_us() / 1e6:6.1f} s  {what}"))
     async with Workload(plan.clients, plan.seed, cluster.nodes, recorder, consumers=CONSUMERS) as workload:
         begin_us = recorder.now_us()

@@ -30,12 +30,12 @@ _WARM_UP_S: Final = 2.0
 class Fault(msgspec.Struct, frozen=True):
     """One fault of one node or NATS server.
 
-    `target` is the node's index, or None for whichever node is the leader at injection time. A one-way cut blocks
-    outgoing traffic if `outwards` is true, and otherwise incoming traffic. `amount_ms` is the added network or disk
-    latency. If `once` is set, `amount_ms` is instead the length of a single disk stall.
+    `target` is the index of the node or server. None means the leader at injection time, which for NATS is the
+    JetStream stream's leader.
 
-    For a NATS server, None means the leader of the stream. If `until_failover` is set, the fault also stays until the
-    nodes work without that server.
+    A one-way cut blocks outgoing traffic if `outwards` is true, and otherwise incoming traffic. `amount_ms` is the
+    added network or disk latency. If `once` is set, `amount_ms` is instead the length of a single disk stall. If
+    `until_failover` is set, a NATS server's fault lasts until the nodes work without that server.
     """
 
     kind: Kind

@@ -28,7 +28,7 @@ _PAUSE_AFTER_ERROR_S: Final = 0.1
 
 
 class Client:
-    """One client, which performs its operations sequentially."""
+    """A test client that sends random appends and reads to the cluster, one at a time."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller

@@ -1,6 +1,6 @@
-"""Runs the board agent next to a node that `shoal up` started, and prints the metrics that the agent appends.
+"""Runs the board agent next to a node that `shoal up` started, and prints the readings that the agent appends.
 
-If the node later begins to require access tokens, this module creates one for itself and the agent.
+If the node starts to require access tokens, this module creates a token that it shares with the agent.
 """
 
 from __future__ import annotations
@@ -67,7 +67,10 @@ class LocalAgent:
         )
 
     async def supervise(self) -> None:
-        """Wait for the agent to exit. Restart it if the node now requires a token, and otherwise report the exit."""
+        """Wait for the agent to exit, and report the exit.
+
+        If the node has started to require access tokens, restart the agent with a token instead.
+        """
         while self._child is not None:
             code = await self._child.ended()
             if not await _renewed(self._node, self._used_token):
@@ -90,9 +93,9 @@ class LocalAgent:
 
 
 async def show_readings(node: LocalNode) -> None:
-    """Print a line for each of the agent's measurements. On an error, print the error and return.
+    """Print a line for each measurement that the agent records.
 
-    The node keeps running in that case.
+    If reading the measurements fails, print the error and return, without stopping the node.
     """
     after: int | None = None
     while True:

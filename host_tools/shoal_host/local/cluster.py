@@ -59,9 +59,9 @@ class LocalCluster:
 
     async def _leader_when_ready(self) -> str | None:
         infos = await self._infos()
-        # Normally wait until every node lists its stores. Skip that if tokens are in use, because a token that is
-        # limited to certain streams cannot list stores. Nodes that require tokens have run before, so their stores
-        # exist.
+        # Wait until every node lists its stores, unless tokens are in use: a token limited to certain streams cannot
+        # list stores. Not waiting is safe then, because nodes with tokens have run before and already have their
+        # stores.
         limited = any(token.text for token in self._tokens)
         return _leader_id(infos) if all(info and (info["stores"] or limited) for info in infos) else None
 

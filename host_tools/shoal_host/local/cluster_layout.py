@@ -69,9 +69,10 @@ def shoald_options(place: Place, places: Sequence[Place], options: Options = clu
 
 
 def places_in(data_dir: Path, listen: str, count: int) -> list[Place]:
-    """Lay out nodes n1, n2, ... below `data_dir`, on consecutive ports from that of `listen`. Raises ConfigError.
+    """Assign directories below `data_dir` and ports to the nodes n1, n2, ... Raises ConfigError.
 
-    Each peer port is the client port plus 100. The ports must not vary between runs, because the cluster stores them.
+    Client ports count up from the port in `listen`. Each peer port is the client port plus 100. The ports must not vary
+    between runs, because the cluster stores them.
     """
     host, port = split_address(listen)
     if port + _PEERS_ABOVE + count > 65_535:
@@ -168,7 +169,7 @@ def _reserve(port: int) -> bool:
         probe.settimeout(0)
         client.settimeout(0)
         client.connect_ex(("127.0.0.1", port))
-        # On some systems the connection is not ready yet; the port is still free.
+        # On some systems the connection cannot be accepted yet. The bind succeeded, so report the port as free anyway.
         with suppress(BlockingIOError):
             probe.accept()[0].close()
     return True

@@ -187,7 +187,10 @@ class NatsServers:
         self.kill()
 
     def node_options(self, place: Place, places: Sequence[Place]) -> list[str]:
-        """Return the `shoald` options for these NATS servers, with monitor URLs to check their fsync setting."""
+        """Return the `shoald` options that connect a node to these NATS servers.
+
+        They include the monitoring URLs, through which the node checks the servers' fsync setting.
+        """
         monitors = ",".join(server.monitor_url for server in self.servers)
         return [*jetstream_options(self.urls, place, places), "--nats-monitor", monitors]
 

@@ -64,7 +64,10 @@ class ProcessExited(Failure):
 
 
 def require_free(listen: str, choose: str = "--listen {}") -> None:
-    """Raise ConfigError if `listen` cannot be bound. `choose` is a format string for suggesting another address."""
+    """Raise ConfigError if the address `listen` cannot be bound.
+
+    The error suggests another address, formatted with the template `choose`.
+    """
     try:
         host, port = split_address(listen)
     except ValueError as error:
@@ -121,8 +124,8 @@ async def start_node(
     try:
         info = await _until_ready(child, url, token, "/readyz" if wait_ready else "/livez")
     except ProcessExited as error:
-        # shoald's exit code is generic, so open the data directory in this process to get the specific error. Skip this
-        # if there are `options`: the node may be a cluster member, whose directory must not be opened as a single node.
+        # shoald's exit code does not say what went wrong, so open the data directory here to find out. Skip that if
+        # there are `options`, because a cluster member's directory must not be opened as a single node.
         if error.exit_code == ERROR and not options:
             error.exit_code = await _code_of_opening(data_dir)
         raise

@@ -10,9 +10,9 @@ from shoal.security.tokens import Role, TokenFile, check_sendable, find, make_to
 
 OWN_NAME: Final = "shoal up"
 _STREAMS: Final = ("board-*",)
-"""The streams that the token may access. A pattern is needed, because the node's name is not yet known.
+"""The streams that the token may access.
 
-A board agent writes to the stream `board-NAME`.
+The agent writes to `board-NAME`, and the node's name is not known when the token is made, so this is a pattern.
 """
 
 
@@ -63,7 +63,7 @@ class OwnToken:
         self._file.keep(made)
 
     def for_admin(self) -> OwnToken:
-        """Return a copy that creates an admin token. If the user supplied a token, the copy uses that token instead."""
+        """Return a new `OwnToken` with the admin role. If the user supplied a token, it uses that token instead."""
         admin = OwnToken(self._data_dir, self.text if self._given else None, self._name)
         admin._role, admin._streams = "admin", ()
         return admin

@@ -1,7 +1,7 @@
-"""Plans the installation and the removal of the systemd services of the node and the board agent.
+"""Plans the steps that install or remove the systemd services for the node and the board agent.
 
-Planning only reads and checks. So a refusal changes nothing, and a dry run shows the steps of a real run.
-Every step can be repeated, so an interrupted installation is completed by running it again.
+Planning changes nothing on the system, so a dry run can show the same plan that a real run executes. Every step is
+idempotent, so an interrupted installation can simply be run again.
 """
 
 from __future__ import annotations
@@ -62,7 +62,10 @@ class Plan(NamedTuple):
 
 
 class System(NamedTuple):
-    """The operating system whose files are under `root`. Services are started or stopped only if `running` is true."""
+    """The Linux system on which the service is installed, with its files under `root`.
+
+    Services are started or stopped only if the system is `running`.
+    """
 
     root: Path
     running: bool
@@ -122,7 +125,10 @@ def plan_install(system: System, installation: Installation, listen: str | None)
 
 
 def plan_uninstall(system: System) -> Plan:
-    """Plan the removal of the units. The data, the settings and the user stay. Raises Failure."""
+    """Plan the removal of the systemd units.
+
+    The data, the settings and the `shoal` account are kept. Raises Failure.
+    """
     files = [system.path(_UNIT_DIR / name) for name in (AGENT, NODE)]
     files = [file for file in files if file.is_file()]
     if not files:
@@ -152,13 +158,17 @@ def _refuse_foreign_units(system: System) -> None:
     for drop_in in system.path(_UNIT_DIR / f"{NODE}.d").glob("*.conf"):
         if re.search(r"(?m)^\s*(ExecStart\s*=|Environment.*SHOAL_(DATA_DIR|LISTEN|CONFIG)=)", _read(drop_in)):
             raise Failure(
-                f"{drop_in} overrides the node's command, data or address: move these settings to {SETTINGS}",
+                f"{drop_in} overrides the node's command, data directory or address: "
+                f"move these settings to {SETTINGS}",
                 CONFLICT,
             )
 
 
 def _refuse_foreign_unit(file: Path) -> None:
-    """Raise Failure if the systemd unit `file` was neither generated here nor copied from shoal's own unit."""
+    """Raise Failure if the systemd unit `file` was written or changed by hand.
+
+    A unit that this module generated, or a copy of the unit that ships with shoal, is accepted.
+    """
     found, shipped = _read(file), _read(_SHIPPED_UNITS / file.name)
     directives = re.compile(r"(?m)^\s*([^#;\s].*)")
     if not found.startswith(_HEADER) and directives.findall(found) != directives.findall(shipped):
@@ -206,15 +216,15 @@ def _plan_tokens(system: System, data_dir: Path) -> Plan:
 
 def _make_admin_token(tokens: TokenFile) -> None:
     text = tokens.add("admin", name="admin", created_us=time.time_ns() // 1000)
-    # A later step may fail, and a second run makes no new token. So the token is printed at once.
+    # Print the token immediately. If a later step fails, rerunning the command does not create another token.
     print_status(f"\nYour admin token is shown only this once. Keep it in a safe place:\n\n  {text}\n")
 
 
 def _make_agent_token(tokens: TokenFile, file: Path) -> None:
-    # The agent needs the admin role to set the retention policy that stops its readings from filling the card.
+    # The agent needs the admin role to set a retention policy. Without one, its sensor readings would fill the card.
     text, token = make_token("admin", name=_AGENT_LABEL, created_us=time.time_ns() // 1000)
-    # Save the token for the agent before activating it, so that a crash cannot leave an active token whose text is
-    # lost.
+    # Write the secret to the agent's file before the node accepts it. Otherwise a crash could leave a valid token that
+    # nobody has.
     _write(file, _with_variable(_read(file), "SHOAL_TOKEN", text), 0o600)
     tokens.keep(token)
 
@@ -224,7 +234,7 @@ def _unit(name: str, installation: Installation, config: Config) -> str:
     host, port = split_address(config.listen)
     host = _ANY_TO_LOOPBACK.get(host, host)
     if config.http.tls_cert and host in _ANY_TO_LOOPBACK.values():
-        host = "localhost"  # every certificate from `shoal ca` has this name
+        host = "localhost"  # every certificate from `shoal ca` is valid for localhost
     client = [f"SHOAL_URL={_scheme(config)}://{join_address(host, port)}"]
     client += [f"SHOAL_STORE={store.name}" for store in config.stores[:1]]
     if config.tls_dir:

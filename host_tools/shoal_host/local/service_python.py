@@ -23,7 +23,7 @@ _HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S1
 class Installation(NamedTuple):
     """A Python environment in which shoal is installed.
 
-    `libraries` lists a few library files, which are used to check that the systemd services can read the libraries.
+    `libraries` lists a few sample module files, to check that the systemd services have permission to read them.
     """
 
     python: Path
@@ -33,15 +33,20 @@ class Installation(NamedTuple):
 
 def this_installation() -> Installation:
     """Return the paths of the Python installation that runs this process."""
-    # The packages may lie outside the environment, as after `pip install --editable` or `--user`.
+    # Locate each library separately, because `pip install --editable` or `--user` may put it outside the virtual
+    # environment.
     libraries = tuple(Path(str(module.__file__)) for module in (os, shoal, msgspec))
     return Installation(Path(sys.executable), Path(sysconfig.get_path("scripts"), "shoald"), libraries)
 
 
 def require_usable(installation: Installation) -> None:
-    """Raise Failure, with the commands for a usable installation, if the services could not run `installation`."""
+    """Raise Failure if the systemd services could not run `installation`.
+
+    The error message gives the commands that install shoal in a usable place.
+    """
     if problem := next(_problems(installation), None):
-        # Without --clear, venv would keep its link to a Python that the service cannot read.
+        # Recreate an existing /opt/shoal with --clear, or it would keep linking to a Python that the service cannot
+        # read.
         clear = " --clear" if installation.python.is_relative_to("/opt/shoal") else ""
         raise Failure(
             f"the service could not run this installation of shoal: {problem}. Install shoal into /opt/shoal. "

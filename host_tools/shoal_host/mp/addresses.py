@@ -33,7 +33,10 @@ Let your program set the clock, as with ntptime.settime(), or use certificates t
 
 
 def needs_clock(ca: str) -> bool:
-    """Return whether the CA certificate `ca` may look not yet valid to a device whose clock was reset to 2000."""
+    """Return whether a device must set its clock before it can accept the CA certificate `ca`.
+
+    A device's clock restarts in the year 2000, when the certificate may not be valid yet.
+    """
     return load_der_x509_certificate(b64decode(ca)).not_valid_before_utc.year >= 2000
 
 

@@ -90,7 +90,10 @@ def initial_files(settings: Settings, program: Program) -> dict[str, bytes]:
 def deploy_to(
     files: DeviceFiles, settings: Settings, program: Program, step: Callable[[str], None], *, rename: bool
 ) -> str:
-    """Install the application in the idle slot, activate it, and return the slot's name. Raises Failure, OSError."""
+    """Install the application in the device's inactive slot, and activate that slot.
+
+    Returns the slot's name. Raises Failure, OSError.
+    """
     present = _identity(files)
     if present and present.name != settings.name and not rename:
         raise Failure(
@@ -99,7 +102,7 @@ def deploy_to(
     active, version = _confirmed(files)
     idle = slots.other(active)
     files.write(SETTINGS_FILE, settings.for_device(present))
-    # Cancel any unconfirmed update, because the next step overwrites its slot.
+    # Cancel any unconfirmed update, because it lives in the idle slot, which is about to be overwritten.
     _activate(files, active, version)
     _sync_directory(files, idle, program.application, step)
     _sync_directory(files, _LIBRARY, program.library, step)
@@ -112,7 +115,7 @@ def deploy_to(
 
 
 def _without_comments(source: bytes) -> bytes:
-    """Remove trailing comments. The main.py of earlier releases differs from the current one only in those."""
+    """Remove end-of-line comments, which are the only difference between older versions of main.py and this one."""
     return re.sub(rb"  # .*", b"", source)
 
 

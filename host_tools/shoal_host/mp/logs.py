@@ -80,7 +80,7 @@ def _copy(files: DeviceFiles, step: Callable[[str], None]) -> dict[str, bytes]:
 
 def _events(contents: Mapping[str, bytes]) -> Iterator[LoggedEvent | BadRecord]:
     with TemporaryDirectory() as scratch:
-        for name in filter(ota.is_file_name, contents):  # names from a device are untrusted paths
+        for name in filter(ota.is_file_name, contents):  # the device chose these names, so skip unsafe paths
             Path(scratch, name).write_bytes(contents[name])
         expected = None
         for seq, payload in records(scratch):

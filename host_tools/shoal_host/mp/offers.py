@@ -42,11 +42,11 @@ def publish_release(
 
     if version:
         return upload(version)
-    # If the store was restored from a backup, devices may run a newer version than it offers.
+    # After a restore from a backup, devices may run a newer version than the cluster offers.
     running = [device.version or 0 for device in devices]
     try:
         return upload(max([_offered_version(cluster, target), *running]) + 1)
-    except AlreadyExists as error:  # a withdrawn release had this version or a higher one
+    except AlreadyExists as error:  # a withdrawn release already used this version number, or a higher one
         return upload(error.facts["version"] + 1)
 
 

@@ -35,8 +35,8 @@ def saved_or_new_settings(target: Target, directory: Path, name: str) -> Setting
     """Return the device's saved settings. If there are none, return new, unsaved settings with a fresh key."""
     if settings_path(directory, name).exists():
         return load_settings(directory, name)
-    # Never generate a new key for a registered device. A cluster restored from a backup has no device keys, so it would
-    # accept the new key and lock the real device out.
+    # Never generate a new key for a registered device. Backups omit device keys, so a restored cluster would accept the
+    # new key. It would then reject the real device, which still has the old key.
     if any(device.name == name for device in registered_devices(target)):
         raise _other_key(directory, name)
     ota_key = release_key(directory).public_key().public_bytes_raw().hex()
@@ -76,7 +76,7 @@ def revoke_key(target: Target, directory: Path, name: str) -> None:
     try:
         request(target, "DELETE", f"devices/{name}")
     finally:
-        retire_settings(directory, name)  # even on an error, because the node may have revoked the key
+        retire_settings(directory, name)  # even if DELETE failed, the node may have revoked the key
 
 
 def request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:

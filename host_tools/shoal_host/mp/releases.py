@@ -47,8 +47,8 @@ def release_key(directory: Path) -> Ed25519PrivateKey:
 def application_files(directory: Path, *, compiled: bool) -> dict[str, bytes]:
     """Map the on-device name of each application file to its contents, skipping hidden files.
 
-    The syntax of Python files is checked even if `compiled` is false. A file with native, viper or assembler code
-    always stays source, so that each chip compiles it for its own processor. Raises Failure.
+    Python files are checked for syntax errors even if `compiled` is false. A file that uses MicroPython's native, viper
+    or assembler code is never precompiled, because each chip must compile it for its own processor. Raises Failure.
     """
     if not (directory / "app.py").is_file():
         raise Failure(f"{directory} needs a file app.py with `async def main(device)`", USAGE)
@@ -66,7 +66,7 @@ def application_files(directory: Path, *, compiled: bool) -> dict[str, bytes]:
 
 
 def _portable_bytecode(path: Path) -> bytes | None:
-    """Compile a Python file. Returns None if it is valid, but needs machine code. Raises Failure."""
+    """Compile a Python file to portable bytecode. Returns None if it needs CPU-specific code. Raises Failure."""
     try:
         return compile_module(path)
     except Failure as failure:
@@ -74,7 +74,7 @@ def _portable_bytecode(path: Path) -> bytes | None:
             raise
     source = _source(path)
     found = (name for decorator, name in _ASSEMBLERS.items() if decorator in source)
-    compile_module(path, f"-march={next(found, 'armv7emsp')}")  # only to check the syntax
+    compile_module(path, f"-march={next(found, 'armv7emsp')}")  # compile only to check the syntax
     return None
 
 
@@ -84,7 +84,9 @@ def _require_portable(path: Path) -> None:
     if not ota.is_file_name(path.name):
         raise Failure(f"rename {path}: a name has at most 64 ASCII letters, digits, '_', '-' and '.'", USAGE)
     if path.name == KEY_FILE:
-        raise Failure(f"{path} must stay secret: keep the application in a directory of its own", USAGE)
+        raise Failure(
+            f"{path} must stay secret: move the application to a directory without this key file", USAGE
+        )
     if path.suffix == ".mpy" and path.with_suffix(".py").exists():
         raise Failure(f"{path} and {path.stem}.py are the same module: remove one of them", USAGE)
 

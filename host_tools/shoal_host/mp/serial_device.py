@@ -59,7 +59,7 @@ def serial_device(port: Path) -> Iterator[SerialDevice]:
         try:
             yield SerialDevice(transport)
         finally:
-            with suppress(OSError):  # if the device was unplugged, it restarts at the next power-on anyway
+            with suppress(OSError):  # an unplugged device needs no reset: it restarts when powered again
                 transport.exit_raw_repl()
                 transport.serial.write(_SOFT_RESET)
 

@@ -24,7 +24,7 @@ class Wifi(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_field
     ssid: str
     password: str
     country: Annotated[str, msgspec.Meta(pattern=r"^[A-Z]{2}\Z")] | None = None
-    """The country whose channels a Pico W may use."""
+    """The two-letter country code, which determines the Wi-Fi channels that a Pico W may use."""
     wpa3: bool = False
     """Whether a Pico W offers WPA3 as well as WPA2."""
 
@@ -53,7 +53,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     name: str
     key: Key
     key_id: str
-    """A random id that survives key rotation. It changes only when the key is revoked and replaced."""
+    """A random id for the device's key. It stays the same when the key is rotated, and changes after a revocation."""
     urls: tuple[str, ...]
     target: str
     ota_keys: tuple[Key, ...]
@@ -81,8 +81,8 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     def for_device(self, present: Identity | None) -> bytes:
         """Return the dev.json to write to a device. `present` is the identity that the device has now.
 
-        The device may have a newer key than these settings, from a rotation that was not recorded on this machine. In
-        that case the device's key is kept.
+        The device's key may have been rotated without this machine's knowledge. If so, the result keeps the device's
+        newer key.
         """
         key = self.key
         if present and present.key_id == self.key_id and present.key not in self.host.former_keys:

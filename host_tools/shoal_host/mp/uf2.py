@@ -20,7 +20,7 @@ _END_MAGIC: Final = 0x0AB16F30
 _HAS_FAMILY: Final = 0x2000
 _PAGE_BYTES: Final = 256
 _FAMILIES: Final = {"RPI-RP2": {RP2040}, "RP2350": set(range(RP2350_ABSOLUTE, 0xE48BFF5C))}
-"""Maps a drive's Board-ID (in INFO_UF2.TXT) to its chip families. The boot loader ignores other families' blocks."""
+"""Maps the Board-ID in a boot drive's INFO_UF2.TXT to the UF2 family ids that its boot loader accepts."""
 
 
 def encode(content: bytes, address: int, family: int) -> bytes:

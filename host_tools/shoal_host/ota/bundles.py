@@ -83,7 +83,7 @@ class Sender:
 
         def progress(received: int, _total: int) -> None:
             nonlocal begun
-            if begun:  # the first report counts bytes that the board already had from an interrupted upload
+            if begun:  # skip the first report: it counts bytes left on the board by an earlier upload
                 self.sent_bytes += max(0, received - work.done)
             begun = True
             work.advance(received - work.done)

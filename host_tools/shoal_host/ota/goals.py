@@ -1,4 +1,4 @@
-"""The goal of a rollout: either installing new bundles, or going back to a version still on the boards."""
+"""The goal of a firmware rollout: to install new bundles, or to roll back to a version that the boards still have."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from shoal_host.terminal.exits import USAGE, Failure
 
 
 class Goal:
-    """What the operator asked a rollout to do: install firmware bundles, or go back to a version.
+    """What the operator asked a rollout to do: install firmware bundles, or roll back to a version.
 
-    `str(goal)` is the same on every machine. All methods may raise Failure.
+    `str(goal)` does not depend on the computer that runs the rollout. All methods may raise Failure.
     """
 
     def __init__(

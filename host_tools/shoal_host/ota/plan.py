@@ -20,7 +20,7 @@ _TRIES: Final = 5
 
 
 class Restart(msgspec.Struct, frozen=True):
-    """The intent to restart a board, recorded before the request is sent.
+    """Records that a board is about to be restarted. It is saved before the restart request is sent.
 
     `boot_id` and `failures` are the board's boot id and its count of failed updates before the restart.
     """
@@ -47,7 +47,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 async def read_plan(store: Store) -> tuple[Plan | None, int]:
-    """Return the latest plan (None if there is none) and the version of its stream. Raises ShoalError."""
+    """Return the latest rollout plan, or None, and the version of the stream that stores plans. Raises ShoalError."""
     try:
         page = await store.streams.read_page(STREAM, count=1, direction="backward")
     except StreamNotFound:
@@ -80,7 +80,8 @@ def claim(found: Plan | None, goal: str, runner: str, *, resume: bool) -> Plan:
     """
     if resume and (planned := require_open(found).goal) != goal:
         raise Failure(
-            f"the rollout is not for what you named, but for {planned}: `shoal ota abort` ends it", CONFLICT
+            f"the unfinished rollout is for {planned}, not for what you named: `shoal ota abort` ends it",
+            CONFLICT,
         )
     if found is None:
         return Plan(goal, "running", runner)

@@ -60,9 +60,10 @@ def in_order(members: Sequence[Member], outdated: Collection[str]) -> list[str]:
 def next_step(
     members: Sequence[Member], outdated: Collection[str], installed: Collection[str], *, allow_outage: bool
 ) -> Step:
-    """Return the next step of a rollout. Boards in `installed` need only a restart.
+    """Return the next step of a rollout. Boards in `installed` already have the firmware, and need only a restart.
 
-    Raises ValueError if restarting an outdated board would cost the cluster its quorum, unless `allow_outage` is set.
+    Raises ValueError if restarting an outdated board would cost the cluster its quorum. `allow_outage` disables that
+    check.
     """
     if problems(members):
         return Step("wait")

@@ -15,7 +15,8 @@ from shoal_host.ota.bundles import BundleFile
 from shoal_host.ota.waiting import ProgressLog
 from shoal_host.terminal.exits import USAGE, Failure
 
-# Bundles up to this feature level do not record their Python version. All Debian-based ones use `_UNNAMED_PYTHON`.
+# Firmware bundles up to this feature level do not record their Python version. If such a bundle is based on Debian, its
+# version is `_UNNAMED_PYTHON`.
 _UNNAMED_LEVEL: Final = 2
 _UNNAMED_PYTHON: Final = "3.11"
 _REMEDY: Final = "add --ignore-app, and run `shoal app push` again after the update"
@@ -52,9 +53,10 @@ def check_packages(changes: Iterable[tuple[DeviceStatus, Firmware, str | None]],
 
 
 def check_interfaces(changes: Iterable[tuple[DeviceStatus, BundleFile]], disable: Collection[str]) -> None:
-    """Raise Failure if a bundle would turn off an interface of its board, unless `disable` names that interface.
+    """Raise Failure if a firmware bundle would turn off a hardware interface that is enabled on its board.
 
-    No health check would notice the loss: a program usually keeps running when its sensor is gone.
+    Interfaces listed in `disable` may be turned off. The check is needed because a program usually keeps running
+    without its sensor, so the health checks would still pass.
     """
     refused, all_lost = [], set[str]()
     for status, bundle in changes:

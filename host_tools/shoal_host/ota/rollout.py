@@ -1,6 +1,6 @@
-"""Runs a rollout: executes the planner's steps on a cluster, based on the boards' current state.
+"""Rolls out firmware to a cluster, by executing the steps that the planner derives from the boards' state.
 
-The rollout's plan is stored in a stream, and acts as a lock. Before each step, the process appends the plan with an
+The rollout's plan is stored in a stream, and acts as a lock. Before each step, this process appends the plan with an
 expected version. If another process has paused or taken over the rollout, that append fails and this process stops.
 """
 
@@ -33,9 +33,12 @@ from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, Failure
 
 _REREAD_S: Final = 2
 REQUEST_S: Final = 15
-"""After recording a board's restart in the plan, the rollout must request it within this time, or not at all."""
+"""The deadline for sending a restart request to a board, counted from when the rollout's plan records that restart.
+
+After this time, the request must not be sent.
+"""
 TAKE_OVER_S: Final = 3 * REQUEST_S
-"""How long to wait after taking over a rollout, because the previous process may still restart a board."""
+"""How long to wait after taking over a rollout from another process, which may still restart a board."""
 
 
 async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bool, watch_s: float) -> Plan:
@@ -90,7 +93,7 @@ class _Rollout:
         try:
             found, _ = await read_plan(self.store)
         except Unavailable:
-            # Assume that no other runner took over. If one did, the next write of the plan fails.
+            # Assume that no other process has taken over the rollout. If one has, our next write of the plan will fail.
             return False
         return found is None or found.runner != self.plan.runner
 
@@ -113,7 +116,9 @@ class _Rollout:
             try:
                 await self._record(state="failed", reason=str(error))
             except ShoalError as second:
-                self.progress_log.report(f"the failure could not be recorded in the plan: {second}")
+                self.progress_log.report(
+                    f"the failure could not be recorded in the rollout's stored plan: {second}"
+                )
             raise
         return self.plan
 
@@ -135,7 +140,8 @@ class _Rollout:
             try:
                 found = await survey(self.cluster)
                 why = problems(found.members)
-                # An interrupted rollout may have left a board still checking the user's program.
+                # A board from an interrupted rollout may still be waiting on the health check of the user's program.
+                # Skip that check too.
                 if self.goal.ignore_app:
                     for name, status in found.devices.items():
                         await skip_app_check(self.cluster.device(found.urls[name]), status)

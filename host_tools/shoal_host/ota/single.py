@@ -74,7 +74,7 @@ class SingleUpdate:
         status = await client.status()
         try:
             await cluster.view(url)
-        except NotFound:  # the cluster API is missing, so `url` is the board agent's repair port
+        except NotFound:  # no cluster API here, so `url` points at the board's agent rather than at the node
             store_url = self.store_url or usual_store_url(url)
             return Board(status, client, cluster.device(store_url), ignore_app=self.ignore_app), store_url
         return Board(status, client, ignore_app=self.ignore_app), url
@@ -87,10 +87,10 @@ class SingleUpdate:
 
 
 def usual_store_url(repair_url: str) -> str:
-    """Return a board's usual URL, given the URL of the repair port that it opens while its store is down.
+    """Return the URL of a board's store, given the URL of the repair port that is open while the store is down.
 
-    Raises Failure if `repair_url` has a nonstandard port, as with port forwarding. The usual port is then unknown, and
-    a wrong guess could send the token to another server.
+    Raises Failure if `repair_url` has a nonstandard port, as with port forwarding. The store's port is then unknown,
+    and a wrong guess could send the access token to another server.
     """
     parts = urlsplit(repair_url)
     if parts.port != REPAIR_PORT:

@@ -28,7 +28,7 @@ class Survey(NamedTuple):
 
 
 async def device_status(cluster: ClusterClient, url: str) -> DeviceStatus | ShoalError:
-    """Return a board's status, or the error from querying it. Only Unauthorized and Forbidden are raised."""
+    """Return a board's status, or the error if the query fails. Raises Unauthorized and Forbidden."""
     try:
         return await cluster.device(url).status()
     except (Unauthorized, Forbidden):

@@ -31,7 +31,10 @@ def copy_to_card(image: Path, card: Path) -> None:
 
 
 def make_cards(image: Path, cards: list[Path]) -> None:
-    """Create a provisioned card file at each path in `cards`, then the admin token. Several cards form a cluster."""
+    """Create a provisioned SD card image at each path in `cards`, and save the admin token beside the first.
+
+    If there are several cards, their boards form a cluster.
+    """
     boards = [
         BoardTable(
             card.stem, f"10.1.0.{number}/24", "eth1", shoald={"advertise_peer": f"10.1.0.{number}:4590"}
@@ -53,7 +56,7 @@ def make_cards(image: Path, cards: list[Path]) -> None:
 
 
 def advertise(card: Path, port: int) -> None:
-    """Configure a cluster member's card to advertise the forwarded host port `port`. Raises Failure."""
+    """Make the node on `card` advertise `port`, the host port that QEMU forwards to it. Raises Failure."""
     block = card_layout().blocks["provisioning"]
     try:
         settings = read_record(CardFile(card), block, Provisioning)

@@ -17,7 +17,10 @@ _QEMU: Final = "qemu-system-aarch64"
 
 
 def bootloader_file(card: Path, name: str) -> str:
-    """Copy the file `name` from the card's boot loader partition to a file beside `card`, and return its name."""
+    """Extract the file `name` from the card image's boot loader partition, and return the copy's file name.
+
+    The copy is written next to `card`.
+    """
     partition = f"{card.name}@@{card_layout().partitions['bootloader'].offset}"
     copy = f"{card.stem}-{name}"
     run("mcopy", "-n", "-i", partition, f"::{name}", copy, cwd=card.parent, env={"MTOOLS_SKIP_CHECK": "1"})

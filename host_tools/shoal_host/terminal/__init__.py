@@ -1,4 +1,4 @@
-"""How commands deal with their user: output, progress, prompts, signals, exit codes and the files that they write.
+"""The user interface of commands: output, progress, prompts, signals, exit codes and output files.
 
 Results go to stdout, and everything else to stderr. Text from a store is escaped before it is printed.
 """

@@ -25,7 +25,7 @@ def run_until_signalled(work: Coroutine[Any, Any, T]) -> T:
 
     async def cancelled_by_signals() -> T:
         working = asyncio.ensure_future(work)
-        if threading.current_thread() is threading.main_thread():  # no other thread can handle signals
+        if threading.current_thread() is threading.main_thread():  # only the main thread can handle signals
             for number in ending_signals():
                 asyncio.get_running_loop().add_signal_handler(number, working.cancel)
         return await working

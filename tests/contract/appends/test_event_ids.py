@@ -176,7 +176,7 @@ async def test_reuse_ids_applies_only_to_the_latest_deletion(any_store):
     await streams.delete("s")
     await streams.append("s", NO_STREAM, batch("a"), reuse_ids=1)
     await streams.delete("s")
-    for late in (batch("a"), batch("b")):  # Event b was only in the first deletion, but needs the same value.
+    for late in (batch("a"), batch("b")):  # Even b, which only the first deletion removed, needs reuse_ids=2.
         for wrong in (0, 1, 3):
             with pytest.raises(EventDeleted) as caught:
                 await streams.append("s", ANY_VERSION, late, reuse_ids=wrong)

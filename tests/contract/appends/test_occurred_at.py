@@ -22,7 +22,7 @@ async def test_occurred_at_sets_the_time_of_an_event(any_store: Store) -> None:
         "2015-05-01T00:00:00.000000Z",
         "2027-01-15T08:00:00.000000Z",
     ]
-    # Events are ordered by when they were recorded.
+    # `epoch_us` is the time of the append, regardless of `occurred_at`.
     assert found[0].epoch_us == found[3].epoch_us < found[4].epoch_us
     until = await any_store.streams.read_until("s", "2015-05-01T00:00:00Z")
     assert [event.data for event in until] == [0, 1]

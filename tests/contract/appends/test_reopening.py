@@ -1,4 +1,7 @@
-"""Acknowledged writes survive reopening an embedded store. The server opens its stores with the same code."""
+"""Tests that acknowledged writes survive reopening a store.
+
+Only an embedded store is tested, because the server opens its stores with the same code.
+"""
 
 from __future__ import annotations
 

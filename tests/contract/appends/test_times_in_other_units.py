@@ -1,4 +1,4 @@
-"""A timestamp in seconds, milliseconds or nanoseconds is never mistaken for microseconds."""
+"""Tests that timestamps in seconds, milliseconds or nanoseconds are refused, not read as microseconds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests the gateway client, which offers erl-esdb's methods over HTTP. An embedded store verifies the results."""
+"""Tests the gateway, an HTTP client with the API of the Erlang event store erl-esdb.
+
+The results are checked through an embedded store.
+"""
 
 from __future__ import annotations
 
@@ -273,7 +276,7 @@ async def test_the_cluster_checks_return_what_the_node_reports(clustered_gateway
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def clustered_gateway() -> AsyncIterator[Gateway]:
-    """A gateway to a scripted node, because the shared server is not in a cluster."""
+    """A gateway to a fake node that reports a cluster. The real server that the tests share is a single node."""
     members = [{"id": "A", "url": "http://a", "role": "leader", "alive": True}]
     quorum = {"size": 1, "alive": 1, "margin": 0}
     async with ScriptedNode() as node:

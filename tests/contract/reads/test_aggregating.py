@@ -1,4 +1,4 @@
-"""Tests that aggregates give exact sums on request, and that aggregating up to a time ignores the order of arrival."""
+"""Tests for exact sums, and that aggregating up to a time uses when events happened, not when they arrived."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def reading(number: int) -> NewEvent:
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def ten(any_store):
-    """Ten readings in `s`, at positions 2 to 11, between two events of `other`."""
+    """Appends ten readings to stream `s`, at positions 2 to 11. Stream `other` gets one event before and one after."""
     await any_store.streams.append("other", NO_STREAM, [NewEvent("first", 0)])
     await any_store.streams.append("s", NO_STREAM, [reading(number) for number in range(10)])
     await any_store.streams.append("other", 0, [NewEvent("last", 0)])
@@ -216,7 +216,7 @@ async def test_after_a_delete_removed_events_are_deleted_too(ten):
 )
 async def test_a_condition_that_could_have_matched_a_removed_event_fails(ten, item, after, last):
     await cut(ten)
-    await ten.streams.delete("s")  # Now only the scavenged events could match.
+    await ten.streams.delete("s")  # No readable events remain, so only scavenged events could match.
     write = StreamWrite("new", NO_STREAM, [NewEvent("e", 0)])
     append = ten.streams.append_many([write], Condition(Query((item,)), after))
     if last is None:

@@ -1,4 +1,4 @@
-"""Acks, retries, parked events, replay, reset, and the statistics of a subscription."""
+"""Tests how a subscription's events are acked, retried, parked and replayed. Also tests resets and statistics."""
 
 from __future__ import annotations
 
@@ -277,7 +277,8 @@ async def test_events_parked_before_ordering_is_switched_on_hold_back_their_stre
     await store.subscriptions.update("sub", ordered=True, ack_durability="durable")
     await append(store, 3)
     assert await nothing(store)
-    await store.subscriptions.ack_through("sub", 1)  # returns when all earlier changes are stored
+    # This call waits until the subscription's earlier changes are stored.
+    await store.subscriptions.ack_through("sub", 1)
     assert await store.subscriptions.replay_parked("sub") == 3
     assert positions(await pull(store, 3)) == [1, 2, 3]
 
@@ -360,7 +361,7 @@ async def test_an_event_that_stays_parked_after_a_reset_still_holds_back_its_str
         await store.subscriptions.skip_parked("sub")
     events = await store.subscriptions.pull("sub")
     assert positions(events) == delivered
-    await store.subscriptions.ack_through("sub", 1)  # returns when all earlier changes are stored
+    await store.subscriptions.ack_through("sub", 1)  # this call waits until the changes above are stored
     assert positions(await store.subscriptions.parked("sub")) == parked
 
 

@@ -1,4 +1,4 @@
-"""HTTPS with the cluster's keys, certificate renewal, and the errors that clients get for untrusted certificates."""
+"""Tests that nodes serve HTTPS and renew certificates, and that clients report untrusted certificates."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def test_one_setting_serves_https_with_the_keys_of_the_cluster(tmp_path: P
 
 
 async def test_a_renewed_certificate_is_reloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The files are written in two steps. After the first step, the certificate does not match the key."""
+    """The certificate is replaced before the key. Until both match, the node keeps serving the old certificate."""
     monkeypatch.setattr(key_watch, "POLL_S", 0.01)
     tls_dir = await keys(tmp_path)
     async with running_node(tmp_path / "data", {"tls_dir": str(tls_dir)}) as node:

@@ -42,7 +42,10 @@ CONFINED = {
     "/correlations/{id}",
     *(f"/events/{{event_id}}/{part}" for part in ("cause", "effects", "chain", "graph")),
 }
-"""Routes that name no stream, but that a token limited to some streams may use because they filter their responses."""
+"""Routes without a stream in their path that accept a token limited to certain streams.
+
+This is safe because they filter their responses by the token's streams.
+"""
 NODE_ROUTES = {
     "/metrics",
     "/v1/info",
@@ -252,7 +255,7 @@ async def test_a_pattern_is_allowed_only_if_the_tokens_pattern_certainly_covers_
 
 
 async def test_a_token_for_two_patterns_reads_and_follows_both(tmp_path: Path) -> None:
-    """The Python client requests the store's last position before it follows, so the token must allow that too."""
+    """Before a live read, the Python client asks for the store's last position. The token must allow that too."""
     admin, two = (
         await make_token(tmp_path, "admin", ()),
         await make_token(tmp_path, "read", ("a-*", "b", "$own")),

@@ -38,21 +38,22 @@ pytestmark = pytest.mark.asyncio
 OWN = ("garden-1", "garden-2", "kitchen-1", "kitchen-2")
 SEVERAL = ("kitchen-*", "garden-?", "*n-1")
 OTHERS = (("attic", "garden-10", "hall", "kitchen", "secret"), ("garden-", "gate", "kitchens", "oven", "zoo"))
-"""For each node, the streams that the token cannot access. They sort before, between and after those it can."""
+"""For each node, the streams that the token cannot access. Their ids sort before, between and after `OWN`."""
 CROWD = 101
-"""The number of other streams that share one event id. It is more than an error message can list."""
+"""How many inaccessible streams contain the same event id: more than an error message would list."""
 EVENTS = 90
 SECONDS = 1_700_000_000
 """A timestamp that is mistakenly in seconds. Read as microseconds, it is a time in 1970.
 
-A node accepts such a value only if it has events from 1970. Here, only a stream that the token may not read has one.
+A node accepts such a value only if it has events from 1970, so its response could leak that fact. In this test, the
+only event from 1970 is in a stream that the token may not read.
 """
 LIVE = "text/event-stream"
 CUT = {"keep_versions": 1, "require_snapshot": False}
 
 
 class Request(NamedTuple):
-    """A request for a route: what follows its path, its body, and the media type that it accepts."""
+    """A test request: the query string to add to the route's path, the body, and the `Accept` header."""
 
     query: str = ""
     body: Any = None
@@ -68,7 +69,7 @@ def bodies(*sent: Any) -> list[Request]:
 
 
 def paged(*selections: str) -> list[Request]:
-    """Return requests for small pages in both directions, starting at stored and at in-memory events."""
+    """Return requests for small pages in both directions. Some start at events in SQLite, some at events in memory."""
     places = ("", "&after=110", "&after=150", "&after=175")
     pages = ("limit=1", "limit=2&direction=backward", "limit=50")
     return each(*(f"{one}&{page}{place}" for one in selections for page in pages for place in places))
@@ -155,10 +156,9 @@ REQUESTS: dict[str, list[Request]] = {
     "POST /subscriptions/{name}/leave": bodies({"consumer": "default"}),
     "POST /subscriptions/{name}/reset": bodies({"to": "beginning"}),
 }
-"""The requests to send to each route. A route that is not listed gets one request without parameters.
+"""The test requests to send to each route. An unlisted route gets one request without parameters.
 
-If a route needs a token for all streams, it must refuse every request. On any other route, at least one request must
-succeed.
+A route that requires access to all streams must refuse every test request. Any other route must accept at least one.
 """
 WITHOUT_TOKEN = {
     *("GET /livez", "GET /readyz", "GET /openapi.json", "GET /mip/package.json", "GET /mip/{file}"),
@@ -166,7 +166,7 @@ WITHOUT_TOKEN = {
 }
 """The routes that need no access token.
 
-The microcontroller routes need a signature instead, so they still refuse this test's requests.
+The `/d/v1` routes, for microcontrollers, require a signature. This test sends none, so they refuse its requests.
 """
 INFLUXDB_REQUESTS = {
     "/write": bodies(b"kitchen-5 n=1 1\nsecret n=1 1", b"secret n=1 1"),
@@ -187,7 +187,7 @@ VOLATILE = re.compile(
     r'"(uptime_s|time_us|time|data_dir)":("[^"]*"|[\d.]+)|127\.0\.0\.1:\d+|^(process_|shoal_\w+_seconds).*\n',
     re.MULTILINE,
 )
-"""Matches the values that differ between any two runs."""
+"""Matches the parts of a response that vary from run to run, such as times and ports."""
 
 
 def event(random: Random, event_id: str, words: str, padding: int = 0) -> NewEvent:
@@ -231,7 +231,7 @@ def history(seed: int, side: int) -> Iterator[tuple[str, NewEvent]]:
 
 
 class Client:
-    """Sends requests with a token for some streams."""
+    """An HTTP client whose token is limited to certain streams."""
 
     def __init__(self, board: HttpNode, token: str) -> None:
         self._board, self._token = board, token
@@ -261,7 +261,7 @@ class Client:
 
 @asynccontextmanager
 async def node(directory: Path, patterns: tuple[str, ...], seed: int, side: int) -> AsyncIterator[Client]:
-    """A node whose latest events are still in memory, while the earlier ones are in its database."""
+    """Runs a node whose last 30 events are only in memory, while the earlier events are in SQLite."""
     await asyncio.to_thread(directory.mkdir)
     token = await asyncio.to_thread(TokenFile(directory).add, "admin", streams=patterns)
     clock = FakeClock()
@@ -338,7 +338,10 @@ def comparable(path: str, reply: Reply) -> tuple[Any, ...]:
 
 @pytest.fixture
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lowers the scan limits so that pages reach them. Where a page ends must not reveal other streams' events."""
+    """Lowers the scan limits, so that they cut pages short in these tests.
+
+    The tests can then check that the point where a page ends reveals nothing about other streams' events.
+    """
     monkeypatch.setattr(queries, "SCAN_ROWS", 40)
     monkeypatch.setattr(queries, "SCOPED_POSITIONS", 60)
     monkeypatch.setattr(related, "SCAN_POSITIONS", 64)
@@ -398,7 +401,7 @@ async def test_the_token_still_gets_all_events_of_its_own_streams(tmp_path: Path
 async def test_a_series_is_exact_if_only_other_streams_have_many_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exact_rows: int
 ) -> None:
-    """The smaller `exact_rows` value tests the fallback for streams with too many events to look up by index."""
+    """With the smaller `exact_rows`, a stream has too many events for index lookups, so the fallback query runs."""
     monkeypatch.setattr(series_candidates, "EXACT_ROWS", exact_rows)
     count = sum(name in OWN and one.event_type == "a" for name, one in history(0, 0))
     async with node(tmp_path / "node", SEVERAL, 0, 0) as client:

@@ -45,7 +45,7 @@ FOREIGN = [
 
 
 class Guarded:
-    """A node with the subscriptions `own` and `foreign`, and its tokens by name."""
+    """A test node that requires access tokens. `call` sends a request with the token of the given name."""
 
     def __init__(self, served: Served, texts: dict[str, str]) -> None:
         self.subscriptions = served.subscriptions
@@ -55,7 +55,10 @@ class Guarded:
     async def call(
         self, token: str, method: str, below: str, body: Any = None, path: str = "/v1/subscriptions"
     ) -> Reply:
-        """Sends a request. A push ends immediately, because the fake reports that the subscription was deleted."""
+        """Sends a request.
+
+        The fake reports the subscription as deleted, so that a streaming (push) request ends at once.
+        """
         self.subscriptions.batches.put_nowait(NotFound("deleted"))
         return await self._board.call(method, f"{path}{below}", body, headers=bearer(self._texts[token]))
 
@@ -97,7 +100,7 @@ async def test_each_route_requires_its_role(guarded: Guarded) -> None:
 
 @pytest.mark.parametrize("foreign", FOREIGN, ids=lambda each: each.type)
 async def test_a_limited_token_cannot_use_other_subscriptions(guarded: Guarded, foreign: Any) -> None:
-    """The request never reaches the store."""
+    """The request is refused with 403 before it reaches the store."""
     guarded.subscriptions.stored["foreign"] = foreign
     for method, below, body, _ in USES:
         reply = await guarded.call("pub", method, f"/foreign{below}", body)

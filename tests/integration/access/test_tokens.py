@@ -131,7 +131,7 @@ async def revoked_at(node: HttpNode, text: str) -> float:
 async def test_the_first_token_enables_authentication_and_a_revocation_takes_effect_soon(
     tmp_path: Path,
 ) -> None:
-    """Neither change needs a restart. The revocation also ends a live tail."""
+    """Adding or revoking a token needs no restart. A revocation also ends the token's open streaming reads."""
     async with running_node(tmp_path, {"http.heartbeat_ms": 20}) as node:
         assert (await node.call("GET", "/v1/info")).status == 200
         text = await add(tmp_path, "read")
@@ -148,7 +148,7 @@ async def test_the_first_token_enables_authentication_and_a_revocation_takes_eff
 async def test_a_tail_ends_soon_after_its_token_is_revoked(
     tmp_path: Path, flowing: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The tail ends long before its next heartbeat, whether or not events are flowing."""
+    """A live read ends without waiting for its next heartbeat, whether or not events are being appended."""
     soon_s = 2 * auth.WATCH_S + auth.FRESH_S
     # Poll faster, so that `soon_s` leaves a margin for a busy machine.
     monkeypatch.setattr(auth, "WATCH_S", 0.05)
@@ -204,7 +204,7 @@ async def test_revoking_the_last_token_does_not_disable_authentication(
 
 
 class OneToken:
-    """A source with one token, which counts how often it is read."""
+    """A fake token source that holds one access token, and counts the calls of `tokens`."""
 
     def __init__(self, role: Role) -> None:
         self.text, self.token = make_token(role)
@@ -234,7 +234,7 @@ async def test_the_authenticator_is_stale_until_it_reads_the_tokens_and_caches_t
 
 
 class SlowTokens:
-    """A source whose reads block until the test releases them. `reads` counts them."""
+    """A token source whose reads block until the test releases them. `reads` counts the reads."""
 
     def __init__(self, *tokens: Token) -> None:
         self.found: tuple[Token, ...] = tokens

@@ -1,4 +1,4 @@
-"""Points the `eventsourcing` library at an empty store, embedded or on a node that runs in another thread."""
+"""Configures the `eventsourcing` library with an empty store: embedded, or served by a node in another thread."""
 
 from __future__ import annotations
 
@@ -60,7 +60,8 @@ def no_store(monkeypatch):
     # close them during a later test.
     for release in releases:
         release()
-    clear_topic_cache()  # The cache refuses two classes with one name, and tests run repeatedly.
+    # `eventsourcing` caches classes by name and refuses duplicates, which repeated tests would create.
+    clear_topic_cache()
 
 
 @pytest.fixture

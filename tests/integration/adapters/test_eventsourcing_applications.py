@@ -1,4 +1,4 @@
-"""What users of the `eventsourcing` library rely on, beyond the library's own test cases."""
+"""Tests of the `eventsourcing` adapter for behaviour that the library's own test cases do not cover."""
 
 from __future__ import annotations
 
@@ -238,7 +238,7 @@ def test_a_lost_response_is_neither_stored_twice_nor_a_conflict(remote, new_fact
     node, appends = urlsplit(os.environ["SHOAL_URL"]), []
 
     async def forward(reader, writer):
-        """Forward one request, and drop the response to every second append."""
+        """Proxy one request to the node. For every other append, discard the node's response."""
         node_reader, node_writer = await asyncio.open_connection(node.hostname, node.port)
         head = await reader.readuntil(b"\r\n\r\n")
         length = head.lower().partition(b"content-length:")[2].partition(b"\r")[0]

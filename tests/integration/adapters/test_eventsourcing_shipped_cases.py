@@ -155,7 +155,7 @@ class EventSourcedProjections(projection.EventSourcedProjectionTestCase):
     pass
 
 
-# pytest cannot parametrise the cases of unittest, so each gets one subclass for each kind of store.
+# pytest cannot parametrise unittest classes, so create a subclass of each test class for each kind of store.
 for _case in (
     *(Aggregates, Snapshots, Notifications, NonInterleaving, Tracking, Processes, Boundaries, Factories),
     *(

@@ -158,7 +158,8 @@ async def test_restarts_neither_lose_nor_repeat_notifications(tmp_path, hook):
 async def test_a_spike_that_was_not_evaluated_before_a_restart_is_reported_after_it(tmp_path, hook):
     async with running_node(tmp_path) as server:
         await set_alarm(server, "hot", HOT, hook.url)
-    async with opened(configured(tmp_path)) as node:  # a node without its server evaluates no alarms
+    # Open the node without its server, so that alarms are not evaluated yet.
+    async with opened(configured(tmp_path)) as node:
         payloads = [b"\xff", [], {"celsius": 31}, {"celsius": 20}]
         await node.store("main").streams.append(
             "oven", NO_STREAM, [NewEvent("read", data) for data in payloads]

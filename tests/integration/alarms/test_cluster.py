@@ -70,7 +70,7 @@ async def test_a_late_save_of_a_former_leader_replaces_nothing(tmp_path, monkeyp
         await present.save(b'"new"', b"{}")
         with pytest.raises(NoLeader):
             await former.save(b'"old"', b"{}")
-        # Simulate a save that was already queued when n1 lost leadership. n1 forwards such a command to the new leader.
+        # Simulate a save that was already queued when n1 (`first`) lost leadership. n1 forwards it to the new leader.
         await first.snapshots.save_encoded(SaveSnapshot("main", former._id, former._version, b'"old"'))
         await second.read_barrier(None)
         assert await second.private_document("test").load() == (b'"new"', b"{}")

@@ -111,7 +111,7 @@ async def mail_server(*, starttls=None, tls=None, login=True):
 
 @pytest.fixture
 def broker(tmp_path, tls):
-    """The plain port and the TLS port of a broker with the user ada."""
+    """Runs an MQTT broker that has the user `ada`, and yields its unencrypted port and its TLS port."""
     if MOSQUITTO is None:
         pytest.skip("MQTT IS NOT TESTED: install Debian's mosquitto")
     plain, secure = free_ports(2)
@@ -157,7 +157,7 @@ async def test_mail_and_its_password_go_only_to_a_trusted_server(scheme, option,
 
 async def test_a_mail_password_is_sent_unencrypted_only_to_loopback():
     async with mail_server() as inbox:
-        # 127.1 reaches this server, but is not recognised as a loopback address.
+        # 127.1 is short for 127.0.0.1, but the mail sender does not recognise it as a loopback address.
         assert "no STARTTLS" in await send(f"smtp://ada:{SECRET}@127.1:{inbox.port}{ADDRESSES}", NOTE)
         assert not inbox.passwords
         assert await send(f"smtp://ada:{SECRET}@127.0.0.1:{inbox.port}{ADDRESSES}", NOTE) is None

@@ -91,7 +91,7 @@ async def test_nothing_is_removed_until_the_disk_works_again(tmp_path: Path, fau
         if fault == "empty":
             usb.path.mkdir()
         node.sequencer.disk_full = DiskFull()
-        for _ in range(2):  # the second evaluation removes nothing at first, and then uses force
+        for _ in range(2):  # with a full disk, the second run falls back to forced removal
             await store.retention._remove_old()
         node.sequencer.disk_full = None
         with pytest.raises(Unavailable, match=why):

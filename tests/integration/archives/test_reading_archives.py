@@ -1,4 +1,4 @@
-"""Tests that `shoal read --archive` merges archive files of one store only, and reports missing events."""
+"""Tests that `shoal read --archive` reports missing events, and never mixes different stores' archives."""
 
 from __future__ import annotations
 

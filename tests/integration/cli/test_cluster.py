@@ -216,7 +216,10 @@ async def test_a_temporarily_refused_change_is_retried(
 async def test_a_change_with_a_lost_response_is_checked_against_the_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A leader that removes itself may stop before it responds."""
+    """If a membership change gets no response, the CLI reads the member list to see whether it took effect.
+
+    A response can be lost because a leader that removes itself may stop before it responds.
+    """
     monkeypatch.setattr(cluster_client, "RETRY_DELAY_S", 0)
     one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
@@ -355,7 +358,7 @@ async def test_doctor_checks_tls_connections_to_the_members_with_the_nodes_keys(
 
 
 def happened(event: dict[str, Any]) -> str:
-    """The time at which an event occurred, from its JSON."""
+    """Return the time at which an event occurred, given the event as JSON."""
     return str(event.get("clock_time", event["timestamp"]))
 
 
@@ -435,7 +438,7 @@ async def test_streams_that_conflict_with_the_cluster_are_not_adopted(
 async def test_an_interrupted_adoption_resumes_even_if_the_cluster_has_newer_events(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If the cluster already has a snapshot at the same stream version, the adoption does not overwrite it."""
+    """`cluster add --adopt` must not overwrite a stream snapshot that the cluster has at the same version."""
     monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
     alone = tmp_path / "alone"
     events = [{"event_type": "t", "data": n, "event_id": f"e-{n}"} for n in range(3)]

@@ -1,4 +1,4 @@
-"""`shoal discover` with nodes on loopback."""
+"""Tests that `shoal discover` finds nodes that run on the loopback interface."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ ODD = [
 
 
 class Board(NamedTuple):
-    """A separate store on the node that the tests share, with helpers to run `shoal` commands against it."""
+    """One store on the tests' shared node, with helpers to run `shoal` commands against that store."""
 
     url: str
     store: Store

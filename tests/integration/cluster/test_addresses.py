@@ -34,7 +34,7 @@ async def test_three_empty_nodes_bootstrap_with_one_common_seed(cluster: InProce
 
 
 async def test_a_node_with_a_new_address_is_found_through_a_common_peer(cluster: InProcessCluster) -> None:
-    """n3 and the leader have new addresses, and each knows only the follower n1."""
+    """n3 and the leader both change address, so each can find the other only through the follower n1."""
     await cluster.grow()
     for node_id in ("n2", "n3"):
         await cluster.stop(node_id)
@@ -45,7 +45,7 @@ async def test_a_node_with_a_new_address_is_found_through_a_common_peer(cluster:
     core = (first := cluster.up["n1"]).node._driver.core
     await until(lambda: core.role != "leader" or core.followers()["n2"][0] == core.log.last_index)
     async with asyncio.timeout(PATIENCE_S):
-        # Under load a transfer can time out with an unknown outcome, so check who leads before trying again.
+        # Under load, a leadership transfer can time out and still succeed, so check who leads before trying again.
         while core.leader != "n2":
             if core.serves:
                 reply = await first.http.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n2"})

@@ -78,7 +78,7 @@ async def test_increments_from_different_members_restore_the_first_node_of_a_new
     assert (await node.http.append("s", 3)).status == 201
     second = await cluster.start("a2")
     await node.change("join", address=cluster.peer_address("a2"))
-    # A restored journal begins where the backup ends, so a2 can catch up only from a Raft snapshot.
+    # The restored node has no log entries from before the backup, so node a2 needs a Raft snapshot to catch up.
     await until(second.node.must_reopen.is_set)
     await cluster.stop("a2")
     await cluster.start("a2")

@@ -37,7 +37,7 @@ async def test_a_replaced_key_is_refused(cluster: InProcessCluster, caplog: pyte
         return member.key_hash
 
     node = cluster.up["n2"].node
-    node.transport.reload(new)  # Existing connections stay open, as with KeyWatch.
+    node.transport.reload(new)  # Reloading the key keeps existing connections open.
     # Wait until the key change is committed. Before that, the old key is valid and an election could undo the change.
     logs = [member.node._driver.core.log for member in cluster.up.values()]
     await until(lambda: all(is_retired(log.committed_configuration, old.key_hash) for log in logs))
@@ -57,7 +57,7 @@ async def test_a_replaced_key_is_refused(cluster: InProcessCluster, caplog: pyte
 
 
 async def test_a_new_leader_that_saw_only_the_old_key_does_not_restore_it(cluster: InProcessCluster) -> None:
-    """An earlier leader has committed the new key. Restoring the old key would admit anyone who holds it."""
+    """The log already has the member's new key. Reverting to the old key would admit anyone who holds it."""
     leader = await cluster.grow()
     old_peer = leader.node.members.discovered["n2"]
     tls_dir = cluster.directory / "tls" / "n2"
@@ -165,7 +165,7 @@ def retired(leader: Member, node_id: str, key_hash: bytes) -> bool:
 async def test_a_key_that_was_never_used_in_a_hello_is_refused_for_http(
     cluster: InProcessCluster, tmp_path: Path
 ) -> None:
-    """A certificate is not enough. The member must also have used the key in a peer handshake (a hello)."""
+    """A valid certificate is not enough for HTTP. Its key must also have been used in a peer handshake."""
     leader = await cluster.grow(2)
     await asyncio.to_thread(partial(issue, cluster.authority, "n2", tmp_path / "other"))
     other = await asyncio.to_thread(load_identity, tmp_path / "other")

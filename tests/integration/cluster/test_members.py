@@ -50,7 +50,7 @@ async def test_one_node_grows_to_three(cluster: InProcessCluster) -> None:
 
 
 async def test_a_member_refuses_to_start_in_single_mode(cluster: InProcessCluster) -> None:
-    """In single mode it would accept requests, but could neither lead nor find a leader."""
+    """A cluster member in single mode would accept requests, but could neither lead nor find a leader."""
     leader = await cluster.grow(2)
     await leader.http.append("s", 1)
     await cluster.stop("n2")
@@ -86,7 +86,7 @@ async def test_an_empty_node_logs_what_it_waits_for(
 async def test_a_store_that_is_not_replicated_yet_is_not_reported_as_missing(
     cluster: InProcessCluster,
 ) -> None:
-    """A client gives up after "not found", but retries or asks another node after "no leader"."""
+    """The node must respond with "no leader", which makes a client retry. After "not found", a client gives up."""
     await cluster.grow()
     behind = cluster.up["n2"]
     store = behind.node.node._stores._open.pop("main")  # Simulate a node that has just started.
@@ -249,7 +249,7 @@ async def test_a_leader_is_not_added_to_itself(cluster: InProcessCluster) -> Non
 
 @pytest.mark.soak
 async def test_a_node_that_was_removed_and_wiped_can_be_added_immediately(cluster: InProcessCluster) -> None:
-    """The leader still remembers the node's handshake from before the wipe, in which the node reported having data."""
+    """The node can be added although the leader still has its old hello message, which said that it had data."""
     leader = await cluster.grow()
     discovered = leader.node.members.discovered["n3"]
     remembered = structs.replace(discovered, hello=structs.replace(discovered.hello, empty=False))

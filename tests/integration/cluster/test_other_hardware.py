@@ -27,9 +27,9 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 def edit_record(
     cluster: InProcessCluster, node_id: str, *, forgets: str, hardware_only: bool = False
 ) -> None:
-    """Edit the file in which the stopped node `node_id` records when each member started.
+    """Make the stopped node `node_id` forget the member `forgets`, by editing its file of member start records.
 
-    Removes the entry of the member named by `forgets`. With `hardware_only`, removes only that entry's hardware field.
+    With `hardware_only`, the node forgets only which hardware that member ran on.
     """
     path = cluster.directory / node_id / MEMBER_STARTS_FILE
     record = json.loads(path.read_bytes())
@@ -97,7 +97,10 @@ async def test_a_member_on_other_hardware_waits_until_it_is_accepted_through_any
 async def test_other_members_detect_new_hardware_when_the_card_has_no_record(
     cluster: InProcessCluster,
 ) -> None:
-    """Neither n3 nor n2 remembers n3's old hardware. n2 must still see that n3 awaits acceptance, and accept it."""
+    """Node n3 moves to another board, but neither n3 nor n2 has a record of the old board.
+
+    Node n2 must still see that n3 is waiting for `shoal cluster accept`, and must be able to accept n3.
+    """
     await cluster.grow()
     await cluster.stop("n3")
     edit_record(cluster, "n3", forgets="n3")
@@ -116,7 +119,7 @@ async def test_other_members_detect_new_hardware_when_the_card_has_no_record(
 async def test_a_waiting_member_acknowledges_nothing_to_nodes_that_would_count_it(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two nodes imitate an earlier release, which does not refuse a member whose hardware has changed."""
+    """The moved member must itself wait for the operator's acceptance, because older peers do not refuse it."""
     first = await cluster.grow()
     for node_id in ("n1", "n2"):
         monkeypatch.setattr(cluster.up[node_id].node.stale_members, "objection", lambda _: None)
@@ -195,7 +198,7 @@ async def test_a_member_on_the_same_or_unknown_hardware_does_not_wait(
 
 @pytest.mark.soak
 async def test_a_member_recorded_without_hardware_moves_without_waiting(cluster: InProcessCluster) -> None:
-    """Earlier releases did not record which board a member runs on, so its board is unknown after an update."""
+    """Earlier releases did not record a member's hardware, so a move just after an update cannot be detected."""
     await cluster.grow()
     for node_id in ("n1", "n2", "n3"):
         await cluster.stop(node_id)

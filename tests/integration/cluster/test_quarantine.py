@@ -1,4 +1,4 @@
-"""A node whose state differs from the leader's stops, and rejoins with a copy of the leader's databases."""
+"""Tests that a node whose state has diverged from the leader's stops, and then rejoins with the leader's data."""
 
 from __future__ import annotations
 

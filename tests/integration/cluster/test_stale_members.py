@@ -68,10 +68,10 @@ async def assert_all_caught_up(cluster: InProcessCluster) -> None:
 async def test_an_old_image_that_first_connects_to_a_lagging_node_loses_no_event(
     cluster: InProcessCluster,
 ) -> None:
-    """n2 is restored from an old disk image. n2 and n3 both lack an event, so they must not elect a leader.
+    """n2 is restored from an old disk image. n2 and n3 both lack an event, so neither may become the leader.
 
-    Each node counts its starts. n3 detects the restore because it remembers a start of n2 that the image does not
-    record. This works even if the restored n2 first ran alone, which raised its count.
+    Each node records every time it starts. n3 detects the restore because it knows of a start that is missing from n2's
+    record. This works even if n2 has been restarted since the restore.
     """
     await grow_and_forget(cluster)
     await cluster.stop("n1")
@@ -88,9 +88,9 @@ async def test_an_old_image_that_first_connects_to_a_lagging_node_loses_no_event
 
 @pytest.mark.soak
 async def test_a_node_that_was_found_stale_remembers_that_after_a_restart(cluster: InProcessCluster) -> None:
-    """Node n1 tells n2 that n2's data is stale, and then n1 stops.
+    """After n1 has told n2 that n2's data is stale, n2 refuses to vote, even after a restart.
 
-    After a restart, n2 must still refuse to vote. The third node cannot detect the stale data, so n2 must remember it.
+    No other node can remind n2: n1 is stopped, and n3 has no record of n2's earlier runs.
     """
     await grow_and_forget(cluster)
     second = await cluster.start("n2")

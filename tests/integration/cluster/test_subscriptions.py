@@ -41,7 +41,7 @@ def lag(member: Member) -> Callable[[], None]:
 
 
 def known(member: Member) -> Any:
-    """The subscriptions that a node knows, by name."""
+    """The subscriptions in a node's in-memory state, keyed by name."""
     return member.node.node.store("main")._context.memory.subscriptions
 
 
@@ -79,7 +79,7 @@ COMMANDS = [
     ("POST", "/parked/replay", None, 200),
     ("POST", "/parked/skip", None, 200),
 ]
-"""The requests that change a subscription through any node."""
+"""The requests that change a subscription. Any node accepts them, not only the leader."""
 
 
 @pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS))
@@ -99,7 +99,7 @@ async def test_a_follower_that_lags_misses_no_subscription(
 async def test_a_leader_that_lags_behind_its_own_cluster_misses_no_subscription(
     cluster: InProcessCluster,
 ) -> None:
-    """The followers can commit a new subscription and respond before the leader has written it to its own disk."""
+    """The followers can commit a new subscription before the leader has written it to its own disk."""
     leader = await cluster.grow()
     resume = lag(leader)
     assert (await cluster.up["n2"].http.call("PUT", ONE, ALL)).status == 201
@@ -151,9 +151,9 @@ async def test_what_was_parked_through_another_node_is_replayed(cluster: InProce
 async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_follower_that_lags(
     cluster: InProcessCluster, method: str, path: str, body: Any, status: int
 ) -> None:
-    """A lagging follower still sees an old subscription, which the restricted token may change.
+    """A token restricted to one stream must not change a subscription that now covers all streams.
 
-    On the leader, that name now belongs to a subscription to all streams, so the request must be refused.
+    The request goes to a lagging follower, which still sees an old subscription with that name for the token's stream.
     """
     leader = await cluster.grow()
     follower = cluster.up["n2"]
@@ -220,7 +220,7 @@ async def test_a_token_for_some_streams_pulls_from_no_other_subscription_with_a_
 async def test_a_waiting_pull_reads_only_the_subscription_that_was_checked(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No other work may run on the event loop between the pull's access check and its leasing of events."""
+    """A subscription must not be replaced between a pull's access check and the leasing of its events."""
     leader = await cluster.grow(1)
     node, memory = leader.http, known(leader)
     admin = bearer(await add(cluster.directory / "n1", "admin"))

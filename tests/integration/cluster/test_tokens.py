@@ -53,7 +53,7 @@ async def lets_in(member: Member, token: str | None) -> bool:
 
 
 async def join(cluster: InProcessCluster, first: Member, node_id: str, token: str, **more: str) -> Member:
-    """Starts a node and adds it, retrying while there is no leader."""
+    """Starts a node and adds it to the cluster, retrying while there is no leader."""
     added = await cluster.start(node_id)
     asked = {"address": cluster.peer_address(node_id), **more}
     async with asyncio.timeout(PATIENCE_S):
@@ -67,7 +67,10 @@ async def join(cluster: InProcessCluster, first: Member, node_id: str, token: st
 
 
 async def until_known(members: Iterable[Member], token: str, *, known: bool = True) -> None:
-    """Waits until every node stores and accepts the token or, if `known` is false, has dropped and refuses it."""
+    """Waits until every node stores and accepts the token.
+
+    If `known` is false, waits instead until every node has deleted the token and refuses it.
+    """
 
     def agree() -> bool:
         held = [find(TokenFile(place(member)).tokens(), token) is not None for member in members]
@@ -78,7 +81,8 @@ async def until_known(members: Iterable[Member], token: str, *, known: bool = Tr
         while not await asyncio.to_thread(agree):  # noqa: ASYNC110 - polls a file
             await asyncio.sleep(0.01)
         for member in members:
-            # A node that has not read its first token yet accepts every request, with or without a token.
+            # Also wait until a request without a token is refused. Until a node has read its first token, it accepts
+            # every request.
             while await lets_in(member, token) is not known or await lets_in(member, None):  # noqa: ASYNC110 - polls
                 await asyncio.sleep(0.05)
 
@@ -95,7 +99,7 @@ async def until_shared(member: Member) -> None:
 
 
 async def until_reached(member: Member, *waits_for: str) -> None:
-    """Waits until the node reports that all members except `waits_for` have received its last change."""
+    """Waits until `member` reports that its last token change has reached all members except `waits_for`."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             record = await record_of(member)
@@ -211,7 +215,10 @@ async def test_a_witness_has_the_tokens_and_shares_its_own(cluster: InProcessClu
 async def test_a_node_added_later_gets_the_tokens_and_restores_no_revoked_token(
     cluster: InProcessCluster,
 ) -> None:
-    """The new node has an old copy of the token file, and applies log entries in which the token was still valid."""
+    """A new node must not bring back a revoked token that is still in its old copy of the token file.
+
+    The node also replays log entries from before the revocation.
+    """
     first = await cluster.grow(2)
     revoked, good = await add(place(first), "admin"), await add(place(first), "admin")
     await until_known(cluster.up.values(), revoked)
@@ -231,7 +238,7 @@ async def test_a_node_added_later_gets_the_tokens_and_restores_no_revoked_token(
 
 @pytest.mark.soak
 async def test_files_from_before_a_revocation_do_not_restore_the_token(cluster: InProcessCluster) -> None:
-    """A revocation updates the log and two token files. A power cut can leave either file out of date."""
+    """Revoking a token updates the Raft log and two files. A power cut can leave either file out of date."""
     first = await cluster.grow()
     token = await add(place(first), "admin")
     await until_known(cluster.up.values(), token)
@@ -399,9 +406,9 @@ async def test_a_member_restarted_in_single_mode_does_not_wait_and_still_require
 def test_a_cluster_node_on_a_public_address_starts_without_tokens(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A cluster node starts, and refuses requests until tokens are replicated to it.
+    """Without access tokens, a cluster node starts, but refuses requests until the cluster sends it tokens.
 
-    A single node refuses to start, because it would never receive tokens.
+    A standalone node refuses to start, because no other node could send it tokens.
     """
     tokens = TokenFile(tmp_path)
     require_tokens(Config(data_dir=tmp_path, listen="0.0.0.0:4589", mode="cluster"), tokens)

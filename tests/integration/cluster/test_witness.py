@@ -1,4 +1,7 @@
-"""Two nodes and a witness, over real TLS and HTTP. The witness keeps only the entries that a node lacks."""
+"""Tests for a cluster of two nodes and a witness, over real TLS and HTTP.
+
+The witness keeps only the log entries that one of the two nodes still lacks.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 async def site(cluster: InProcessCluster, **values: object) -> Member:
-    """Starts n1, n2 and the witness w, and returns the leader n1."""
+    """Starts a cluster of the nodes `n1` and `n2` and the witness `w`. Returns the leader, `n1`."""
     leader = await cluster.grow(2)
     await cluster.start("w", **{**WITNESS, **values})
     await leader.change("join", address=cluster.peer_address("w"), role="witness")
@@ -51,7 +54,7 @@ def journal_of(member: Member) -> tuple[int, int]:
 async def test_entries_committed_by_one_node_and_the_witness_survive_the_loss_of_that_node(
     cluster: InProcessCluster,
 ) -> None:
-    """n1 and the witness commit while n2 is down. Then n1 fails and n2 returns."""
+    """n1 and the witness commit entries while n2 is down. Then n1 fails, and n2 returns and must get them."""
     first = await site(cluster)
     await append(first, 3)
     await cluster.stop("n2")
@@ -146,7 +149,10 @@ async def test_a_full_witness_stops_acknowledging_and_discards_nothing(
 
 @pytest.mark.soak
 async def test_a_full_witness_still_passes_its_entries_to_a_returning_node(cluster: InProcessCluster) -> None:
-    """n1 fails, and only the witness has the entries that n2 lacks. n2 takes over and loses no acknowledged event."""
+    """After the leader n1 fails, n2 gets its missing entries from the witness and becomes the leader.
+
+    No acknowledged event is lost, although the witness's journal is full.
+    """
     first = await site(cluster)
     witness = cluster.up["w"]
     await cluster.stop("n2")
@@ -162,7 +168,7 @@ async def test_a_full_witness_still_passes_its_entries_to_a_returning_node(clust
 
 @pytest.mark.soak
 async def test_a_witness_that_is_far_behind_receives_no_databases(cluster: InProcessCluster) -> None:
-    """The witness does not need the entries that it missed, because both data nodes have committed them."""
+    """A witness that lags behind the leader's log skips the missed entries, because both data nodes have them."""
     first = await site(cluster)
     second = cluster.up["n2"]
     held = journal_of(cluster.up["w"])[1]
@@ -205,7 +211,7 @@ def drop(member: Member) -> None:
 
 
 async def fill(node: Member, witness: Member) -> tuple[int, asyncio.Future[Any]]:
-    """Appends until the witness is full. Returns the number of completed appends and the last append's future."""
+    """Appends until the witness's journal is full. Returns the count of completed appends and the last one's future."""
     limit = witness.node.node.journal_only
     stored = 0
     while True:

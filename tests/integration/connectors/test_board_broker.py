@@ -1,4 +1,4 @@
-"""A board's own MQTT broker and its input, with a real Mosquitto and a real node."""
+"""Tests that a node stores the messages of its board's own MQTT broker, using a real Mosquitto."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ STOPPED = {"broker": ServiceStatus(None, 1, "exit code 1")}
 
 
 class BoardBroker(Mosquitto):
-    """Mosquitto with the configuration that init writes, but on loopback and as the user of the tests."""
+    """Mosquitto with a board's configuration, except that it listens on loopback and runs as the current user."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,7 +46,7 @@ class BoardBroker(Mosquitto):
         self.launch(self.command, self._listens)
 
     def send(self, power: int, password: str | None = PASSWORD) -> None:
-        """Publish at QoS 0 as a Tasmota plug does, and then wait until the broker has the message."""
+        """Publish a power reading at QoS 0, like a Tasmota smart plug, and wait until the broker has it."""
         payload = json.dumps({"Time": "2026-01-02T03:04:05", "ENERGY": {"Power": power}})
         auth = None if password is None else {"username": "shoal", "password": password}
         messages = [("tele/plug/SENSOR", payload, 0, False), ("end", "", 1, False)]

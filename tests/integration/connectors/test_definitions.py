@@ -27,7 +27,7 @@ HOME = {"url": URL, "topics": ["a/+"]}
 
 
 class FakeConnectors:
-    """Creates connectors that contact nobody. They raise `error` while it is set."""
+    """Creates fake connectors that use no network. While `error` is set, the connectors raise it."""
 
     def __init__(self):
         self.running = []
@@ -72,7 +72,7 @@ class FakeConnector:
 
 async def until(condition):
     async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - the fakes have no events
+        while not condition():  # noqa: ASYNC110 - the fakes offer no asyncio.Event to await
             await asyncio.sleep(0.005)
 
 

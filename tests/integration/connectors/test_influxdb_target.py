@@ -139,8 +139,8 @@ async def test_a_field_of_another_type_arrives_under_a_name_with_its_type(server
     data = [{name: 21.5}, {name: "ON"}, {name: True}, {name: 3}, {name: "OFF", f"{name}_string": "own"}]
     events = [event(version, each, event_type="a b") for version, each in enumerate(data)]
     async with connected(server.url(database)) as target:
-        # A new field with mixed types fails the whole batch. A real output would then split the batch, as is done
-        # below.
+        # InfluxDB refuses a whole batch in which a new field has values of different types. The output connector would
+        # then split the batch, so the test does the same below.
         with pytest.raises(Refused, match="field type conflict"):
             await target.send(events)
         for batch in (events[:1], events[1:], events):

@@ -39,7 +39,10 @@ def broker():
 
 
 class Site:
-    """A store whose MQTT input reaches the broker through a proxy. Each `running` call simulates a new leader."""
+    """A test setup: a store with an MQTT input that connects to the broker through a proxy.
+
+    Each call to `running` starts the input afresh, as a new leader would.
+    """
 
     def __init__(self, store, broker, version):
         self.store, self.broker, self.version = store, broker, version
@@ -89,7 +92,10 @@ class Site:
         await asyncio.to_thread(self.broker.publish_all, [(topic, each) for each in payloads], **options)
 
     async def cut_after_first_packet_id(self):
-        """Lose all further bytes to the broker. A repeat of packet id 1 would be stored again."""
+        """Use up MQTT packet id 1, then drop all further bytes from the input to the broker.
+
+        Packet id 1 is avoided because the input would store a redelivery of that packet again.
+        """
         await self.values()
         await self.values()
         self.cut = True

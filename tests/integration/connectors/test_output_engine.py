@@ -1,4 +1,4 @@
-"""What every output does, whatever its target: progress, outages, parking and retention."""
+"""Tests for the behaviour that all outputs share, such as saving progress and surviving outages."""
 
 from __future__ import annotations
 

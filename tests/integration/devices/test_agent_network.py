@@ -20,7 +20,7 @@ from tests.support.fixtures.board_files import board_paths, publish
 from tests.support.fixtures.http_node import running_node
 
 HOST = socket.inet_ntoa(b"\x7f" + os.getpid().to_bytes(3))
-"""The port is fixed, so each test process has its own loopback address."""
+"""A loopback address unique to this test process, because parallel tests all use the same fixed port."""
 
 
 async def ask(token=""):

@@ -56,7 +56,7 @@ def sh(command: str) -> str:
 
 
 class Network:
-    """A board with the interfaces eth0 and wlan0. Each leads to a router in another namespace."""
+    """A simulated board whose interfaces eth0 and wlan0 connect to routers in another network namespace."""
 
     def __init__(self, root: Path) -> None:
         self.root, self.paths = root, BoardPaths(root)
@@ -77,7 +77,7 @@ class Network:
             )
 
     def plug(self, name: str, net: str, hosts: tuple[int, int], option: str) -> subprocess.Popen[bytes]:
-        """Connect an interface to a new router, which remembers no leases."""
+        """Connect an interface to a new router, whose DHCP server starts without any leases."""
         config = self.root / f"{name}.conf"
         config.write_text(
             f"interface to-{name}\nstart {net}.{hosts[0]}\nend {net}.{hosts[1]}\nlease_file /dev/null\n"

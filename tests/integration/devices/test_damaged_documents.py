@@ -17,7 +17,7 @@ from tests.support.fixtures.http_node import HttpNode, configured
 
 
 async def damage(shoald, name, change):
-    """Stores a new revision of a document. `change` derives its content and secrets from the current ones."""
+    """Overwrites the internal document `name`. `change` maps its current content and secrets to the new ones."""
     context = shoald._node.store("main").documents._context
     document_id = PRIVATE_PREFIX + name
     saved = await context.read_applied(context.queries.snapshots, document_id, None, True)

@@ -43,7 +43,7 @@ async def node(tmp_path_factory, clock):
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def pump(node, clock):
-    """A new device with a unique `target` (device type), so that it is not offered other tests' software releases."""
+    """Registers a new device. Its device type is unique, so it is not offered software that other tests released."""
     clock.set_wall(START_US, "ntp")
     name = uuid4().hex
     return await Sender(node, name).register(target=name, streams=["open-*", "$*"])
@@ -92,7 +92,7 @@ async def test_skipped_numbers_are_reported(pump):
 
 async def test_an_image_that_is_restored_twice_loses_and_repeats_nothing(pump):
     await pump.send(1, 2, 3, 4)
-    # The device now has only 3 records, but the node has already stored 4.
+    # The device was restored and sends only 3 records. The response says that the node already has 4.
     assert await pump.send(1, 2, 30) == (200, 4)
     assert await pump.send(1, 2, 30, 4, 50) == await pump.send(1, 2, 30, 4, 50, first=5) == (409, 4)
     second = diverged(pump)

@@ -1,4 +1,4 @@
-"""Tests that a node keeps each microcontroller's key and high-water mark through faults and restores."""
+"""Tests that each microcontroller's key and last stored record number survive node faults and restores."""
 
 import asyncio
 import socket
@@ -49,7 +49,7 @@ def is_bound(port):
 async def discovered(address, count=1):
     """Send discovery probes on loopback until `count` nodes have responded, and return their URLs.
 
-    Three invalid datagrams precede each valid probe.
+    Before each probe, three invalid datagrams are sent, which the nodes must ignore.
     """
     message = b"EVQ1" + bytes(8) + b"pump"
     probe, urls = message + mac(KEY, message), set()
@@ -89,7 +89,7 @@ async def test_a_late_command_changes_nothing_even_in_the_replay_after_a_crash(s
         assert await pump.send(1, 2, 3) == (200, 3)
         assert await pump.stored() == [1, 2, 3]
         verified = (await pump.http.call("POST", "/v1/verify")).json
-        # The two snapshots hold the device registry and the high-water marks.
+        # Two internal documents are stored as snapshots: the device registry, and each device's upload progress.
         assert (verified["problems"], verified["snapshots"]) == ([], 2)
 
 

@@ -226,7 +226,7 @@ async def test_binary_data_travels_as_base64(server: HttpNode) -> None:
 
 
 async def test_events_can_be_written_and_read_as_cbor(server: HttpNode) -> None:
-    """Byte strings anywhere in data or metadata survive."""
+    """Byte strings in an event's data or metadata are read back unchanged."""
     event = {"event_type": "t", "data": {"raw": b"\x00\xff", "n": 1}, "metadata": {"k": b"v"}, "tags": ["a"]}
     reply = await server.call("POST", "/v1/streams/s", cbor2.dumps({"events": [event]}), headers=CBOR)
     assert reply.status == 201
@@ -293,7 +293,10 @@ async def test_an_append_to_several_streams_is_atomic(server: HttpNode) -> None:
 
 
 async def test_a_failed_condition_prevents_the_append(server: HttpNode) -> None:
-    """The condition fails if an event after `after` matches. The error names the first such event."""
+    """A conditional append fails if its query matches an event after the given position.
+
+    The error gives the position of the first matching event.
+    """
     await server.append("a", EVENT | {"tags": ["room:1"]})
     query = {"items": [{"types": ["reading"], "tags": ["room:1"]}]}
     body: dict[str, Any] = {
@@ -372,7 +375,7 @@ async def test_an_append_works_with_and_without_keep_alive(
 
 
 async def test_an_idempotency_key_is_refused_rather_than_ignored(server: HttpNode) -> None:
-    """A client that sends the header expects retries to be safe, but only event ids make them safe."""
+    """A client that sends `Idempotency-Key` expects retries to be safe, but shoal deduplicates only by event id."""
     reply = await server.append("keyed", 1, headers={"Idempotency-Key": "session/1"})
     assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "Idempotency-Key")
     assert (await server.call("GET", "/v1/streams/keyed")).status == 404

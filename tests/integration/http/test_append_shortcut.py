@@ -162,7 +162,7 @@ async def test_the_token_is_checked_for_each_append_of_a_connection(
 async def test_an_append_to_an_unescaped_stream_id_is_acknowledged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, extra_header: str
 ) -> None:
-    """Without its C extension, aiohttp accepts UTF-8 in a path. The header `Location` repeats that path."""
+    """Aiohttp's pure-Python parser accepts raw UTF-8 in a path, which the response must then put in `Location`."""
     monkeypatch.setattr(web_protocol, "HttpRequestParser", http_parser.HttpRequestParserPy)
     async with running_node(tmp_path) as node, connected(node.address) as client:
         lines, body = await client.ask(post("küche", JSON + extra_header))
@@ -170,7 +170,7 @@ async def test_an_append_to_an_unescaped_stream_id_is_acknowledged(
 
 
 async def test_responses_keep_their_order_however_the_requests_arrive(tmp_path: Path) -> None:
-    """Both 40 and 50 exceed aiohttp's request queue limit, so any error in counting requests stalls the connection."""
+    """Sends more requests than aiohttp's queue holds, so the connection stalls if queued requests are miscounted."""
     async with running_node(tmp_path) as node, connected(node.address) as client:
         bodies = [(await client.ask(post("s")))[1] for _ in range(40)]
         client.writer.write((post("s") + post("s", JSON + "X-Unusual: 1\r\n")) * 25)
@@ -260,6 +260,6 @@ async def test_a_client_that_does_not_read_gets_no_further_responses() -> None:
 
     async with serving(large) as (server, client):
         client.writer.write(post("s") * 3)
-        while not responses or server.open:  # noqa: ASYNC110 - the server has no event for this
+        while not responses or server.open:  # noqa: ASYNC110 - there is no asyncio.Event to wait on
             await asyncio.sleep(0.01)
         assert responses == 1

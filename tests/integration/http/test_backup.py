@@ -156,7 +156,7 @@ class TestSince:
                     await back_up(node, tmp_path / "increment", whole)
 
     async def test_a_manually_restored_data_directory_is_detected(self, tmp_path: Path) -> None:
-        """The copy has the same identity as the original, so only their events show that the two have diverged."""
+        """A copied data directory has the original's identity, so only the events reveal that the two have diverged."""
         async with opened(small(tmp_path / "data")) as node:
             await node.store("main").streams.append("s", ANY_VERSION, events(3))
         copy = tmp_path / "copy"

@@ -1,4 +1,4 @@
-"""What web pages can do with a node, depending on the headers that browsers send with their requests."""
+"""Tests which browser requests a node accepts, based on headers such as `Origin` and `Sec-Fetch-Site`."""
 
 from __future__ import annotations
 

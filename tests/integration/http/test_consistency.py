@@ -1,4 +1,7 @@
-"""`consistency` and `wait_for`: a read passes one read barrier first, and then reads only local state."""
+"""Tests for the read options `consistency` and `wait_for`.
+
+A read must wait once for the node to catch up (the read barrier), and then use only the node's local state.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +35,11 @@ READS = sorted(
             "/latest",
             "/series",
             "/related",
-        }  # these routes need SQLite: see test_series_and_related.py
+        }  # the in-memory test store cannot serve these routes; test_series_and_related.py covers them
         and not route.path.startswith(("/events/{event_id}/", "/correlations/"))  # these need SQLite too
     }
 )
-"""The read routes, except for subscriptions and retention policies, which have no choice of consistency."""
+"""The read routes that take a `consistency` parameter. Those of subscriptions and retention policies do not."""
 BODIES = {"/query": {"items": [{"types": ["t"]}]}}
 QUERIES = {"/streams/{stream_id}/version_at": "&at=2200-01-01T00:00:00Z"}
 UNRECORDED = {"append_proposed", "save_encoded", "tail"}

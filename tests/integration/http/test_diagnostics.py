@@ -1,4 +1,4 @@
-"""What a node reports about a token, its disk, its certificates and its log."""
+"""Tests for the diagnostic routes, which report a token's rights, the disk, certificates and the log."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ async def test_snapshots_are_kept_as_they_are_written(server: HttpNode) -> None:
 
 
 async def test_cbor_carries_the_same_numbers_both_ways(server: HttpNode) -> None:
-    """A CBOR response can be sent back unchanged."""
+    """Numbers from a CBOR response keep their exact values when the client sends them back as CBOR."""
     sent = cbor2.dumps([{"event_type": "t", "data": VALUE, "metadata": VALUE}])
     assert (await server.call("POST", "/v1/streams/s", sent, headers=AS_CBOR)).status == 201
     event = exact((await server.call("GET", "/v1/streams/s/0")).body)

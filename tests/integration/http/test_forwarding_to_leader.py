@@ -120,7 +120,7 @@ async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessClus
                 pytest.fail(f"{consumer} stopped waiting: {await response.text()}")
 
         waits: list[asyncio.Task[None]] = []
-        # Start a few at a time, because both nodes share this loop and must keep exchanging heartbeats.
+        # Start 20 pulls at a time. Both nodes share this event loop, and a larger burst could delay their heartbeats.
         for begun in range(20, count + 1, 20):
             waits += [asyncio.create_task(wait(str(begun - number))) for number in range(20)]
             await until(lambda begun=begun: forwarded_to(leader) >= begun)  # type: ignore[misc] # bound now
@@ -132,13 +132,14 @@ async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessClus
         for waiting in waits:
             waiting.cancel()
         await asyncio.wait(waits)
-    await until(lambda: forwarded_to(leader) == 0)  # a disconnect also ends the request at the leader
+    # When a client disconnects, its forwarded request ends too.
+    await until(lambda: forwarded_to(leader) == 0)
 
 
 async def test_a_push_through_a_follower_ends_when_its_token_is_revoked(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The token was created on the follower and has not reached the leader. The leader trusts the follower's check."""
+    """Only the follower knows the token, so the follower must notice the revocation and end the live response."""
     monkeypatch.setattr(token_sync, "POLL_S", 3_600)
     monkeypatch.setattr(auth, "FRESH_S", 0.0)
     monkeypatch.setattr(auth, "WATCH_S", 0.01)
@@ -203,7 +204,7 @@ async def test_a_request_to_an_unreachable_leader_is_not_applied(
 async def test_a_request_whose_connection_to_the_leader_times_out_is_not_applied(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Connecting has a timeout, and a request that was never sent cannot have been applied."""
+    """If connecting to the leader times out, the request was never sent, so its outcome is `not-applied`."""
     _, follower = await two(cluster)
     proxy: Any = follower.shoald._service.context.leader_proxy
     await follower.http.call("GET", LEADER_ONLY)
@@ -280,7 +281,8 @@ async def renew_key(cluster: InProcessCluster, leader: Member, follower: Member)
     former = await asyncio.to_thread(load_identity, tls_dir)
     await asyncio.to_thread(partial(issue, cluster.authority, "n1", tls_dir, renew=True))
     leader.node.transport.reload(await asyncio.to_thread(load_identity, tls_dir))
-    # The follower closes connections that use the leader's old key only once it knows that the key change is committed.
+    # Wait until the follower knows that the key change is committed. Only then does it close the connections that use
+    # the leader's old key.
     log, transport = follower.node.node.driver.core.log, follower.node.transport
     await until(lambda: is_retired(log.committed_configuration, former.key_hash))
     await until(lambda: all(link.peer.key_hash != former.key_hash for link in transport._links if link.peer))

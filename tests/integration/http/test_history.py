@@ -22,7 +22,7 @@ REQUIRED = {
     "/streams/{stream_id}/version_at": "?at=1",
     "/scavenge": "?pattern=s",
     "/series": "?field=n",
-    # The in-memory store cannot serve these reads, so make them time out waiting for a position instead.
+    # The in-memory store does not implement these two routes. Waiting for a future position makes them time out first.
     "/latest": "?wait_for=9&wait_ms=0",
     "/dashboard": "?wait_for=9&wait_ms=0",
 }
@@ -45,7 +45,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
 async def test_every_response_names_the_history_and_every_route_refuses_another(
     served: Served, route: Any
 ) -> None:
-    """The node checks the header `Shoal-History` before anything else in the request."""
+    """A wrong history id in the `Shoal-History` header is refused before the rest of the request is validated."""
     node = served.http
     served.subscriptions.events = []
     response = await node.call(route.method, path_of(route), headers={"Accept": "application/json"})

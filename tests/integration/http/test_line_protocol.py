@@ -1,4 +1,4 @@
-"""InfluxDB's write API, with its real Python clients and with the requests of other clients."""
+"""Tests shoal's InfluxDB-compatible write API, using InfluxDB's Python clients and other clients' requests."""
 
 from __future__ import annotations
 

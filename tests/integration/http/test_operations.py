@@ -77,7 +77,10 @@ async def test_an_intact_node_passes_verification_and_a_changed_byte_is_found(tm
 
 
 async def change_an_event(database: Path) -> None:
-    """Simulates a failing card. It uses another process, because two SQLite libraries in one process break locking."""
+    """Corrupts an event in the database, as a failing SD card might.
+
+    Runs in a subprocess, because using both sqlite3 and apsw in one process breaks SQLite's file locking.
+    """
     statement = "UPDATE event SET data = X'37' WHERE version = 1"
     script = f'import sqlite3\nwith sqlite3.connect({str(database)!r}) as connection: connection.execute("{statement}")'
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", script)
@@ -179,7 +182,7 @@ async def test_an_unsupported_method_is_405_with_the_allowed_methods(
 
 
 async def test_an_absolute_url_is_accepted_as_the_request_target(shared_node: HttpNode) -> None:
-    """Clients of proxies send this form (RFC 9112, section 3.2.2)."""
+    """A client sends an absolute URL when it talks to a proxy (RFC 9112, section 3.2.2)."""
     response = await shared_node.raw(
         b"GET http://x/livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
     )

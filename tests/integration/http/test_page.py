@@ -1,4 +1,4 @@
-"""How the files of the web page are served. tests/page tries the page in a browser."""
+"""Tests how a node serves the files of its web page. The browser tests are in tests/page."""
 
 from __future__ import annotations
 

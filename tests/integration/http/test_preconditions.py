@@ -165,7 +165,8 @@ async def test_every_get_route_supports_head_without_side_effects(served: Served
 async def test_a_negotiated_response_has_vary_accept(served: Served, route: Any) -> None:
     """Errors have the header too, so that a cache never serves one format to a client that requested another."""
     served.subscriptions.events = []
-    # The in-memory test store cannot serve these two routes, so make them time out on an unreached position first.
+    # The in-memory test store cannot serve these two routes. Ask them to wait for a future position, so that they time
+    # out before they read anything.
     query = "?wait_for=9&wait_ms=0" if named(route) in {"GET /latest", "GET /dashboard"} else ""
     reply = await served.http.call(route.method, path_of(route) + query, headers=CBOR)
     assert reply.headers["Vary"] == "Accept"
@@ -179,7 +180,7 @@ async def test_an_append_response_has_vary_accept(server: HttpNode) -> None:
 async def test_caches_may_not_keep_a_page_whose_etag_outlives_its_events(
     server: HttpNode, accept: str
 ) -> None:
-    """Otherwise a browser would revalidate with the ETag, get 304, and continue to show events that were removed."""
+    """Removing old events does not change the ETag. A caching browser would get 304 and keep showing those events."""
     await server.append("s", 1, 2)
     page = await server.call("GET", "/v1/streams/s", headers={"Accept": accept})
     assert page.headers.get("Cache-Control") == "no-store"

@@ -220,7 +220,7 @@ async def test_every_consistency_gives_the_same_result_on_one_node(
 async def test_a_read_passes_the_requested_consistency_to_the_barrier(
     server: HttpNode, monkeypatch: pytest.MonkeyPatch, method: str, path: str
 ) -> None:
-    """On a single node all consistency levels return the same data, so the test checks the barrier's argument."""
+    """The test inspects the argument of `read_barrier`, since one node returns the same data at every level."""
     settled: list[str | None] = []
     barrier = StoreContext.read_barrier
 
@@ -238,7 +238,7 @@ async def test_a_read_passes_the_requested_consistency_to_the_barrier(
         reply = await server.call(method, f"{path}consistency={consistency}", body)
         assert reply.status == 200
         assert settled.pop(0) == consistency
-        assert set(settled) <= {"local"}  # any further barriers are only local
+        assert set(settled) <= {"local"}  # any further read barriers of this request use "local" consistency
         settled.clear()
     await server.call(method, path.rstrip("?"), body)
     assert settled[0] == "linearizable"

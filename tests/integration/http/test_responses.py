@@ -84,7 +84,7 @@ async def test_a_page_is_no_larger_than_configured_whatever_is_asked_for(tmp_pat
 
 
 async def test_an_integer_of_any_size_comes_back_in_the_form_it_may_be_sent(server: HttpNode) -> None:
-    """A CBOR response can be sent back unchanged."""
+    """Large integers that were read from a CBOR response can be appended again without change."""
     large = [2**64, -(2**64) - 1, 10**4299, 2**63]
     assert (await server.append("s", {"event_type": "t", "data": large})).status == 201
     read = await server.call("GET", "/v1/streams/s/0", headers=TO_CBOR)

@@ -12,10 +12,11 @@ import pytest
 from tests.support.fixtures.http_node import running_node
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
-# Three parameters have fixed values. A generated `wait_for` would make a read wait a long time for its 503. A generated
-# `after` or `history` would be refused before any other check could run. Some requests match the schema but are still
-# refused: an expected version given twice, both `data` and `data_base64`, a selector of the wrong type, a retention
-# policy without a limit, 1.0 for an integer, and an increment of a backup that does not exist.
+# Three parameters have fixed values. A random `wait_for` would make a read wait a long time and then fail with 503. A
+# random `after` or `history` would be refused before any other check could run. Some requests match the schema but are
+# still refused. They have an expected version given twice, both `data` and `data_base64`, a selector of the wrong type,
+# a retention policy without a limit, or 1.0 for an integer. Or they ask for an incremental backup whose base does not
+# exist.
 CONFIG = """
 [parameters]
 "query.wait_for" = 0
@@ -55,8 +56,8 @@ include-path-regex = "/(subscriptions|retention)/.name.$"
 checks.positive_data_acceptance.enabled = false
 """
 
-# These routes are excluded because dropping a store would break other requests, a push never ends, and a pull may
-# wait for a minute. An alarm or a connector with a generated URL would make the node contact that host.
+# Routes that are not fuzzed. Dropping a store would break other requests. A subscription push never ends, and a pull
+# may wait for a minute. An alarm or a connector with a random URL would make the node contact that host.
 LEFT_OUT = r"^/v1/stores|^/v1/subscriptions/\{name\}/(events|pull)$|^/v1/(alarms|inputs|outputs)/\{name\}$"
 
 PHASES = "examples,coverage,fuzzing" if in_soak(1) else "examples,fuzzing"

@@ -26,7 +26,7 @@ def reading(second: int, value: float, **metadata: str) -> dict[str, object]:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[HttpNode]:
-    """A node with two events in SQLite and one in memory."""
+    """A node with two events committed to SQLite, and a third event that is not committed there yet."""
     folder = tmp_path_factory.mktemp("scans")
     async with running_node(folder) as first:
         await first.append("a", reading(1, 5, correlation_id="x"), reading(2, 3.5, causation_id="x"))

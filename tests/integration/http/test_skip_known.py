@@ -1,4 +1,4 @@
-"""`skip_known` over HTTP: where it can be given, what the response reports, and how a follower forwards it."""
+"""Tests the `skip_known` option over HTTP, which makes an append skip events that are already stored."""
 
 from __future__ import annotations
 

@@ -115,7 +115,7 @@ async def test_an_idle_tail_sends_heartbeat_comments(tmp_path: Path) -> None:
         tail(node, "/v1/events") as events,
     ):
         assert (await events.block())["event"] == "caught-up"
-        # Heartbeats have no blank line after them, which some clients would take for a message.
+        # No blank line follows a heartbeat, because some clients would treat a blank line as a message.
         for _ in range(2):
             assert await events.response.content.readline() == b": still here\n"
         await node.append("s", 1)

@@ -263,7 +263,7 @@ async def test_a_node_leaves_a_frozen_server_although_data_waits_to_be_sent(
     tls = make_tls(tmp_path)
     settings = "authorization { token: hunter2 }\n" + tls.settings * encrypted
     with nats_servers(tmp_path, 3, settings=settings) as nats:
-        # The client learns of the other servers from this one.
+        # Connect to the first server only. The client discovers the other two through it.
         url = nats.urls[0].replace("//", "//hunter2@")
         async with connected([url], ca_file=tls.ca_file if encrypted else None) as connection:
             await until(lambda: len(connection.client.servers) == 3, poll_s=0.01)

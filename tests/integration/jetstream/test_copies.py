@@ -1,4 +1,7 @@
-"""Tests that database copies in NATS keep the log short, and that a new node can start after a failed copy."""
+"""Tests for the database copies that nodes store in NATS, which act as snapshots of the log.
+
+A copy lets the log be truncated, and a failed copy does not keep a new node from starting.
+"""
 
 from __future__ import annotations
 

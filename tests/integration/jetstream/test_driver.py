@@ -1,4 +1,4 @@
-"""Tests the JetStream adapter against real NATS servers: what it sends, when it stops, and server faults."""
+"""Tests the JetStream adapter against real NATS servers: what it sends, when it stops, and how it handles faults."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ until = partial(waiting.until, poll_s=0.005)
 
 
 class Replica:
-    """A JetStream driver without a node around it. `entries` is its fake journal, which survives restarts."""
+    """Runs a JetStream driver alone, without a node. `entries` stands in for the journal, and survives restarts."""
 
     def __init__(self, config: Config, connection: Connection) -> None:
         self.config, self.connection = config, connection
@@ -124,7 +124,7 @@ class Lab:
         return replica
 
     async def append(self, payload: bytes) -> Proposed:
-        """Append on whichever replica leads, since a slow machine may cause a change of leader."""
+        """Append through the current leader. Retry if the leader changes, which can happen on a slow test machine."""
         while True:
             await until(lambda: any(r.driver.serves for r in self.replicas))
             leader = max((r for r in self.replicas if r.driver.serves), key=lambda r: r.driver.term)
@@ -193,7 +193,7 @@ async def test_every_node_skips_late_entries_of_an_old_term_and_messages_of_othe
     await old.driver.resign(10, "b")
     await until(lambda: new.driver.serves)
     client, names, claimed = old.connection.client, old.connection.names, len(new.entries)
-    # Only the second publish has the expected sequence, so NATS stores only it.
+    # NATS rejects the first publish, whose expected sequence number is stale, and stores the second.
     for expected in (claimed - 1, claimed):
         await publish(old.connection, Record(RecordKind.ENTRY, 1, 7 + expected, data=b"late"), expected)
     for subject in (f"{names.log}.entry", f"{names.live}.entry", names.beat):
@@ -220,7 +220,7 @@ async def test_a_full_stream_refuses_an_entry_and_continues_when_it_has_space(la
     names = only.connection.names
     settings = {key: value for key, value in log_settings(names).items() if value}
     await only.connection.api(f"STREAM.UPDATE.{names.stream}", settings | {"max_bytes": 1_500_000})
-    refusal = await only.propose(bytes(2_000_000))  # split into messages, of which only the first fits
+    refusal = await only.propose(bytes(2_000_000))  # needs several NATS messages, and only the first fits
     assert isinstance(refusal, DiskFull)
     assert "maximum bytes" in str(refusal)
     await until(lambda: only.driver.why_unavailable() is None)

@@ -1,4 +1,4 @@
-"""The first start of nodes on a server without JetStream, and on a log that was restored from an old backup."""
+"""Tests for a node's first start when NATS lacks JetStream, or holds a log restored from an old backup."""
 
 from __future__ import annotations
 

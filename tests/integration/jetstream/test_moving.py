@@ -1,4 +1,4 @@
-"""A store moves from a board to JetStream and back by a backup and a restore."""
+"""Tests that backup and restore can move a store from a standalone node to JetStream mode, and back."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ async def test_the_documented_permissions_are_exact_and_the_password_is_never_sh
         ) as cluster:
             cluster.settings |= {"cluster_id": None, "nats.sync_interval": None, "nats.ca_file": tls.ca_file}
             first = await cluster.start("n1")
-            # The third database copy replaces the first, which exercises the permission to delete.
+            # Making a third database copy deletes the oldest one from NATS, which exercises the permission to delete.
             for number in range(3):
                 assert (await first.http.append("s", number)).status == 201
                 await first.node._copies.make()

@@ -1,4 +1,4 @@
-"""Streams and servers whose settings can lose entries are refused."""
+"""Tests that a node refuses NATS streams and servers whose settings could lose log entries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that `shoal tokens` in JetStream mode does not claim that a change has reached unreachable nodes."""
+"""Tests that `shoal tokens` in JetStream mode never claims that a disconnected node knows of a token change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Expensive reads are queued, do not block plain reads, and end when their clients disconnect."""
+"""Tests that expensive reads are queued, do not block other reads, and stop when their clients disconnect."""
 
 from __future__ import annotations
 

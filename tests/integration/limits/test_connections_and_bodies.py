@@ -151,7 +151,7 @@ async def test_events_over_a_limit_are_413(
 
 
 async def test_a_body_without_a_length_is_cut_off_while_it_arrives(tmp_path: Path) -> None:
-    """The body exceeds the limit after the node has begun to read it, and it never ends."""
+    """The client never finishes the body, so the node must refuse it as soon as it exceeds the size limit."""
     async with running_node(tmp_path, {"limits.body_bytes": 1024, "limits.event_bytes": 512}) as node:
         reader, writer = await asyncio.open_connection(*node.address)
         writer.write(HEAD + b"Expect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n")
@@ -177,7 +177,7 @@ async def test_expect_100_continue_is_supported(tmp_path: Path) -> None:
 
 
 async def test_connections_over_the_limit_get_503(tmp_path: Path) -> None:
-    """The extra connection is closed. When another connection ends, a new one is accepted."""
+    """A connection over the limit gets a 503 and is closed. Once another one closes, there is room again."""
     async with running_node(tmp_path, {"http.max_connections": 3}) as node, AsyncExitStack() as held:
         connections = [await asyncio.open_connection(*node.address) for _ in range(3)]
         for _, writer in connections:
@@ -210,9 +210,9 @@ class Watched(Connections):
 @pytest.mark.parametrize("live", [False, True])
 @pytest.mark.parametrize("before", [b"", b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"])
 async def test_an_unread_response_is_aborted_unless_it_is_a_live_tail(live: bool, before: bytes) -> None:
-    """A client that stops reading must not hold a page of events in the node's memory indefinitely.
+    """The node aborts a response that the client stops reading, so that the response does not stay in memory.
 
-    Only a live tail may stall. A stalled page is aborted even if its connection carried a live tail earlier.
+    A live tail is exempt. The exemption does not carry over to later responses on the same connection.
     """
 
     async def respond(request: web.BaseRequest) -> web.StreamResponse:

@@ -1,4 +1,4 @@
-"""Large responses and large bodies use bounded memory, and do not delay other requests."""
+"""Tests that large responses and request bodies use bounded memory, and do not delay other requests."""
 
 from __future__ import annotations
 
@@ -61,9 +61,9 @@ async def ask(
 async def test_unread_responses_block_further_large_responses_but_not_small_ones(
     tmp_path: Path, headers: bytes
 ) -> None:
-    """Responses that clients have not read may together hold at most four full pages of events in memory.
+    """Responses that clients have not read yet share a memory budget of four full pages of events.
 
-    A further large response is refused before it begins. Responses that have begun are completed.
+    When the budget is used up, a new large response is refused with 429. Responses in progress still complete.
     """
     async with running_node(tmp_path, SMALL_PAGES) as node, AsyncExitStack() as stack:
         await large_stream(node)
@@ -102,7 +102,7 @@ async def test_a_reader_that_disconnects_releases_its_budget(tmp_path: Path) -> 
 
 
 async def test_a_large_response_is_written_in_parts() -> None:
-    """Unsent bytes keep counting towards the memory limit for responses, and are not copied into the send buffer."""
+    """A response's unsent bytes count towards the memory limit, and only a small part is in the send buffer."""
     budget = ByteBudget(Limits())
     protocols: list[Connection] = []
 
@@ -157,7 +157,7 @@ async def test_a_list_of_snapshots_beyond_a_page_is_refused_with_their_versions(
         refused = await node.call("GET", "/v1/streams/s/snapshots")
         assert (refused.status, refused.code) == (400, "invalid-request")
         assert (refused.json["versions"], refused.json["limit"]) == ([0, 1, 2], PAGE)
-        # The Python client still returns all snapshots, as an embedded store does.
+        # Unlike that HTTP request, the Python client gets all the snapshots, as it would from an embedded store.
         async with shoal.connect(node.url) as store:
             assert [each.version for each in await store.snapshots.list("s")] == [0, 1, 2]
         assert (await node.call("GET", "/v1/streams/s/snapshots/1")).status == 200
@@ -229,7 +229,7 @@ async def test_a_large_body_does_not_block_the_event_loop(
 async def test_a_large_body_gets_the_same_response_as_a_small_one(
     tmp_path: Path, body: str, event_bytes: int
 ) -> None:
-    """The body is padded with white space. In one case the padded body exceeds the size limit for an event."""
+    """Padding a body with white space must not change the response, even beyond the event size limit."""
     async with running_node(tmp_path, {"limits.event_bytes": event_bytes}) as node:
         small = await node.call("POST", "/v1/streams/a", body.encode())
         large = await node.call("POST", "/v1/streams/b", body.encode() + b" " * (LARGE_BYTES + 1))
@@ -269,7 +269,7 @@ async def test_the_queue_of_large_bodies_is_limited() -> None:
 
 
 async def test_a_long_cbor_array_of_small_numbers_is_decoded_correctly(server: HttpNode) -> None:
-    """Runs of small numbers are decoded in bulk, and other items may appear anywhere between them."""
+    """The decoder reads consecutive small numbers in bulk. It must still handle other items between them."""
     numbers = [each % 24 for each in range(200_000)] + [24, -1] + [1] * 17 + ["a"] + [2] * 300
     body = cbor2.dumps([{"event_type": "t", "data": numbers}])
     headers = {"Content-Type": "application/cbor"}

@@ -1,4 +1,4 @@
-"""The pool sizes, timeouts and directories of a store have observable effects."""
+"""Tests that a store obeys its settings for pool sizes, timeouts and directories."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_the_number_of_reader_threads_equals_the_largest_pool(tmp_path, nothing_
 
 
 async def test_writer_pool_size_is_the_number_of_write_queues(tmp_path):
-    """A full queue refuses only its own streams. With a single queue, that means all streams."""
+    """A full queue refuses appends only for the streams assigned to it. A single queue serves every stream."""
     stores = (StoreConfig("one", writer_pool_size=1), StoreConfig("many", writer_pool_size=64))
     async with opened(small(tmp_path, *stores, writer_queue_limit=3)) as node:
 

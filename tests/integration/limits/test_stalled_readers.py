@@ -1,4 +1,7 @@
-"""Tests that a stalled live reader keeps no events in the node's memory, blocks no others, and misses none."""
+"""Tests for a client that stops reading a live event stream.
+
+The node must not hold its events in memory or block other clients. The client must miss no events when it resumes.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ STREAM, ALL, PUSH = "/v1/streams/s", "/v1/events", "/v1/subscriptions/jobs/event
 
 
 class Stalls:
-    """Counts the live responses that have freed their buffered events and are waiting for the client to read."""
+    """Counts the streaming responses that are blocked because their client is not reading."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -132,7 +135,7 @@ async def test_dropped_events_arrive_whole_and_in_order(
 async def test_stalled_readers_hold_no_events_and_delay_nobody(tmp_path: Path, stalls: Stalls) -> None:
     async with running_node(tmp_path, SETTINGS) as node:
         data = await fill(node, 2, 2_000_000)
-    # After a restart the events are in SQLite only, so each reader gets its own copy.
+    # Restart, so that the events are no longer cached in memory. Each reader then loads its own copy from SQLite.
     async with running_node(tmp_path, SETTINGS) as node, AsyncExitStack() as stack:
         for number in range(4):
             await subscribe(node, f"jobs{number}")
@@ -150,7 +153,7 @@ async def test_stalled_readers_hold_no_events_and_delay_nobody(tmp_path: Path, s
 async def test_an_event_that_is_deleted_while_half_sent_ends_the_connection(
     tmp_path: Path, stalls: Stalls, path: str
 ) -> None:
-    """Otherwise the client would receive the start of the deleted event, followed by bytes of another event."""
+    """If the connection stayed open, the client would get half of the deleted event and part of another."""
     async with running_node(tmp_path, SETTINGS) as node:
         await fill(node, 1, 2_000_000)
         await subscribe(node, "jobs")

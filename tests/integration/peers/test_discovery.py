@@ -152,7 +152,7 @@ async def test_two_nodes_on_one_host_find_each_other() -> None:
 
 
 async def test_two_nodes_on_one_host_find_each_other_through_the_network_too() -> None:
-    """A datagram sent to the network also comes back to the sender's host."""
+    """Multicast on a real network interface also reaches other nodes on the sender's own host."""
     config = cluster_config(free_port())
     one, two = DiscoveryNode(config, "one"), DiscoveryNode(config, "two")
     one.discovery.multicast.interfaces = two.discovery.multicast.interfaces = networks
@@ -174,9 +174,9 @@ async def test_a_silent_node_is_forgotten() -> None:
 
 
 async def test_the_address_of_a_node_with_the_same_name_is_tried_until_it_is_silent() -> None:
-    """A beacon with this node's name and another address may come from a copy of this node.
+    """A beacon with this node's name but a different address may come from a clone of this node.
 
-    That address is dialled, so that TLS can identify the sender. The node's own address is not dialled.
+    The node dials the different address, so that TLS can identify the sender. It never dials its own address.
     """
     node = DiscoveryNode(cluster_config(free_port()), "one")
     for address in ("one:4590", "copy:4590"):
@@ -397,7 +397,8 @@ async def test_in_a_flood_the_event_loop_stays_responsive_and_memory_is_bounded(
         assert peak < 4_000_000
         assert [peer.node_id for peer in node.discovery.peers()] == ["two"]
         sequence = 1
-        while node.found.empty():  # The kernel drops datagrams while its buffer is full.
+        # Resend the beacon until it arrives, because the flood may have filled the socket's buffer.
+        while node.found.empty():
             sequence += 1
             send(port, encode(Beacon("reef", "last", (), 1, sequence), SECRET))
             await asyncio.sleep(0)

@@ -343,9 +343,9 @@ async def test_a_token_is_not_sent_to_another_authority(issuer: EnrolmentServer,
 async def test_a_node_without_the_authoritys_key_cannot_impersonate_it(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
-    """A removed or stolen node has a certificate and can replay the authority's first message (the offer).
+    """A removed or stolen node still has a valid certificate, and can replay the certificate authority's offer.
 
-    The joining node must still not trust it.
+    A joining node must not mistake such a node for the authority.
     """
     token = await token_of(issuer)
     asker = await Asker.call(issuer.address, joining_context())

@@ -69,13 +69,16 @@ class Nodes:
             await until(lambda node=node: [value for _, value in node.received].count(self.sent) == 2)
 
     async def bring(self, now: Authorities) -> None:
-        """Installs `ca.pem` on one node at a time, and checks after each that all nodes still communicate."""
+        """Installs the new `ca.pem` on one node at a time, and checks each time that all nodes still communicate."""
         for name in NAMES:
             await asyncio.to_thread(write_durably, self.place / name / CA_FILE, now.ca_pem)
             await self.reload(name)
 
     async def renew(self, now: Authorities, *, key: bool) -> None:
-        """Issues a certificate, and optionally a new key, to one node at a time. The peers learn the key first."""
+        """Issues a new certificate to each node in turn, and also a new key if `key` is true.
+
+        Each node's peers are told its key before the node starts to use it.
+        """
         for name in NAMES:
             await asyncio.to_thread(issue, now.signing, name, self.place / name, ca_pem=now.ca_pem, renew=key)
             await self.reload(name)
@@ -86,12 +89,12 @@ class Nodes:
             if node.node_id != name:
                 node.key_hashes[name].add(identity.key_hash)
         self.nodes[name].transport.reload(identity)
-        await self.all_talk()  # This uses the existing connections.
+        await self.all_talk()  # The nodes still use the connections opened before the reload.
         for link in [link for node in self.nodes.values() for link in node.transport._links]:
             link.end()
         for node in self.nodes.values():
             await node.tick()  # Reset the limit on connections per second.
-        await self.all_connected()  # Repeat the check on new connections.
+        await self.all_connected()  # Check that the nodes can also open new connections.
         await self.all_talk()
 
 

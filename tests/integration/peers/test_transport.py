@@ -96,7 +96,8 @@ async def test_a_peer_that_reconnects_is_not_reported_as_lost(cluster: PeerNetwo
     await until(lambda: not first.ready)
     await until(lambda: one.transport.connected("two"))
     assert one.lost == []
-    # The link is still reported as broken, because messages in flight may have been lost.
+    # The peer is not reported as lost, but the broken connection is reported, because messages in flight may have been
+    # dropped.
     assert "two" in one.broken
 
 
@@ -145,7 +146,8 @@ async def test_a_briefly_silent_peer_counts_as_unresponsive_until_its_next_pong(
     one.clock.advance(100)
     assert not one.transport.responds("two")
     assert one.transport.connected("two")
-    await until(lambda: one.transport.responds("two"))  # No tick is needed, because `responds` sent a ping.
+    # The failed `responds` call above has already sent a ping.
+    await until(lambda: one.transport.responds("two"))
 
 
 async def test_a_silent_peer_is_dropped_and_dialled_again(cluster: PeerNetwork) -> None:
@@ -243,7 +245,7 @@ async def test_at_most_eight_addresses_are_probed_at_a_time(cluster: PeerNetwork
 
 
 async def test_unreachable_addresses_do_not_starve_the_others(cluster: PeerNetwork) -> None:
-    """Most addresses on a LAN are unused, and the right one may be listed last."""
+    """Probing finds a peer even if its address is listed after many unreachable addresses."""
     one, two = await cluster.node("one"), await cluster.node("two")
     addresses = [f"127.0.0.1:{port}" for port in range(1, 20)] + [two.address]
     for _ in range(3):
@@ -297,7 +299,7 @@ async def test_a_new_key_is_used_for_new_connections_and_drops_no_old_ones(clust
 async def test_an_http_connection_is_passed_to_the_http_server(cluster: PeerNetwork) -> None:
     two = await cluster.node("two", http=Echo)
     one = await cluster.node("one")
-    # Refused, because node one has not sent its hello message yet.
+    # Node two refuses HTTP, because node one has not yet connected as a peer.
     assert await http_response(one, two) == b""
     await cluster.join(one, two)
     assert await http_response(one, two) == b"GET /"
@@ -319,9 +321,10 @@ async def test_http_of_a_removed_node_is_closed(cluster: PeerNetwork) -> None:
 
 
 async def test_closing_an_http_connection_twice_is_harmless(cluster: PeerNetwork) -> None:
-    """The test closes the connection twice, as aiohttp does.
+    """Aiohttp closes a connection twice, so this test does too.
 
-    The second close makes asyncio drop its TLS state, so later calls on that transport would fail.
+    The second close makes asyncio discard its TLS state. The node must not use the asyncio transport after that,
+    because the call would fail.
     """
     one, two = await cluster.pair(http=Impatient)
     reader, writer = await open_http(one, two)
@@ -397,9 +400,9 @@ async def test_a_failed_accept_is_retried(
 
 
 async def test_a_connection_that_completes_after_closing_is_ended(cluster: PeerNetwork) -> None:
-    """A connection left open after the transport has closed would keep responding to pings.
+    """If a connection outlived its closed transport, it would keep responding to pings.
 
-    After the node reopened, its peer would see two nodes with the same identity.
+    Once the node had restarted, its peer would then see two nodes with the same identity.
     """
     one, two = await cluster.pair()
     await one.transport.close()

@@ -226,7 +226,7 @@ async def test_a_certificate_of_another_authority_is_refused(cluster: PeerNetwor
 
 
 async def test_an_expired_certificate_is_accepted(cluster: PeerNetwork, tmp_path: Path) -> None:
-    """A board without a clock may have any date, so the validity period is ignored. The peer must still be a member."""
+    """Validity dates are ignored, because a board's clock may be wrong. The peer must still be a member."""
     one, two = await expired(cluster, tmp_path, "one"), await expired(cluster, tmp_path, "two")
     one.admit(two)
     two.admit(one)
@@ -411,7 +411,8 @@ async def test_dialling_a_node_that_never_responds_times_out(cluster: PeerNetwor
 
     async with tcp_server(silent) as port:
         one.transport.dial({"two": (f"127.0.0.1:{port}",)})
-        await until(lambda: len(one.sleeps.waiting) == 3)  # Both attempts have timed out.
+        # The dials for the control connection and for the bulk connection have both timed out.
+        await until(lambda: len(one.sleeps.waiting) == 3)
         gone.set()
 
 
@@ -476,7 +477,10 @@ async def test_connections_per_host_and_second_are_limited_except_for_trusted_pe
 async def test_a_caller_that_keeps_its_side_open_does_not_block_shutdown(
     cluster: PeerNetwork,
 ) -> None:
-    """Asyncio closes a connection twice after an abandoned TLS handshake, and `abort` then has no effect on it."""
+    """Shutdown must finish even if a transport was closed twice, which makes its `abort` do nothing.
+
+    asyncio itself closes a transport twice after an abandoned TLS handshake.
+    """
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
     await until(lambda: two.transport._links)

@@ -45,7 +45,10 @@ async def wait_until_ready(url: str) -> None:
 async def shoald(
     tmp_path: Path, output: int | IO[bytes], *before: str, code: str = CODE, errors: int | None = None
 ) -> AsyncIterator[tuple[Process, str]]:
-    """Starts a node, prefixed by the command `before`. stdout goes to `output`, and stderr to `errors` if given."""
+    """Starts a node, with the words in `before` placed in front of its command line.
+
+    stdout goes to `output`. stderr goes to `errors`, or to `output` if `errors` is None.
+    """
     port = free_port()
     place = ("--data-dir", str(tmp_path / "data"), "--listen", f"127.0.0.1:{port}")
     process = await asyncio.create_subprocess_exec(
@@ -98,7 +101,7 @@ async def test_a_truncated_log_file_has_no_hole(tmp_path: Path) -> None:
 
 
 async def test_signals_that_do_not_request_termination_do_not_end_the_process(tmp_path: Path) -> None:
-    """This includes a SIGHUP from a terminal that closes during startup, before the configuration is read."""
+    """The test also sends SIGHUP before the configuration is read, as if the terminal closed during startup."""
     code = f"import os, shoal.__main__ as m; p = m.parser; m.parser = lambda: (os.kill(os.getpid(), 1), p())[1]; {CODE}"
     async with shoald(tmp_path, DEVNULL, code=code) as (process, url):
         for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGPIPE):
@@ -155,7 +158,7 @@ async def test_unwritable_output_neither_stops_the_process_nor_changes_its_exit_
 
 
 async def test_a_full_output_pipe_does_not_block_the_process(tmp_path: Path) -> None:
-    """The pipe is full before the first line, as with a pager or a terminal after Ctrl-S."""
+    """The output pipe is already full when shoald starts. A pager, or Ctrl-S in a terminal, can cause this."""
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     with suppress(BlockingIOError):

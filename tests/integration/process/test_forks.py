@@ -109,7 +109,7 @@ loop.close()
 
 
 async def test_a_blocking_store_does_not_hang_in_a_child_and_can_be_closed_there(tmp_path: Path) -> None:
-    """The child exits normally, while the inherited store and tail are still open."""
+    """A forked child must exit normally, although it inherited an open store and an open `tail` iterator."""
     script = """
 for store in (shoal.sync.open(data_dir=directory), shoal.sync.connect(url)):
     with store, store.streams.tail(EventFilter(), 0):
@@ -154,7 +154,7 @@ print(*(worker.exitcode for worker in workers), shoal.sync.connect(url).streams.
 
 
 async def test_children_make_ids_of_their_own(tmp_path: Path) -> None:
-    """With equal ids, one worker's event would be treated as a duplicate of another worker's event."""
+    """Forked workers must not generate equal ids, or one worker's event would count as a duplicate of another's."""
     script = """
 from shoal.base.ids import EventIds
 
@@ -168,9 +168,13 @@ for _ in range(2):
 
 
 async def test_a_connection_ends_with_its_process_although_a_child_lives() -> None:
-    """If a forked child kept the socket open, the node would mistake a consumer that has exited for a slow one."""
+    """When a process exits, its connections must close, even if a child that it forked is still running.
+
+    Otherwise the node would treat a consumer that has exited as merely slow.
+    """
     ends: asyncio.Queue[None] = asyncio.Queue()
-    both_asked = asyncio.Barrier(2)  # the client asks for the members of the cluster on a second connection
+    # The client opens two connections: one for /readyz, one for the member list.
+    both_asked = asyncio.Barrier(2)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")

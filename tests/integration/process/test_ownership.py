@@ -1,4 +1,4 @@
-"""Files that root writes into a node's directories can be read and replaced by the user that the node runs as."""
+"""Tests that a node's user can read and replace the files that root writes into the node's directories."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_tokens_keys_and_certificates_belong_to_the_owner_of_the_directory(place
 
 @for_root
 async def test_the_files_of_a_store_that_root_opens_belong_to_the_owner_of_the_directory(place: Path) -> None:
-    """`sudo shoald`, `sudo shoal up` and `sudo shoal restore` create databases, their logs, a journal and a lock."""
+    """Commands such as `sudo shoald` create files as root. The directory's owner must still be able to use them."""
     node = await Node.open(Config(data_dir=place / "data"))
     try:
         await node.store("main").streams.append("s", ANY_VERSION, [NewEvent("t", 1)])
@@ -74,7 +74,7 @@ async def test_the_files_of_a_store_that_root_opens_belong_to_the_owner_of_the_d
 
 @for_root
 def test_files_in_a_group_readable_directory_of_root_are_readable_by_the_group(place: Path) -> None:
-    """/etc/shoal is set up in this way, so that the service can read its key and other users cannot."""
+    """/etc/shoal is such a directory: the service reads its key through the group, and other users cannot."""
     os.chown(place, 0, GROUP)
     place.chmod(0o750)
     shoal("ca", "init", "--cluster-id", "reef", "--ca-dir", str(place.parent / "ca"))

@@ -33,14 +33,15 @@ needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reas
 
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(command, "require_usable", lambda _: None)  # allow a checkout inside a home directory
+    # Skip the check that would refuse to run the service from a checkout in a home directory.
+    monkeypatch.setattr(command, "require_usable", lambda _: None)
     (tmp_path / "root").mkdir()
     return tmp_path / "root"
 
 
 @pytest.fixture
 def calls(root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Treat `root` as the running system, with fakes of systemd's programs. Returns the file of their calls."""
+    """Installs fake systemd programs, with `root` as the system's root. Returns the file that logs their calls."""
     (tmp_path / "bin").mkdir()
     for name in ("systemctl", "systemd-sysusers"):
         fake = tmp_path / "bin" / name
@@ -108,7 +109,7 @@ def test_systemd_understands_the_units_and_finds_the_agent_confined(root: Path) 
     ):
         ran = subprocess.run(("systemd-analyze", *arguments), capture_output=True, check=False, text=True)
         assert ran.returncode == 0, ran.stdout + ran.stderr
-        assert not re.search("shoal|ds18b20", ran.stderr)  # Some mistakes only cause a warning.
+        assert not re.search("shoal|ds18b20", ran.stderr)  # Some mistakes in a unit only print a warning.
 
 
 def test_the_services_are_started_and_stopped_and_the_address_is_printed(root: Path, calls: Path) -> None:
@@ -266,7 +267,7 @@ def test_an_unusable_environment_is_refused(root: Path, calls: Path, monkeypatch
 
 @contextmanager
 def started(root: Path, unit: str) -> Iterator[subprocess.Popen[str]]:
-    """Run the command of a unit with its variables, as systemd would if `root` were the root."""
+    """Run a systemd unit's `ExecStart` command, with the paths in its environment moved under `root`."""
     environ = clean_environ()
     for words in re.findall(r"(?m)^Environment=(.*)", unit):
         environ |= dict(word.replace("=/", f"={root}/").split("=", 1) for word in shlex.split(words))

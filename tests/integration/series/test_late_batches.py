@@ -1,4 +1,4 @@
-"""Late events do not hide a stream's latest values, however many arrive."""
+"""Tests that a stream's latest values are still found after many events with older timestamps arrive."""
 
 from __future__ import annotations
 
@@ -71,7 +71,8 @@ async def test_the_search_skips_old_blocks_and_says_when_it_reaches_its_limit(
         await record(node, [NEWEST])
         for start in range(0, 4_000, 1_000):
             await record(node, range(start, start + 1_000))
-            if interleaved:  # with a new event in every block, the time index can skip none
+            # Give every block of positions one recent event, so that the time index cannot skip any block.
+            if interleaved:
                 await record(node, [NEWEST], "other")
         await commit(node)
         found = await newest(node)

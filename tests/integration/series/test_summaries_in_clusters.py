@@ -43,7 +43,7 @@ async def record(node: Node, numbers: Iterable[int], stream: str = "s") -> None:
 
 
 async def change_the_past(node: Node) -> None:
-    """Remove the oldest 10 of the numbers 100 to 199, and append 0 to 29 as late events."""
+    """Remove the 10 oldest events of stream "s", then append 30 events that arrive late."""
     await node.store("main").streams.scavenge("s", keep_versions=90, require_snapshot=False)
     await record(node, range(30), "late")
 
@@ -52,7 +52,10 @@ BEFORE, AFTER = (100, 199, 100), (0, 199, 120)
 
 
 async def exact(node: Node, leader: Node | None = None) -> tuple[float, float, int]:
-    """Waits until `node` has caught up and its series is exact, not sampled. Returns the min, max and count."""
+    """Waits until `node` has caught up and can compute the time series without sampling.
+
+    Returns the minimum value, the maximum value and the number of events.
+    """
     await node.sequencer.wait_applied((leader or node).consensus.commit_index, 20_000)
     await commit(node)
     async with asyncio.timeout(20):
@@ -146,7 +149,7 @@ async def test_a_restored_node_summarises_its_own_events(tmp_path: Path) -> None
     config = await restored([backup], tmp_path / "new")
     await asyncio.to_thread((tmp_path / "old/summaries").rename, tmp_path / "new/summaries")
     async with opened(config) as node:
-        # These events get positions that the old node used for other events.
+        # These events reuse positions at which the old node stored different events after the backup.
         await record(node, range(30), "late")
         assert await exact(node) == (0, 199, 130)
 
@@ -160,7 +163,7 @@ async def test_a_jetstream_node_stays_exact_when_its_cache_is_replaced(tmp_path:
         async with log.node("b", leads=False) as node:
             assert await exact(node, leader) == await exact(leader) == BEFORE
         await change_the_past(leader)
-        for _ in range(2):  # the second database copy purges log entries that node b lacks
+        for _ in range(2):  # making the second copy purges log entries that node b still needs
             await leader.store("main").streams.append("pad", ANY_VERSION, [NewEvent("pad", 0)])
             await log.copies(leader).make()
         async with log.node("b", leads=False) as node:

@@ -37,9 +37,9 @@ def _quick_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def as_the_first_release_made_them(directory: Path) -> None:
-    """Turns off auto-vacuum, which the first release did not use.
+    """Turns off auto-vacuum in the databases, as if shoal's first release had created them.
 
-    The store `own` is skipped, and so stands for a store that a later release created.
+    The store named `own` keeps auto-vacuum, like a store created by a later release.
     """
     for path in (path for path in directory.rglob("*.db") if "own-" not in path.name):
         connection = apsw.Connection(str(path))
@@ -57,7 +57,7 @@ def with_own_directory(tmp_path: Path) -> Config:
 
 @asynccontextmanager
 async def filled(config: Config) -> AsyncIterator[Node]:
-    """A node with databases in the old format, most of whose events are about to be deleted."""
+    """A node with databases in the first release's format. Most events are in the stream `gone`."""
     async with opened(config) as node:
         for name in ("main", "own"):
             await node.store(name).streams.append("kept", ANY_VERSION, events(5, tags=["t"]))
@@ -140,7 +140,10 @@ async def test_the_causation_index_keeps_the_events_from_before_and_during_compa
 
 
 async def test_deletes_commit_early_only_if_that_frees_disk_space(tmp_path: Path) -> None:
-    """Each SQLite commit wears the flash. Without auto-vacuum, committing a small delete would not shrink the file."""
+    """A delete triggers an early SQLite commit only if the file would shrink, because commits wear the flash.
+
+    This file has no auto-vacuum, so a small delete cannot shrink it.
+    """
     async with filled(with_own_directory(tmp_path)) as node:
         streams, database = node.store("main").streams, node._engine.stores["main"].db
         await streams.append("some", ANY_VERSION, events(700, size=PAD))
@@ -184,7 +187,7 @@ async def test_a_store_created_during_compaction_is_not_lost(
 async def test_dropping_a_store_during_compaction_cancels_only_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The store's file is removed before it can be copied."""
+    """The test drops a store just before compaction copies its database file, so the file no longer exists."""
     caplog.set_level("INFO")
     config = with_own_directory(tmp_path)
     async with filled(config) as node:
@@ -241,7 +244,10 @@ async def test_a_failed_copy_changes_nothing(
 
 
 async def test_startup_removes_an_interrupted_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the partial copy would occupy disk space forever, and the databases might lack the space to open."""
+    """Startup removes a database copy left by an interrupted compaction, before it opens the databases.
+
+    Otherwise the copy could leave too little disk space to open them.
+    """
     config = with_own_directory(tmp_path)
     copied = asyncio.Event()
     async with filled(config) as node:
@@ -277,7 +283,10 @@ async def test_startup_removes_an_interrupted_copy(tmp_path: Path, monkeypatch: 
 async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If startup still finds the old files, it installs the compacted files again and replays the newer entries."""
+    """If the uncompacted database files still exist at startup, the node repeats the switch to the compacted files.
+
+    It then replays the log entries that were written after the compaction.
+    """
     remove_old, cut = Copy.remove_old, asyncio.Event()
     live: dict[str, Any] = {}
     async with filled(with_own_directory(tmp_path / "board")) as node:
@@ -305,7 +314,7 @@ async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
         await node.store("main").streams.append("new", ANY_VERSION, events(1))
         await commit(node)
         await run_job(node._threads.journal, lambda: None)
-        assert node._journal.segment_count < 5  # Old journal segments are being deleted again.
+        assert node._journal.segment_count < 5  # The journal is truncated again once compaction has ended.
     async with opened(with_own_directory(tmp_path / "cut")) as again:
         assert await everything(again) == live
 
@@ -334,9 +343,9 @@ async def test_a_disk_error_in_the_last_step_of_compaction_loses_no_data(
 async def test_a_full_disk_while_a_copy_catches_up_cancels_only_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, last_entries: int
 ) -> None:
-    """Compaction replays new entries into its database copy.
+    """The disk fills up while compaction replays new log entries into its database copy.
 
-    It uses a separate thread, or the writer's thread if few entries remain.
+    The replay runs on a separate thread, or on the writer thread if few entries remain.
     """
     caplog.set_level("INFO")
     config = with_own_directory(tmp_path)
@@ -360,7 +369,7 @@ async def test_a_full_disk_while_a_copy_catches_up_cancels_only_the_copy(
 async def test_an_import_from_another_node_waits_for_a_running_compaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the import and the compaction would both write into the next database directory."""
+    """If they ran at the same time, the import and the compaction would write into the same new directory."""
     making, make = asyncio.Event(), Copy.make
     async with filled(with_own_directory(tmp_path)) as node:
         loop = asyncio.get_running_loop()
@@ -380,4 +389,4 @@ async def test_an_import_from_another_node_waits_for_a_running_compaction(
         assert importer._incoming.replaces == node._engine.directory.name
         await asyncio.to_thread(importer.close)
         await commit(node)
-        assert (await asyncio.to_thread(node.make_importer)).cursor  # The import can be repeated.
+        assert (await asyncio.to_thread(node.make_importer)).cursor  # A second import can start.

@@ -197,7 +197,7 @@ async def test_a_damaged_journal_is_refused_and_left_unchanged(tmp_path):
 
 
 async def test_verify_finds_any_changed_value(tmp_path):
-    """Changes the values of every table directly in SQLite."""
+    """Edits one value at a time directly in SQLite, covering every table. Verification must find each edit."""
     await filled(tmp_path)
     path = database(tmp_path)
     whole = path.read_bytes()
@@ -308,7 +308,7 @@ async def test_verify_names_a_damaged_journal(tmp_path):
 
 
 async def test_a_database_that_was_moved_away_is_rebuilt_or_startup_is_refused(tmp_path):
-    """Operators will do this, because `shoal verify` recommends moving a damaged database away."""
+    """Operators will move the database directory, because `shoal verify` recommends that for a damaged database."""
     live = await filled(tmp_path)
     (tmp_path / "db").rename(tmp_path / "db.damaged")
     async with opened(small(tmp_path), inline_dependencies()) as node:

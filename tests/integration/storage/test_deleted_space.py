@@ -1,4 +1,4 @@
-"""The space of deleted events is reusable immediately and is returned to the file system in small steps."""
+"""Tests that deleting events frees space at once for reuse, and that the file then shrinks in small steps."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def database_of(node: Node) -> Database:
 
 
 async def until(node: Node, condition: Callable[[], bool]) -> None:
-    """Waits for a condition without asking the writer to commit."""
+    """Polls until `condition` is true, without forcing the node to commit to SQLite."""
     async with asyncio.timeout(20):
         while not await asyncio.to_thread(condition):
             await asyncio.sleep(0.01)
@@ -133,11 +133,11 @@ async def test_each_commit_releases_a_limited_number_of_pages(tmp_path: Path) ->
         database_of(node).release_free_pages = watched  # type: ignore[method-assign]
         await node.store("main").streams.delete("gone", hard=True)
         await until(node, lambda: sum(sizes) > 400)
-        assert max(sizes) <= 260  # This includes SQLite's pointer map pages.
+        assert max(sizes) <= 260  # The limit allows for a few of SQLite's pointer map pages.
 
 
 async def test_a_file_keeps_a_few_free_pages_for_future_events(tmp_path: Path) -> None:
-    """Releasing a page and allocating it again would write to the flash twice."""
+    """Shrinking the file now and growing it again later would cause needless writes to the SD card."""
     async with opened(small(tmp_path)) as node:
         await fill(node, "kept")
         await fill(node, "gone", 200)
@@ -160,9 +160,9 @@ async def test_write_ahead_logs_are_truncated_when_the_node_is_idle(
 
 
 async def test_a_full_disk_accepts_appends_again_after_a_delete(tmp_path: Path) -> None:
-    """The disk has room for the emergency reserve file, and for nothing else.
+    """Free pages inside the databases count as free space, so a delete lets appends resume.
 
-    Appends resume after the delete because free pages inside the databases count as free space.
+    The file system itself only has room for the file that reserves space for emergencies.
     """
     files = FailingFiles()
     async with opened(

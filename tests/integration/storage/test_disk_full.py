@@ -114,7 +114,7 @@ async def test_events_removed_from_under_a_subscription_are_recorded_on_a_full_d
         files.free = 0
         stored = await append_until_full(store)
         await store.streams.scavenge("s", keep_versions=1, require_snapshot=False, force=True)
-        # Clients cannot append to `$retention`, even while that stream is cached in memory.
+        # The forced removal has just written to `$retention`. Clients still cannot append to that stream.
         with pytest.raises(InvalidRequest, match="only the store writes"):
             await store.streams.append("$retention", ANY_VERSION, events(1))
     async with opened(small(tmp_path)) as node:
@@ -183,7 +183,7 @@ class FullVFS(apsw.VFS):
 
 
 class FullFile(apsw.VFSFile):
-    """A file whose writes fail on a full disk, but only if it is the write-ahead log.
+    """A SQLite file that simulates a full disk by failing writes to the write-ahead log.
 
     Writes to other files succeed, because SQLite does not report errors while it closes a file.
     """
@@ -207,7 +207,7 @@ def full():
 
 
 async def test_a_commit_on_a_full_disk_is_rolled_back_and_replayed_from_the_journal(tmp_path, full):
-    """SQLite rolls back, but no acknowledged event is lost, and `applied_index` counts only what was stored."""
+    """No acknowledged event is lost when a full disk makes SQLite roll back its transaction."""
     files = FailingFiles()
     config = small(tmp_path, reserve_bytes=SEGMENT)
     async with opened(config, Dependencies(clock=FakeClock(), files=files, vfs=full.name)) as node:
@@ -356,7 +356,10 @@ async def test_a_store_created_since_the_last_commit_survives_the_rollback(tmp_p
 
 
 async def test_a_store_dropped_and_recreated_since_the_last_commit_survives_the_rollback(tmp_path):
-    """The rollback restores the dropped store's old file. Replaying the journal then drops that store again."""
+    """A store that was dropped and recreated keeps its new events when a full disk rolls back a SQLite commit.
+
+    The rollback brings back the old store, and replaying the journal drops it again.
+    """
     async with opened(small(tmp_path, commit_rows=2)) as node:
         old = await node.create_store("other")
         await old.streams.append("old", NO_STREAM, events(5))

@@ -1,4 +1,7 @@
-"""Tests that duplicates are detected, although a UUID greater than all stored ids is not looked up in SQLite."""
+"""Tests that duplicate event ids are still detected when SQLite lookups are skipped.
+
+The lookup is skipped for a UUID that is greater than every stored id.
+"""
 
 from __future__ import annotations
 
@@ -44,5 +47,5 @@ async def test_a_repeated_append_is_recognised_after_a_commit_and_after_a_restar
         assert "s" not in node.sequencer.decider.stores["main"].tail
         assert [await append(node, each) for each in ids] == versions
     async with opened(small(tmp_path)) as node:
-        assert await append(node, "other") == len(ids)  # brings the stream's head into memory
+        assert await append(node, "other") == len(ids)  # loads the stream's latest version into memory
         assert [await append(node, each) for each in ids] == versions

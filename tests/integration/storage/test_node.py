@@ -1,4 +1,4 @@
-"""A whole node: several stores, dropping stores, journal truncation, the directory lock and shutdown."""
+"""Tests how a node manages its stores, its journal and its data directory lock, from startup to shutdown."""
 
 from __future__ import annotations
 
@@ -76,7 +76,8 @@ async def test_a_refused_start_leaves_no_thread_and_no_lock(tmp_path):
         for _ in range(3):
             with pytest.raises(DataDirLocked):
                 await Node.open(small(tmp_path))
-        assert own_threads() <= before + 1  # A helper thread may just be starting.
+        # Allow one extra thread, because the open node may still be starting a helper thread.
+        assert own_threads() <= before + 1
 
 
 async def test_stores_are_independent(tmp_path):
@@ -138,7 +139,7 @@ async def test_calls_on_a_store_that_is_being_dropped_succeed_or_raise_a_shoal_e
 
 async def test_concurrent_drops_remove_a_store_once_and_close_its_resources(tmp_path):
     async with opened(small(tmp_path)) as node:
-        # With a consumer, dropping the store has to wait for it to close, so the concurrent drops interleave.
+        # If the store has a consumer, a drop must wait for the consumer to close. That lets the three drops interleave.
         for consumed in (False, True):
             store = await node.create_store("extra")
             await store.streams.append("s", NO_STREAM, events(1))
@@ -188,7 +189,7 @@ async def test_the_journal_is_truncated_and_the_removed_entries_are_in_the_datab
 
 
 async def test_no_segment_is_removed_while_a_reader_blocks_the_checkpoint(tmp_path):
-    """A commit is not durable until a checkpoint has moved all of it into the database file."""
+    """The journal must be kept, because a SQLite commit is durable only after a complete WAL checkpoint."""
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(1))
@@ -232,7 +233,7 @@ async def test_rows_of_hard_deleted_streams_are_removed_gradually(tmp_path, monk
 
 
 async def test_a_node_closed_right_after_a_hard_delete_stays_closed(tmp_path, monkeypatch):
-    """After a hard delete, a timer removes the rows in steps. It must not start a thread once the node is closed."""
+    """A hard delete removes its rows in steps, on a timer. That timer must not start a thread after the node closes."""
     monkeypatch.setattr("shoal.storage.engine.writer.STEP_PAUSE_S", 0.01)
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
@@ -274,7 +275,7 @@ async def test_closing_twice_is_harmless_and_later_calls_are_refused(tmp_path):
 
 
 async def test_a_read_that_starts_after_a_delete_sees_it_even_if_sqlite_commits_meanwhile(tmp_path):
-    """A read may use a SQLite snapshot that lacks the delete, while a concurrent SQLite commit drops it from memory."""
+    """The read's SQLite snapshot predates the delete. Meanwhile the delete moves from memory into SQLite."""
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(5))
@@ -384,7 +385,7 @@ async def turns():
 
 
 async def test_a_store_recreated_before_its_first_file_existed_reads_its_own_file(tmp_path):
-    """The SQLite writer can lag far behind the in-memory state, for example on a slow SD card."""
+    """A store is dropped and recreated while the SQLite writer lags far behind, as it can on a slow SD card."""
     async with opened(small(tmp_path)) as node:
         writer, gates = node._threads.writer, (threading.Event(), threading.Event())
         first_there = asyncio.get_running_loop().create_future()
@@ -431,7 +432,7 @@ async def test_an_empty_data_directory_name_is_refused(nothing):
 
 @pytest.mark.parametrize("direction", ["forward", "backward"])
 async def test_a_stream_deleted_during_a_read_of_all_events_is_hidden_completely(tmp_path, direction):
-    """One part of the stream is read from memory before the delete, and the other from SQLite after it."""
+    """The read gets the stream's newest events from memory. The stream is then deleted before SQLite is queried."""
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         for stream, count in (("kept", 1), ("s", 5)):
@@ -458,7 +459,10 @@ async def test_a_stream_deleted_during_a_read_of_all_events_is_hidden_completely
 
 
 async def test_a_commit_that_lacks_the_last_entry_schedules_another_commit(tmp_path):
-    """Otherwise an entry that adds no rows, such as a delete, would not be committed to SQLite until the next write."""
+    """If a SQLite commit misses the last applied log entry, another commit must be scheduled.
+
+    Otherwise an entry that adds no rows, such as a delete, would stay uncommitted in SQLite until the next write.
+    """
     async with opened(small(tmp_path)) as node:
         await node.store("main").streams.append("s", NO_STREAM, events(1))
         await commit(node)

@@ -1,4 +1,4 @@
-"""After a power cut at any point, everything acknowledged is stored once and nothing is stored in part.
+"""Tests that a power cut at any point loses no acknowledged write, duplicates none, and leaves none partial.
 
 A node's run is recorded, and a power cut is simulated at every write, sync and rename (docs/design/testing.md). Each
 cut gives a disk image. The real code recovers each image with SQLite's own VFS, and the result is compared with the
@@ -37,10 +37,9 @@ SECOND_CUT_SHARE = 0.25
 
 @pytest.fixture(scope="module")
 def pool() -> Iterator[ProcessPoolExecutor]:
-    """Separate processes, because a recorded run uses one thread and blocks its event loop.
+    """A process pool for the runs, because each run is single-threaded and blocks its event loop.
 
-    The store assigns streams to writer partitions by `hash`. PYTHONHASHSEED is fixed, so that the same test seed always
-    writes the same log.
+    PYTHONHASHSEED is fixed to make runs reproducible, because the store assigns streams to partitions with `hash`.
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONHASHSEED", "0")
@@ -91,7 +90,7 @@ def assert_coverage(outcomes: list[Outcome]) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_broken_rule_is_found(pool: ProcessPoolExecutor, mutant: str) -> None:
-    """Proves that the check can fail: breaking any rule for writing to the disk is detected."""
+    """Checks the power-cut test itself: it must detect each deliberate bug (mutant) in the code that writes to disk."""
     outcome = pool.submit(run, Job(seed=1, count=800, mutant=mutant)).result()
     assert outcome.failed, f"{outcome.images} images, and none detected the mutant: {mutant}"
 
@@ -108,14 +107,17 @@ def test_a_replay_of_the_whole_journal_repeats_the_original_decisions(pool: Proc
 
 @pytest.mark.soak
 def test_the_same_seed_writes_the_same_log(pool: ProcessPoolExecutor) -> None:
-    """Otherwise the disk image of a failed test could not be reproduced from its seed."""
+    """Runs must be deterministic, so that the disk image of a failed test can be reproduced from its seed."""
     first, second = pool.map(log_shape, (1, 1))
     assert len(first) > 1000
     assert first == second
 
 
 def test_bytes_left_by_a_torn_batch_do_no_harm_later(tmp_path: Path) -> None:
-    """A torn batch may lose its first sector and keep later ones. After recovery, the test fills the same segment."""
+    """Bytes left by a write that a power cut interrupted do not corrupt later writes to that segment.
+
+    The interrupted write may have lost its first sector and kept later ones.
+    """
     disk = PowerCutDisk(tmp_path / "live")
     journal = open_at(disk.files, disk.root)
     journal.append_records([(Kind.NORMAL, 1, 1, b"a" * 400)])

@@ -28,7 +28,7 @@ from tests.support.simulation.seeds import FIRST_SEED, quick_first
 
 IMAGES = int(os.environ.get("SHOAL_POWER_CUT_INSTALL_IMAGES", "45"))
 ENOUGH = 300
-"""The number of simulated power cuts that suffices to detect an injected bug. The search ends at the first failure."""
+"""How many power cuts to simulate, at most, when a test must find a deliberately injected bug."""
 SCENARIOS = {
     "another log": (False, False),
     "a log that goes on": (True, False),
@@ -45,7 +45,7 @@ def path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 def last_part(log: WriteLog) -> list[int]:
-    """The points in `log` at which the power can be cut after the whole snapshot has been received."""
+    """Return the power cut points in `log` that come after the whole Raft snapshot has been received."""
     fed = next(n for n, entry in enumerate(log.entries) if isinstance(entry, Mark) and entry.value == FED)
     return [cut for cut in log.cuts() if cut >= fed]
 
@@ -128,7 +128,7 @@ _replace = Journal._replace
 @pytest.mark.parametrize("mutant", ["names not synced", "the journal before the word", "the vote forgotten"])
 @pytest.mark.soak
 def test_a_broken_rule_is_found(path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
-    """Injects a bug into the install, to prove that the power cut test can fail."""
+    """Injects a bug into the installation of a Raft snapshot, to prove that the power cut test detects it."""
     with monkeypatch.context() as patch:
         match mutant:
             case "names not synced":

@@ -1,4 +1,7 @@
-"""Tests that a `PrivateCollection` saves each item separately, and migrates losslessly from a single document."""
+"""Tests that a `PrivateCollection` saves each item separately.
+
+Items that were saved together in a single document must be migrated without loss.
+"""
 
 from __future__ import annotations
 

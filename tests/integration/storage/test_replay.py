@@ -172,7 +172,7 @@ async def do(store: Any, command: Any) -> Any:
 
 
 def for_current_state(store: Any, command: Any) -> Any:
-    """Makes a command valid for the subscription's current generation, and drops positions that do not exist yet."""
+    """Updates a command's subscription generation to the current one, and drops positions beyond the last event."""
     known = store._context.memory.subscriptions.get(command.name)
     command = structs.replace(command, generation=known.generation if known else 0)
     if isinstance(command, Settle):
@@ -182,7 +182,10 @@ def for_current_state(store: Any, command: Any) -> Any:
 
 
 async def play(node: Any, script: Any, clock: FakeClock) -> list[Any]:
-    """Submits each inner list in one iteration of the event loop, so that its commands share an entry."""
+    """Runs `script`, and returns the results of its commands.
+
+    The commands in each inner list are submitted together, so that they share one log entry.
+    """
     results = []
     for turn in script:
         if turn == "commit":
@@ -349,7 +352,10 @@ def _timeless(results: list[Any]) -> str:
 
 
 def test_following_next_through_all_pages_gives_each_event_once(tmp_path):
-    """This holds for any page size and direction, with events in SQLite and in memory, and with deletions."""
+    """Paging returns each event once, for any page size and direction.
+
+    Some events are in SQLite, some are only in memory, and some streams are deleted.
+    """
 
     async def main() -> None:
         async with opened(small(tmp_path), inline_dependencies()) as node:

@@ -27,7 +27,7 @@ from tests.support.fixtures.backups import back_up, fill, restored
 from tests.support.fixtures.nodes import FailingFiles, everything, opened, small
 
 LAST_CUTS = 15
-"""Power cuts at this many final steps of a restore are always tested, because the restore completes there."""
+"""How many of a restore's last steps always get a simulated power cut. These steps complete the restore."""
 
 
 class Saved(NamedTuple):
@@ -64,7 +64,7 @@ def fill_directory(saved: Saved, config: Config, dependencies: Dependencies | No
 
 
 def state_of(config: Config) -> str:
-    """The marker that shows whether the restore is complete, or an empty string if there is none."""
+    """The first line of the `CURRENT` file, which shows whether the restore is complete, or "" if it is missing."""
     current = config.data_dir / "db" / CURRENT
     return current.read_text().partition("\n")[0] if current.exists() else ""
 
@@ -135,7 +135,7 @@ def test_a_resumed_restore_refuses_a_directory_with_foreign_files(saved: Saved, 
 def test_after_any_failed_file_operation_the_same_command_completes_the_restore(
     saved: Saved, scratch: Path, code: int, step: int
 ) -> None:
-    """No node starts on the directory until the restore is complete."""
+    """Running an interrupted restore again completes it. Until then, no node can start in that directory."""
     failures = 0
     while True:
         config = small(scratch / str(failures))
@@ -156,7 +156,8 @@ def test_after_any_failed_file_operation_the_same_command_completes_the_restore(
             with pytest.raises(StorageError, match="run the same `shoal restore` once more"):
                 verify(config.data_dir)
         if failures % (5 * step) == 0 or state == FIRST_GENERATION:
-            if state != FIRST_GENERATION:  # Repeat the restore, unless only its final sync failed.
+            # Repeat the restore if it did not complete. If only the final sync failed, it did complete.
+            if state != FIRST_GENERATION:
                 fill_directory(saved, config)
             assert content_of(config) == saved.content
         failures += step

@@ -1,4 +1,4 @@
-"""Tests for removing events by age across restarts and with wrong clocks, and for explaining any delay."""
+"""Tests that retention by age copes with restarts and wrong clocks, and reports why a removal is delayed."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def test_an_event_time_in_the_future_does_not_block_removal(tmp_path: Path
         dry = await store.streams.scavenge(
             "s", before=START_US + DAY_US, require_snapshot=False, dry_run=True
         )
-        # Removal skips over the implausible date (day 26,000), and stops at the event dated day 20.
+        # The event with an implausible date (day 26,000) is removed too. Removal stops at the event dated day 20.
         assert dry.events == 2
         clock.advance(31 * DAY_MS)
         await store.streams.append("s", ANY_VERSION, dated(26_000, -1, -1))

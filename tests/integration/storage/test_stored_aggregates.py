@@ -44,7 +44,7 @@ def reading(number: int) -> NewEvent:
 
 @pytest.fixture
 async def store(tmp_path, monkeypatch):
-    """A store with 60 events in SQLite and 3 in memory, which reads pages of a few events."""
+    """A store whose stream `s` has 60 events in SQLite and 3 in memory. Page sizes are set very small."""
     monkeypatch.setattr(stream_reads, "PAYLOADS_PAGE", 6)
     monkeypatch.setattr(aggregation, "FOLD_PAGE", 4)
     monkeypatch.setattr(aggregation, "DECODE_BATCH", 4)

@@ -60,7 +60,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
 
 
 async def test_a_subscription_is_created_once_and_found_again(served: Served) -> None:
-    """The store receives exactly the options that were sent, by name."""
+    """Also checks that the store receives exactly the options that the request contained."""
     sent = STREAM | {"start_from": 5, "backoff_ms": [1, 2], "ordered": True, "retention_hold_max_ms": None}
     made = await served.http.call("PUT", "/v1/subscriptions/new", sent)
     assert (made.status, made.json) == (201, SHOWN | {"name": "new"})

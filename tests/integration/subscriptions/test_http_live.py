@@ -1,4 +1,4 @@
-"""Tests that a client that disconnects during a pull or a push keeps no leases."""
+"""Tests that a client's leases are released if it disconnects during a pull or a push."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ async def test_events_leased_for_a_disconnected_client_are_given_back(served: Se
     async with pulling(served):
         pass
     await asyncio.wait_for(served.subscriptions.cancelled.wait(), 5)
-    while len(served.subscriptions.calls) < 2:  # noqa: ASYNC110 - the fake has no event for it
+    while len(served.subscriptions.calls) < 2:  # noqa: ASYNC110 - the fake has no asyncio.Event to wait on
         await asyncio.sleep(0.01)
     assert served.subscriptions.calls[1] == GIVEN_BACK
 
@@ -159,7 +159,7 @@ async def test_a_failure_to_give_back_leases_does_not_change_the_response(
 
 
 async def test_a_large_pull_that_is_not_read_is_given_back(served: Served) -> None:
-    """The client disconnects in the middle of the response."""
+    """The events are released for redelivery if the client disconnects in the middle of the response."""
     served.subscriptions.events = [delivered(1, LARGE), delivered(2, LARGE)]
     reader, writer = await asyncio.open_connection(*served.http.address, limit=1000)
     writer.write(
@@ -228,7 +228,7 @@ async def test_a_push_ends_soon_after_its_token_is_revoked(
     tmp_path: Path, flowing: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     soon_s = 2 * auth.WATCH_S + auth.FRESH_S
-    # Poll faster, so that `soon_s` leaves a margin for a busy machine.
+    # Check for revoked tokens more often than `soon_s` assumes, to leave a margin for a busy machine.
     monkeypatch.setattr(auth, "WATCH_S", 0.05)
     await add(tmp_path, "admin")
     text = await add(tmp_path, "read")
@@ -306,7 +306,7 @@ async def test_a_push_is_offered_only_as_server_sent_events(served: Served, acce
 
 
 async def test_a_reader_that_stalls_is_given_no_more_than_its_buffers_hold(served: Served) -> None:
-    """When the reader continues, it gets all events in order."""
+    """A stalled client is sent only what its buffers can hold. Once it reads again, it gets all events in order."""
     filler = b'"%b"' % (b"x" * 60_000)
     for position in range(1, 501):
         served.subscriptions.batches.put_nowait([delivered(position, filler)])

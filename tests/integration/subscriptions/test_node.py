@@ -228,7 +228,7 @@ async def test_a_reset_redelivers_events_to_a_waiting_consumer(node, subscriptio
 
 
 async def test_a_pull_that_is_cancelled_holds_no_event(node, subscriptions, monkeypatch):
-    """The pull is cancelled once while it waits for events, and once while it reads the rows that it has leased."""
+    """One pull is cancelled while it waits for events. Another is cancelled after it has leased an event."""
     await subscriptions.create("all", None, "sub", strategy="round_robin")
     waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
     await until(lambda: subscriptions._wakeups._count)
@@ -252,7 +252,7 @@ async def test_a_pull_that_is_cancelled_holds_no_event(node, subscriptions, monk
 
 
 async def create_and_delete(subscriptions, numbers: range) -> None:
-    """Creates a subscription for each number, 50 at a time. Each consumes two events and is deleted."""
+    """For each number, creates a subscription, consumes two events from it, and deletes it. Runs 50 at a time."""
 
     async def cycle(number: int) -> None:
         name = f"sub-{number}"
@@ -315,7 +315,7 @@ async def test_idle_subscriptions_release_their_dispatchers(tmp_path):
 
 
 async def test_a_selector_of_level_1_stays_the_same_subscription(tmp_path, monkeypatch):
-    """Creating a subscription again must be idempotent, although feature level 1 rounded its selector's numbers."""
+    """Feature level 1 rounds the numbers in a selector. Repeating the create call must still be idempotent."""
     selector = {"n": Decimal("0.1234567890123456789")}
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     async with opened(small(tmp_path)) as node:

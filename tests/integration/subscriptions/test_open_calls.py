@@ -1,4 +1,4 @@
-"""Pulls, pushes and acks that are in flight while their subscription changes, on a real node."""
+"""Tests pulls, pushes and acks on a real node whose subscription changes while they are in flight."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def test_leaving_ends_the_push_but_not_a_later_one(node, subscriptions):
 
 
 async def test_events_leased_to_a_leaving_consumer_go_to_others(node, subscriptions, monkeypatch):
-    """The consumer leaves while the rows of its leases are being read."""
+    """The consumer leaves while the events that were leased to it are still being read from SQLite."""
     await append(node)
     await subscriptions.create("all", None, "sub")
     await subscriptions.nack("sub", leases(await subscriptions.pull("sub")), delay_ms=0)
@@ -208,7 +208,8 @@ async def test_redelivered_batches_are_limited_in_bytes(node, subscriptions, mon
         assert sum(len(event.data_raw) for event in batch) <= 16_000
         await subscriptions.ack_leases("sub", leases(batch))
     stats = await subscriptions.stats("sub")
-    assert (stats.delivered, stats.redeliveries) == (18, 8)  # events that did not fit a batch are not counted
+    # An event that was left out of a full batch does not count as delivered.
+    assert (stats.delivered, stats.redeliveries) == (18, 8)
     assert [at for batch in found for at in places(batch)] == list(range(1, 11))
     assert (await subscriptions.get("sub")).checkpoint == 10
 
@@ -233,7 +234,7 @@ async def test_deleted_events_are_settled_even_if_the_redelivered_batch_is_cut(
 
 
 async def test_a_cancelled_pull_does_not_stall_other_waiting_pulls(node, subscriptions, monkeypatch):
-    """One pull is cancelled while it reads new events, and the other pull is waiting for that read."""
+    """Two pulls share one read of new events. Cancelling the pull that started the read must not stall the other."""
     await subscriptions.create("all", None, "sub", strategy="round_robin")
     standing = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "standing"))
     await until(lambda: subscriptions._wakeups._count)
@@ -264,7 +265,7 @@ async def test_a_cancelled_pull_does_not_stall_other_waiting_pulls(node, subscri
 async def test_an_ack_by_event_settles_nothing_in_the_next_generation(
     node, subscriptions, monkeypatch, meanwhile, error, comes
 ):
-    """The subscription is reset or recreated while the ack is still reading an event that was settled earlier."""
+    """An ack has no effect if the subscription is reset or recreated while the ack is looking up its events."""
     await append(node, 2)
     await subscriptions.create("all", None, "sub")
     await subscriptions.ack_leases("sub", leases(await subscriptions.pull("sub", 1)))
@@ -306,7 +307,8 @@ async def test_a_waiting_consumer_does_not_retry_in_a_busy_loop_while_the_disk_i
     with monkeypatch.context() as patch:
         patch.setattr(subscriptions._context, "submit", refused)
         clock.advance(1_000)
-        found = await subscriptions.pull("sub")  # the lease has expired, so a failed delivery must be saved
+        # Finds the expired lease, and must write that failure to the full disk.
+        found = await subscriptions.pull("sub")
         waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
         dispatcher = subscriptions._dispatchers["sub"]
         await until(lambda: dispatcher._calls.waiting)
@@ -405,7 +407,7 @@ async def test_closing_a_push_removes_its_consumer_at_once(node, subscriptions):
 
 
 async def test_a_pull_that_began_in_an_earlier_term_delivers_nothing(node, subscriptions, monkeypatch):
-    """Another leader may have delivered events under the same leases in the meantime."""
+    """Between the two terms, another leader may have delivered the events that the pull has read."""
     await node.store("main").streams.append("s", -2, events(1))
     await subscriptions.create("all", None, "sub", ordered=True)
     context, terms = subscriptions._context, [7]

@@ -1,4 +1,4 @@
-"""The unacknowledged part of a batch is delivered again, whatever interrupts its consumer."""
+"""Tests that the unacknowledged events of a batch are redelivered after the consumer is interrupted in any way."""
 
 from __future__ import annotations
 

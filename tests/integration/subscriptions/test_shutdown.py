@@ -1,4 +1,4 @@
-"""Tests the deferred storing of acks, the handling of leases on shutdown, and the lag that a subscription reports."""
+"""Tests when acks are stored, what happens to leases at shutdown, and what lag a subscription reports."""
 
 from __future__ import annotations
 
@@ -32,13 +32,14 @@ def subscriptions(node):
 @pytest.mark.parametrize("options", [{"strategy": "by_stream"}, {"strategy": "round_robin", "ordered": True}])
 @pytest.mark.parametrize("wait_ms", [0, LONG_MS])
 async def test_a_lazy_ack_is_stored_when_a_consumer_waits_for_it(node, subscriptions, options, wait_ms):
-    """The next event of a stream may go to another consumer only after the ack is stored."""
+    """A consumer can get a stream's next event only after the previous consumer's ack is stored."""
     await append(node, 2)
     await subscriptions.create("all", None, "sub", **LAZY, **options)
     found = await subscriptions.pull("sub", 1, 0, "one")
     assert await subscriptions.ack_leases("sub", leases(found)) == 0
     again = await subscriptions.pull("sub", 1, wait_ms, "two")
-    while not again:  # with `wait_ms` 0, the pull may return before the ack is stored
+    # Event 2 is delivered only once the ack is stored, and a pull with `wait_ms` 0 does not wait for that.
+    while not again:
         await asyncio.sleep(0)
         again = await subscriptions.pull("sub", 1, wait_ms, "two")
     assert places(again) == [2]
@@ -88,7 +89,8 @@ async def test_leases_that_are_open_when_a_store_closes_do_not_count_as_failures
     for _ in range(4):
         async with opened(small(tmp_path)) as node:
             subscriptions = node.store("main").subscriptions
-            # The event is delivered alone, because this may be its last attempt.
+            # With `max_retries=0`, the first attempt is also the last. An event's last attempt is delivered in a batch
+            # of its own.
             assert places(await subscriptions.pull("sub", 10, 0, "one")) == [1]
             waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "one"))
             await asyncio.sleep(0)
@@ -120,7 +122,7 @@ async def test_events_read_while_the_store_closes_are_not_delivered(node, subscr
 async def test_stats_without_a_consumer_scan_a_limited_number_of_positions_per_call(
     node, subscriptions, monkeypatch, stored
 ):
-    """The metrics report the lag that the latest call of `stats` computed."""
+    """Each `stats` call continues counting the lag, and the metrics report the most recent count."""
     monkeypatch.setattr(subscriptions_module, "SCAN_LIMIT", 100)
     await append(node, 250)
     await subscriptions.create("event_payload", {"n": -1}, "sub")

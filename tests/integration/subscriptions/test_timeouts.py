@@ -39,7 +39,7 @@ def later(subscriptions: Any, clock: Any, more_ms: int) -> None:
 
 
 async def test_a_standby_takes_over_from_a_frozen_push(node, subscriptions, clock, caplog):
-    """The frozen consumer's connection still accepts bytes, but the consumer settles nothing."""
+    """A standby consumer takes over from one whose push connection stays open but which never acks."""
     caplog.set_level(logging.INFO, "shoal.store.subscriptions.dispatcher")
     await append(node)
     await subscriptions.create("all", None, "sub", ack_timeout_ms=20_000, consumer_timeout_ms=10_000)

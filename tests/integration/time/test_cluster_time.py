@@ -31,7 +31,7 @@ NEAR_US = 5_000_000
 
 
 class WrongClock(SystemClock):
-    """A system clock with an offset and a given quality."""
+    """A system clock that is wrong by `off_us`, and reports the time quality `quality`."""
 
     def __init__(self, off_us: int, quality: Quality) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ OFF_US = -400 * 86_400_000_000
 
 
 def off_us(event: dict[str, Any]) -> int:
-    """How far the time of an event is from now."""
+    """Return the absolute difference between the event's time and the current time, in microseconds."""
     at = datetime.fromisoformat(event.get("clock_time", event["timestamp"]))
     return abs(int((at - datetime.now(UTC)).total_seconds() * 1_000_000))
 
@@ -84,7 +84,7 @@ async def test_the_time_of_a_single_node_can_be_set(tmp_path: Path, monkeypatch:
         (reported,) = json.loads((await shoal("--json")).stdout)["boards"]
         assert (reported["source"], reported["ahead_ms"]) == ("told", 0)
     async with Shoald(configured(tmp_path), dependencies) as shoald, aiohttp.ClientSession() as session:
-        # The machine has not rebooted, so the time is still known.
+        # Only the node restarted, not the machine, so the node still knows the time that was set above.
         assert off_us(await appended(HttpNode(shoald.urls[0], session))) < NEAR_US
     monkeypatch.setattr("shoal.server.shoald.boot_id", lambda: "another")
     async with Shoald(configured(tmp_path), dependencies) as shoald:

@@ -1,4 +1,4 @@
-"""The times of events that were stamped by a wrong clock can be corrected later, and every read shows the result."""
+"""Tests that event timestamps from a wrong clock can be corrected later, and that all reads show the correction."""
 
 from __future__ import annotations
 

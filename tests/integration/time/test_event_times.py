@@ -38,7 +38,8 @@ async def test_a_wrong_clock_affects_the_timestamps_but_not_the_clock_times_of_l
         assert [(await appended(node)).clock_us for _ in range(2)] == [START_US] * 2
     (reported,) = (record.message for record in caplog.records if "clock_time" in record.message)
     assert wrong.timestamp[:10] in reported
-    clock = FakeClock(START_US + DAY_US, "rtc")  # after a restart, and not synchronised
+    # Simulate a restart with a clock that NTP has not synchronised.
+    clock = FakeClock(START_US + DAY_US, "rtc")
     async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         await appended(node)
         clock.advance(1500)

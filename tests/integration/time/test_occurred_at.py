@@ -1,4 +1,4 @@
-"""Event times stay correct when the feature level is raised, after a crash and in backups. Damage is detected."""
+"""Tests that event times survive a crash, a backup and a higher feature level, and that corruption is found."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def fill(node: Node, clock: FakeClock, hours: int = 20) -> None:
 
 
 async def in_hour(node: Node, number: int) -> int:
-    """The number of events that are found in one of the hours that `fill` wrote."""
+    """Count the events that a time range read returns for hour `number`, counted from `START_US`."""
     since = START_US + number * HOUR_US
     found = await node.store("main").streams.read_range("s", since, since + HOUR_US - 1)
     assert {event.clock_us for event in found} <= {since}

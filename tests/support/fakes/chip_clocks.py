@@ -2,7 +2,10 @@
 
 
 class FakeChip:
-    """A chip whose RTC starts at 0 on power-on. Reset cause 1 is `machine.PWRON_RESET` on both ESP32 and Pico."""
+    """A fake microcontroller whose real-time clock starts at 0 on power-on.
+
+    `cause` is the reset cause. Its initial value 1 is `machine.PWRON_RESET` on both ESP32 and Pico.
+    """
 
     def __init__(self):
         self.uptime_ms, self.rtc_ms, self.cause = 0, 0, 1

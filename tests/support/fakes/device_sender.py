@@ -28,7 +28,10 @@ def payload(
 
 
 def batch(payloads: list[bytes], first: int = 1) -> bytes:
-    """Encodes a batch. `payloads` is the whole log, and the batch starts at record number `first`."""
+    """Encodes a batch of a device's log records, from record number `first` to the end.
+
+    `payloads` must be the whole log, because each checksum depends on all earlier records.
+    """
     crcs, records = [0], []
     for seq, each in enumerate(payloads, 1):
         crcs.append(crc32(struct.pack("<I", seq) + each, crcs[-1]))
@@ -86,7 +89,10 @@ class Sender:
         return Ack(reply.status, hwm, crc, time_ms, reply.body[16:-32])
 
     async def send(self, *log: int | bytes, first: int = 1) -> tuple[int, int]:
-        """Send `log` as records numbered from `first`. Returns the response's status and high-water mark."""
+        """Send `log` as records numbered from `first`.
+
+        Returns the status and the node's last received record number.
+        """
         payloads = [each if isinstance(each, bytes) else payload(each) for each in log]
         return (await self.ask("events", batch(payloads, first)))[:2]
 
@@ -95,7 +101,7 @@ class Sender:
         return [] if reply.status == 404 else reply.json["events"]
 
     async def stored(self, stream: str = "") -> list[Any]:
-        """Return the data of each event from the device, and the type of each event that the node added."""
+        """List the stored events: the data of each device event, and only the type of each event added by the node."""
         return [
             each["data"] if each["event_type"] == "t" else each["event_type"]
             for each in await self.events(stream)

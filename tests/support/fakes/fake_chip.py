@@ -1,4 +1,4 @@
-"""Starts a device on the stand-in for an ESP32 or a Pico W, which is tests/support/on_micropython/chip.py."""
+"""Runs the microcontroller code on a simulated ESP32 or Pico W (tests/support/on_micropython/chip.py)."""
 
 import json
 import subprocess
@@ -22,8 +22,9 @@ def install(directory, program, wifi=WIFI, **settings):
 def start(directory, chip, limit_s=100, heap="256k", **given):
     """Simulate one boot of an "ESP32", "RP2040" or "RP2350", for at most `limit_s` of virtual time.
 
-    The result has the fields that `chip.end` reports, such as `how` (why the chip stopped), and `printed` (its output).
-    Pass `**result.state` to the next call to continue from there. Otherwise the chip boots as after a power cut.
+    The result has `printed` (the chip's output), and the fields that `chip.end` reports, such as `how` (why the chip
+    stopped). To continue from that point, pass `**result.state` to the next call. Without it, the chip boots as after a
+    power cut.
     """
     (directory / "chip.json").write_text(json.dumps({"chip": chip, "limit_s": limit_s, **given}))
     printed = ""

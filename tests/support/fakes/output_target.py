@@ -13,10 +13,10 @@ from tests.support.waiting import TIMEOUT_S
 
 
 class FakeTarget:
-    """A fake output target that records the data of the events sent to it.
+    """A fake destination for an output connector, which records the data of the events sent to it.
 
-    While `failure` is set, `send` raises it. If an event's data is in `named`, `send` refuses only that event. If the
-    data is in `unnamed`, `send` refuses the whole batch.
+    While `failure` is set, `send` raises it. `named` contains the data of events that `send` refuses individually.
+    `unnamed` contains the data of events that make `send` refuse the whole batch.
     """
 
     def __init__(self) -> None:
@@ -27,7 +27,7 @@ class FakeTarget:
         self.unnamed: set[Any] = set()
 
     async def connect(self) -> None:
-        """Succeed even during a failure, like a server that checks permissions only when it writes."""
+        """Always succeed, even while a failure is simulated, like a server that checks permissions only on writes."""
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
         self.batches.append(len(events))
@@ -58,7 +58,7 @@ async def until_status(node: HttpNode, **wanted: Any) -> dict[str, Any]:
                 status = (await node.call("GET", "/v1/outputs/out")).json["status"]
                 status = (
                     status if isinstance(status, dict) else {}
-                )  # without a leader, `status` is an HTTP error code
+                )  # with no leader, the response is an error whose `status` is a number
     except TimeoutError:
         raise AssertionError(f"the status stayed {status}") from None
     return status

@@ -39,8 +39,8 @@ class ScriptedNode:
         self.requests = []
         self.connections = 0
         self.extra = b""
-        # A test can set `alter` to change a response, or to return None to send nothing. The connection is closed after
-        # a changed response.
+        # A test can replace this function to modify each response, or return None from it to send no response. The node
+        # closes the connection after a modified response.
         self.alter = lambda response: response
         self.stored = asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""One fake for all dependencies of a sequencer. The test controls when the fake responds."""
+"""Runs a real sequencer against fake dependencies. The test controls when the fakes respond."""
 
 from __future__ import annotations
 

@@ -86,7 +86,7 @@ def serial_port(flash, to_device=bytes, to_host=bytes, *, running=False):
         thread.start()
         try:
             yield os.ttyname(port)
-            # Times out unless the tested command restarted the device, which ends this process.
+            # The command under test must restart the device, which ends this process. Otherwise this wait times out.
             process.wait(10)
         finally:
             process.kill()

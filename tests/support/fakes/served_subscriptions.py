@@ -1,4 +1,4 @@
-"""Scripted subscriptions that record their calls, served over real HTTP on loopback."""
+"""A fake subscriptions API that records its calls and returns scripted results, behind a real HTTP server."""
 
 from __future__ import annotations
 
@@ -52,9 +52,9 @@ def set_aside(position: int) -> ParkedEvent:
 
 
 class ScriptedSubscriptions:
-    """Fake subscriptions that deliver `events` and `batches`.
+    """A fake subscriptions API that delivers whatever a test puts into `events` and `batches`.
 
-    Each call is recorded in `calls`, and raises `fail` if `fail` is set.
+    Calls are recorded in `calls`. If `fail` is set to an error, each recorded call raises it.
     """
 
     def __init__(self) -> None:
@@ -192,7 +192,7 @@ class ScriptedSubscriptions:
 
 
 class Served(NamedTuple):
-    """A node with scripted subscriptions, and the parts of it that a test may access."""
+    """An HTTP node for tests, together with its fake subscriptions and its `Service`."""
 
     http: HttpNode
     subscriptions: ScriptedSubscriptions

@@ -96,7 +96,7 @@ class RTC:
 class Timer:
     """A fake of MicroPython's RP2 timer (ports/rp2/machine_timer.c).
 
-    The callback also runs during a DNS lookup (`poll_sockets` in extmod/modlwip.c).
+    As on a real chip, the timer can fire during a blocking DNS lookup (`poll_sockets` in extmod/modlwip.c).
     """
 
     ONE_SHOT = 0
@@ -117,7 +117,8 @@ class Machine:
         self.PWRON_RESET, self.WDT_RESET = 1, 3
         if not RP2:
             self.HARD_RESET, self.DEEPSLEEP_RESET = 2, 4
-        # watchdog.c of the Pico SDK: `watchdog_enable` sets the scratch register, and `watchdog_reboot` clears it.
+        # As in the Pico SDK (watchdog.c), the scratch register is set after a watchdog timeout, and clear after a
+        # deliberate reboot.
         self.mem32 = {CONTROL: 0, SCRATCH: given.get("cause") == "watchdog"}
         self.timeout_ms = self.due_ms = 0
 
@@ -127,7 +128,10 @@ class Machine:
         return 3 if RP2 and cause != 1 else cause
 
     def WDT(self, timeout):  # noqa: N802
-        """Start the fake watchdog, or replace its timeout. The RP2's limit is from ports/rp2/machine_wdt.c."""
+        """Start the fake watchdog, or change its timeout.
+
+        The maximum timeout on the RP2 is taken from MicroPython's ports/rp2/machine_wdt.c.
+        """
         assert timeout <= 8388 or not RP2
         self.timeout_ms = timeout
         self.mem32[CONTROL] = self.mem32[SCRATCH] = 1 << 30
@@ -313,7 +317,8 @@ class Poller(Overlay):
 def start():
     import asyncio
 
-    # asyncio stamps immediately runnable tasks with the real time. Start the virtual time later, so that they are due.
+    # asyncio schedules ready tasks by the real clock. Start the virtual clock ahead of the real one, so that those
+    # tasks run at once.
     ahead_ms = time.ticks_ms() + 10**7
     asyncio.core.ticks = lambda: ahead_ms + Time.ms
     queue = asyncio.core._io_queue

@@ -6,7 +6,7 @@ from shoal_mp.device import Device
 
 
 def count(run, events, attempts):
-    """Record events, then try to deliver the log. Returns the status, and how many attempts failed."""
+    """Emit `events` events, then try to send them. Returns the device's status and the number of failed attempts."""
     device = Device()
     for number in range(events):
         device.emit("counted", [run, number])
@@ -24,7 +24,7 @@ def count(run, events, attempts):
 
 
 def count_until_killed(run):
-    """Emit events while uploading them. Each line prints how many are saved to flash and how many await upload."""
+    """Emit and upload events. Repeatedly print how many are saved to flash, and how many await upload."""
     device = Device()
 
     async def record():

@@ -1,4 +1,7 @@
-"""Flash memory in RAM below a real littlefs2, with power cuts at any write. Needs a heap of some megabytes."""
+"""Simulates flash memory in RAM for a real littlefs2 file system, and can cut the power at any write.
+
+It needs a heap of several megabytes.
+"""
 
 import os
 
@@ -55,10 +58,10 @@ class Flash:
 
 
 def power_cuts(flash, workload, observe=lambda: None, quarters=(0, 1, 2, 4)):
-    """Run `workload()` once on `flash`, then yield (flash after a cut, what `observe()` returned at that time).
+    """Run `workload()` once on `flash`, and simulate a power cut during each of its writes and erases.
 
-    The power is cut during every write and every erase, once for each number in `quarters`. The number says how many
-    quarters of the operation reach the flash.
+    Yields pairs of the flash after the cut, and what `observe()` returned at that moment. Each operation is cut once
+    for each number in `quarters`, which says how many quarters of the operation reach the flash.
     """
     image = bytearray(flash.data)
     writes = []

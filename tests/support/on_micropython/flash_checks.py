@@ -1,4 +1,4 @@
-"""Checks the flash log and the device on a real littlefs2 file system that loses power, fills up or fails."""
+"""Checks the device code and its event log on a real littlefs2 that loses power, fills up or fails."""
 
 import json
 import os
@@ -21,12 +21,12 @@ def _data(delivered, event_type):
 
 
 def cut_log(progsize, segment_bytes, per_sync, syncs):
-    """Cut the power at every write while a log appends, removes segments and changes its id.
+    """Check that a device's event log survives a power cut at each flash write. Returns the number of cuts.
 
-    Returns the number of cuts.
+    The workload appends records, removes segments and changes the log's id.
     """
-    # What must survive a cut: the first and the last record number, and the index in `ids` of the oldest log id that is
-    # still acceptable.
+    # What must survive a power cut. The first two numbers are the first and last record that the log must keep. The
+    # third is an index into `ids`: the log's id must not be older than that one.
     required = [1, 0, 0]
     ids = []
     per_segment = (segment_bytes - 4) // 46
@@ -67,7 +67,10 @@ def cut_log(progsize, segment_bytes, per_sync, syncs):
 
 
 def cut_rotation():
-    """Cut the power at each write while a new key is saved. Returns the (key in use, key after restart) pairs."""
+    """Save a new device key, simulating a power cut at each write in turn.
+
+    Returns the distinct pairs of (key in use at the cut, key after the restart).
+    """
     with Flash() as flash:
         device = _device()
     pairs = set()

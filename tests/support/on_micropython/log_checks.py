@@ -1,4 +1,4 @@
-"""Checks of the flash log that run unchanged on CPython and under MicroPython, in the working directory."""
+"""Checks of the device's flash log. They run on CPython and MicroPython, and write to the working directory."""
 
 import os
 import struct
@@ -11,7 +11,10 @@ def payload(number, size=8):
 
 
 def take(log):
-    """Return the next batch as [(number, payload)], and the (last number, checksum) that a node would acknowledge."""
+    """Return the log's next batch as [(record number, payload)], and the ack that a node would send for it.
+
+    The ack is (last record number, checksum).
+    """
     first, count, crc, data = log.batch()
     found = []
     for seq in range(first, first + count):
@@ -104,7 +107,10 @@ def bit_flips(step):
 
 
 def follows_model(directory, full, steps):
-    """Compare the log with a list of segments. A step is "take", "ack", "reopen" or a list of payload sizes."""
+    """Run `steps` on a `Log` and on a model made of plain lists, and check that the two agree.
+
+    A step is "take", "ack", "reopen", or a list of the payload sizes to append.
+    """
     log = Log(directory, 100, 3, full)
     segments, last, mark, response = [], 0, 0, (0, 0)
     for step in steps:

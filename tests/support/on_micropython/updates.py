@@ -33,7 +33,10 @@ def content(slot):
 
 
 def _update(device, works):
-    """Restart the device until version 1 is confirmed or rejected. Check that the files are intact at each start."""
+    """Simulate restarts until the update to version 1 is confirmed or rejected.
+
+    After each restart, check that the application's files are intact.
+    """
     new = {name: data for name, data in device.served.items() if name}
     for _ in range(6):
         state = slots.start(hung=False)
@@ -63,7 +66,10 @@ def _deployed(blocks, progsize):
 
 
 def cut_everywhere(key, served, works, progsize, quarters):
-    """Cut the power at each write of an update, and then finish the update. Returns the number of cuts per stage."""
+    """Repeat an update, cutting the power at a different flash write each time, and check that it still finishes.
+
+    Returns the number of cuts in each stage of the update.
+    """
     from faulty_flash import power_cuts
 
     device = FakeDevice(key, served)

@@ -44,9 +44,9 @@ _COUNTS = """
 class Found(NamedTuple):
     """The contents of a store's database file.
 
-    Each of `rows` holds an event's fields, whether the caller chose its id, its clock reading and its chain hash.
-    Deleted events are omitted, because their rows may be removed at any time. `bases` holds each stream's chain hash
-    before its first remaining event.
+    `rows` has one row per event, including its clock reading and its hash in the stream's hash chain. Deleted events
+    are omitted, because their rows may be removed at any time. `bases` maps each stream to the hash that precedes its
+    first remaining event.
     """
 
     position: int
@@ -72,7 +72,7 @@ class Problem(AssertionError):
 
 
 def reopen(data_dir: Path) -> Opened:
-    """Recover a data directory with the real files and SQLite's own VFS."""
+    """Recover a data directory on the real file system, with no simulated faults."""
     places = layout_of(Config(data_dir=data_dir, stores=stores_in(data_dir)))
     return open_storage(
         RealFiles(),
@@ -135,8 +135,8 @@ def read_file(connection: apsw.Connection, position: int) -> Found:
 class Reference:
     """The expected contents of a store, taken from a run without a power cut.
 
-    It holds the store's rows, and its state after each change (a step). `base` is the step that was already on disk
-    when the recording of writes began.
+    It holds the store's rows, and the store's state after each change. `base` is the number of changes that were
+    already on disk when the test began to record writes.
     """
 
     def __init__(self, name: str, found: Found, model: Model, base: int, marks: Iterable[object]) -> None:
@@ -151,9 +151,9 @@ class Reference:
             self._steps.setdefault(state, []).append(step)
 
     def check(self, found: Found, marks: Sequence[object]) -> int:
-        """Checks that the image holds every acknowledged change, and no change that had not been requested.
+        """Checks that the disk image holds every acknowledged change, and only changes that were requested.
 
-        Returns the index of the matching state in the model's history. Raises Problem.
+        Returns the index of the model state that the image matches. Raises Problem.
         """
         least, most = self._bounds[len(marks)]
         steps = self._steps.get(found.state, [])
@@ -172,10 +172,10 @@ class Reference:
 
 
 def bounds(name: str, least: int, marks: Iterable[object]) -> Iterator[tuple[int, int]]:
-    """Yields the range of model states that the disk may hold after a power cut, at the start and after each mark.
+    """Yields the (earliest, latest) model state that may survive a power cut, at each point of a run.
 
-    A mark records a request or a response. The range begins at the last acknowledged state, and each request in flight
-    extends the range by one.
+    `marks` lists the run's requests and responses. One pair is yielded at the start, and one after each mark. The
+    earliest state is the last acknowledged one. Each request in flight allows one later state.
     """
     in_flight = 0
     yield least, least

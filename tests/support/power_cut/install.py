@@ -16,7 +16,7 @@ FED, FINISHED = "everything has come", "finished"
 
 
 class Installed(NamedTuple):
-    """A run that installed a Raft snapshot: the state before and after the install, and what the log must keep."""
+    """A recorded install of a Raft snapshot: its disk writes, and the node's state before and after."""
 
     log: WriteLog
     before: dict[str, Any]
@@ -37,9 +37,9 @@ def open_target(root: Path, disk: PowerCutDisk | None = None) -> StorageNode:
 
 
 def record(path: Path, *, follows: bool, again: bool = False) -> Installed:
-    """Records the disk writes of a snapshot install.
+    """Records the disk writes that a node makes while it installs a Raft snapshot.
 
-    With `follows`, the receiver's log extends past the snapshot. With `again`, the snapshot is installed twice.
+    With `follows`, the node's log already has entries beyond the snapshot. With `again`, a snapshot is installed twice.
     """
     source = StorageNode(path / "source", own=path / "source-own")
     fill(source)
@@ -86,9 +86,9 @@ def record(path: Path, *, follows: bool, again: bool = False) -> Installed:
 
 
 def check_image(installed: Installed, image: Image) -> str:
-    """Opens a disk image, and returns "old" or "new": whether its state is from before or after the snapshot install.
+    """Opens a disk image, and returns "old" if it has the state from before the snapshot was installed.
 
-    Raises AssertionError, or any error from opening the image.
+    Returns "new" if it has the state from afterwards. Raises AssertionError, or any error from opening the image.
     """
     target = open_target(image.path)
     try:
@@ -120,7 +120,7 @@ def check_image(installed: Installed, image: Image) -> str:
 
 
 def verified(image: Image) -> None:
-    """Checks that a reopened image passes verification. The store with its own directory is checked separately."""
+    """Checks that a disk image passes `verify`, except for the store that is kept outside the data directory."""
     problems = [
         each for each in verify(image.path / "data").problems if "data_dir of its own" not in each.what
     ]

@@ -147,9 +147,9 @@ def cut_and_check(
 
 
 def check_image(image: Image, recorded: Recorded, *, thorough: bool) -> dict[str, int]:
-    """Recovers and checks a disk image. Returns, for each store, the index of the matching state in its model.
+    """Recovers a disk image, and checks that each store matches one of its expected states.
 
-    Raises Problem, or the error that recovery raised.
+    Returns the index of the matching state for each store. Raises Problem, or the error that recovery raised.
     """
     opened = reopen(image.path)
     try:
@@ -213,7 +213,7 @@ class _StillLoop(asyncio.SelectorEventLoop):
 
 
 def record(root: Path, wrap: mutants.Wrap, scenario: Scenario, bases: Mapping[str, int]) -> Recorded:
-    """Runs a scenario on a recorded disk, and reads the resulting data."""
+    """Runs a scenario while recording all disk writes, then reopens the data directory and reads its contents."""
     disk = PowerCutDisk(root)
     with eager_vacuum() as given_back, asyncio.Runner(loop_factory=_StillLoop) as runner:
         workloads, temporary = runner.run(scenario(disk, wrap(disk.files)))
@@ -240,7 +240,10 @@ def record(root: Path, wrap: mutants.Wrap, scenario: Scenario, bases: Mapping[st
 
 
 def log_shape(seed: int) -> list[tuple[object, ...]]:
-    """Returns the disk operations of a node's first run, without the data, because SQLite's WAL has a random salt."""
+    """Returns the disk operations of a node's first run, without the bytes written.
+
+    The bytes differ between runs, because SQLite's WAL has a random salt.
+    """
     with scratch() as path:
         log = record(
             path / "live", lambda files: files, lambda disk, files: first_run(disk, files, seed), {}
@@ -308,9 +311,9 @@ def eager_vacuum() -> Iterator[list[int]]:
 
 
 async def copy_databases(node: Node, workloads: Sequence[Workload], clock: FakeClock) -> None:
-    """Runs the workloads until the databases have been compacted by copying. Raises Problem if that fails.
+    """Runs the workloads until compaction has replaced the databases with copies. Raises Problem if it never does.
 
-    The databases are marked as unable to shrink in place, like those of shoal's first release, which forces a copy.
+    To force a copy, the databases are marked as unable to shrink in place, like those of shoal's first release.
     """
     for store in node._engine.stores.values():
         store.db.can_shrink = False

@@ -24,7 +24,8 @@ class StoredEvent(NamedTuple):
 class StreamState(NamedTuple):
     """A stream's last version, its first readable version, and whether it is tombstoned.
 
-    `recreated_from` is the first version since the last delete; events from there to `visible_from` were removed.
+    `recreated_from` is the first version appended after the stream was last deleted. Versions from `recreated_from` to
+    just before `visible_from` were scavenged.
     """
 
     version: int = -1
@@ -39,10 +40,9 @@ class StreamState(NamedTuple):
 
 
 class State(NamedTuple):
-    """A store's state, without the events themselves. Equal states mean the same point in the store's history.
+    """A store's state, without the events themselves. Two equal states stand for the same point in its history.
 
-    `removed` holds the highest position of any event removed from the start of a stream: overall, per event type and
-    per tag.
+    `removed` holds the highest position that was scavenged: in the whole store, for each event type, and for each tag.
     """
 
     position: int
@@ -53,7 +53,7 @@ class State(NamedTuple):
 
 
 class Model:
-    """The history of a store: events by position, and the state after each change."""
+    """A reference model of a store, which records its events and its expected state after each change."""
 
     def __init__(self) -> None:
         self.events: list[StoredEvent] = []
@@ -139,8 +139,8 @@ class Model:
             names = [("any", ""), ("type", event.event_type), *(("tag", tag) for tag in event.tags or ())]
             for name in names:
                 self.removed[name] = max(position, self.removed.get(name, 0))
-            # Also remove a snapshot of this version that was saved before the event was appended: it cannot include the
-            # event.
+            # Remove the snapshot with this event's version if the snapshot is older than the event. Such a snapshot
+            # does not reflect the event.
             saved = (stream_id, event.version)
             if saved in self.snapshots and self._saved_after[*saved, self.snapshots[saved]] < position:
                 del self.snapshots[saved]
@@ -154,7 +154,7 @@ class Model:
                 yield position, event
 
     def saved(self, stream_id: str, version: int, data: str) -> None:
-        """Records a saved snapshot. The store must not accept a snapshot of a deleted stream or version."""
+        """Records a snapshot that the store accepted, and checks that its stream and version were not deleted."""
         same(
             "a snapshot's stream was deleted", stream_id in self.streams and self.actual(stream_id) < 0, False
         )
@@ -178,7 +178,7 @@ class Model:
         return not stream.tombstoned and event.version >= stream.visible_from
 
     def note(self) -> None:
-        """Appends the current state to the history."""
+        """Appends the model's current state to `states`."""
         snapshots = frozenset((*key, data) for key, data in self.snapshots.items())
         self.states.append(
             State(

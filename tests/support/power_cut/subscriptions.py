@@ -61,7 +61,10 @@ def read_subscribed(connection: apsw.Connection) -> Subscribed:
 
 
 class SubscriptionsModel:
-    """The expected subscriptions of a store after each response. Raises AssertionError for a wrong response."""
+    """A model of the subscriptions that a store should have, updated from each of the store's responses.
+
+    Its methods raise AssertionError if a response contradicts the model.
+    """
 
     def __init__(self, found: Subscribed) -> None:
         self.states = {state.name: state for state in found.states}
@@ -105,9 +108,9 @@ class SubscriptionsModel:
         self._keep(lambda row: row.name != response.name or row.position <= checkpoint)
 
     def settled(self, command: Settle, response: SubscriptionState, readable: Sequence[str | None]) -> None:
-        """Records a settlement.
+        """Applies a `Settle` command, a batch of acks and nacks, to the model.
 
-        `readable[i]` is the stream id of the event at position i + 1, or None if unreadable.
+        `readable[i]` is the stream id of the event at position i + 1, or None if that event can no longer be read.
         """
         before = self.states[command.name]
         if response.advanced_us < before.advanced_us:
@@ -159,7 +162,7 @@ class Draws:
         return self._model.subscriptions
 
     def draw(self) -> Draw:
-        """Returns a random command. The model of the subscriptions may change before the command's response arrives."""
+        """Returns a random subscription command. The test's model may be updated before the store responds to it."""
         name = self._rng.choice(NAMES)
         known = self._subscriptions.states.get(name)
         if known is None:
@@ -245,7 +248,7 @@ class Draws:
         return command, accepted
 
     def _extend(self, known: SubscriptionState) -> Draw:
-        """Extends leases. The extension is replicated to the other nodes, but is not stored."""
+        """Generates a command that extends leases. It does not change the stored state."""
         positions = self._some(range(known.checkpoint + 1, len(self._model.events) + 1), 3)
         return ExtendLeases(self._store, known.name, known.generation, positions), lambda _: None
 

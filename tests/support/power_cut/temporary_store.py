@@ -49,7 +49,7 @@ class TemporaryStore:
 
 
 class TemporaryStoreHistory:
-    """The successive states of the temporary store, against which each simulated power cut is checked."""
+    """The states that a `TemporaryStore` went through, used to check the data after a simulated power cut."""
 
     def __init__(self, temporary: TemporaryStore, marks: Iterable[object]) -> None:
         self._states = temporary.states

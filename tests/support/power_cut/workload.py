@@ -50,7 +50,7 @@ _REFUSED: Final = (
     EventDeleted,  # a late retry
     EventIdReused,
     InvalidRequest,  # raised on saving a snapshot of a stream version that was deleted meanwhile
-    NotFound,  # a subscription that was deleted or reset meanwhile
+    NotFound,  # raised if the subscription was concurrently deleted or reset
     StreamNotFound,
     StreamTombstoned,
     WrongExpectedVersion,
@@ -66,7 +66,7 @@ class Requested(NamedTuple):
 
 
 class Responded(NamedTuple):
-    """A marker that records a response from the store. `step` counts the model's changes up to then."""
+    """Marks a store's response in the log of disk writes. `step` is the number of changes to the model so far."""
 
     store: str
     number: int
@@ -238,7 +238,10 @@ class Workload:
         )
 
     async def _remove_beginning(self, store: Store) -> None:
-        """Scavenges events that all subscriptions have processed. If there are none, sends a subscription command."""
+        """Scavenges the oldest events of a random stream, once all subscriptions have processed them.
+
+        If no stream has such events, performs a random subscription operation instead.
+        """
         states = self.model.subscriptions.states.values()
         settled = min((state.checkpoint for state in states), default=len(self.model.events))
         free = [
@@ -275,7 +278,7 @@ class Workload:
         )
 
     async def save_large_snapshot(self, store: Store) -> Callable[[], Awaitable[None]]:
-        """Saves a snapshot that spans several SQLite pages. Returns a function that deletes it to free the pages."""
+        """Saves a snapshot that spans several SQLite pages. Returns a function that deletes the snapshot again."""
         stream_id = next(name for name in STREAMS if self.model.actual(name) >= 0)
         version = self.model.actual(stream_id)
         data = "large" * 2_500
@@ -354,7 +357,7 @@ class Workload:
 
 
 def context_of(store: Store) -> StoreContext:
-    """The context that subscription commands are submitted to. The store must be a local one."""
+    """Returns the internal `StoreContext` of a local store, so that a test can submit commands directly."""
     if not isinstance(store, LocalStore):
         raise TypeError(store)
     return store._context

@@ -1,7 +1,7 @@
 """Simulates a board by running real processes in a temporary root directory.
 
-A thread plays the boot script and init. When run as a program, this module starts the real agent with a fake update
-engine, and confirms updates without the usual delay.
+A thread stands in for the boot script and init. When run as a program, this module starts the real board agent with a
+fake update engine. The agent then confirms updates without the usual delay.
 """
 
 from __future__ import annotations
@@ -40,10 +40,11 @@ from tests.support.processes.shoald import clean_environ, free_port
 
 
 class ProcessBoard:
-    """A simulated board that boots in a loop. It does not boot while `may_boot` is cleared.
+    """A simulated board that boots again whenever it stops, as long as `may_boot` is set.
 
-    `boots` lists the time and firmware version of each boot. The firmware version named "broken" crashes at boot, and
-    the version named "storeless" waits for repair. `programs` has the status of the user's program under each version.
+    `boots` lists the time and firmware version of each boot. Two firmware versions are special: "broken" crashes at
+    boot, and "storeless" waits for repair. `programs` maps each firmware version to the status that the user's program
+    has under it.
     """
 
     def __init__(self, place: Place, places: list[Place], version: str) -> None:
@@ -79,7 +80,8 @@ class ProcessBoard:
             selector, block = UBootSelector(self._card, LAYOUT), LAYOUT.blocks["environment"]
             variables = decode_environment(self._card.read(block.offset, block.size)) or {}
             slot = variables.get("BOOT_TRY", selector.preferred())
-            selector.confirm(selector.preferred())  # clears BOOT_TRY, so that a new slot is tried only once
+            # Clears BOOT_TRY, so new firmware gets only one trial boot.
+            selector.confirm(selector.preferred())
             version = FakeEngine(self._card, LAYOUT, {}).version_in(slot)
             self.boots.append((time.monotonic(), version))
             if version == "broken":
@@ -133,7 +135,8 @@ class TrustingEngine(FakeEngine):
 
 def run_agent(root: str, name: str, repair_port: str) -> None:
     updater.STEADY_S, repair.REPAIR_PORT = 0, int(repair_port)
-    updater.GIVE_UP_S += time.monotonic()  # the limit counts from boot, and this machine booted long ago
+    # GIVE_UP_S is measured from boot, so add the test machine's uptime.
+    updater.GIVE_UP_S += time.monotonic()
     paths, listener = BoardPaths(Path(root)), socket.socket(socket.AF_UNIX)
     paths.agent_socket.unlink(missing_ok=True)
     listener.bind(str(paths.agent_socket))

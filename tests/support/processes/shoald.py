@@ -40,7 +40,7 @@ def clean_environ() -> dict[str, str]:
 
 
 def shoald_command(data_dir: Path, listen: str, options: Sequence[str] = ()) -> list[str]:
-    """The command that runs `shoald`. PYTHONPATH in its environment selects an earlier release."""
+    """The command that runs `shoald`. To run an earlier release, set PYTHONPATH in the command's environment."""
     return [sys.executable, *shoald_arguments(data_dir, listen, options)]
 
 

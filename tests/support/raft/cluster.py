@@ -1,6 +1,7 @@
-"""A cluster of Raft cores in one thread for directed tests. The test controls time, messages and disks.
+"""A single-threaded cluster of Raft cores, in which the test controls time, messages and disks.
 
-A write is durable at once unless the disk is in `slow`. A message waits until `deliver`, unless its link is cut.
+Writes are durable at once, except on the nodes listed in `slow`. Messages are queued until the test calls `deliver`. A
+message on a cut link is lost.
 """
 
 from __future__ import annotations
@@ -156,7 +157,7 @@ class Cluster:
     # -- starting and stopping -------------------------------------------------------------------
 
     def start_empty(self, name: str, generation: int = 1) -> None:
-        """Start a node with an empty data directory that has been wiped `generation - 1` times."""
+        """Start a node with an empty data directory. Pass a higher `generation` to simulate a wiped node."""
         self.boards[name] = Board(name, Journal(), applied=0, generation=generation)
         self.start(name)
 

@@ -76,7 +76,7 @@ class Invariants:
             self._leading.pop(name, None)
 
     def _count(self, name: str, node: RaftNode, boards: Mapping[str, Disk]) -> None:
-        """Record the entries that a leader has newly committed. This applies even if the node has just stepped down."""
+        """Record the entries that a leader has newly committed, even if it stepped down directly afterwards."""
         term, _ = self._leading[name]
         while self.last < node.log.commit:
             entry = (node.log.from_index(self.last + 1, 1) or [None])[0]
@@ -169,7 +169,10 @@ class Invariants:
 
 
 def term_at(journal: Journal, index: int) -> int | None:
-    """Returns the term of the entry at `index` on a disk. Just before the first entry, this is `previous_term`."""
+    """Returns the term of the journal's entry at `index`, or None if there is no such entry.
+
+    For the index just before the journal's first entry, returns `journal.previous_term`.
+    """
     if index == journal.first_index - 1:
         return journal.previous_term
     found = journal.from_index(index, 1)
@@ -177,5 +180,5 @@ def term_at(journal: Journal, index: int) -> int | None:
 
 
 def holds(journal: Journal, entry: Entry) -> bool:
-    """Return whether the journal contains the entry, or has already compacted the entry's index."""
+    """Return whether the journal contains the entry. An entry that was compacted away counts as contained."""
     return entry.index < journal.first_index or entry in journal.from_index(entry.index, 1)

@@ -126,7 +126,7 @@ class Simulation:
         self.process_ready(board)
 
     def crash(self, board: SimBoard) -> None:
-        """Cut the power. Any prefix of the records in flight may have reached the disk."""
+        """Simulate a power cut. If a write is in progress, any prefix of its records may survive on disk."""
         if board.node is None:
             return
         if board.writing is not None:

@@ -1,4 +1,4 @@
-"""Formats Raft messages and states as text for transcripts that people review."""
+"""Formats Raft messages and node states as human-readable text for test transcripts."""
 
 from __future__ import annotations
 

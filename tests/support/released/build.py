@@ -1,4 +1,4 @@
-"""Earlier releases, built from this repository's history and run in today's Python environment."""
+"""Builds earlier releases from this repository's git history, to run in the current Python environment."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ class NoHistory(Exception):
 
 
 def build(commit: str) -> Path:
-    """The folder with the packages of a release, made from its wheel the first time. Raises NoHistory.
+    """Returns the folder with a release's packages, and builds it on first use. Raises NoHistory.
 
-    It stays below `build/`, so that later runs of the tests find it.
+    The folder is kept below `build/`, so that later test runs can reuse it.
     """
     folder = BUILDS / commit
     BUILDS.mkdir(parents=True, exist_ok=True)
@@ -72,7 +72,7 @@ def environ_of(release: Path | None) -> dict[str, str]:
 
 
 def imported_from(release: Path | None) -> set[Path]:
-    """The folders from which processes of a release import the packages of shoal."""
+    """Returns the folders from which the shoal packages are imported when Python runs in `release`'s environment."""
     script = "import shoal, shoal_device, shoal_host as h; print(shoal.__file__, shoal_device.__file__, h.__file__)"
     command = [sys.executable, "-c", script]
     output = subprocess.run(

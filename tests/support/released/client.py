@@ -133,7 +133,7 @@ async def consumed(store: Any) -> list[Any]:
 
 
 def use_sync(url: str, name: str) -> list[Any]:
-    """Uses the same store through the blocking API."""
+    """Appends to and reads from the store `name` through the blocking API, and returns the results."""
     with shoal.sync.connect(url, store=name) as store:
         version = store.streams.append("sync", NO_STREAM, EVENTS[:2])
         return [version, plain(store.streams.read("sync"))]
@@ -157,7 +157,7 @@ def use_commands(url: str, name: str) -> list[Any]:
 
 
 def use(url: str, name: str) -> list[Any]:
-    """Uses the store through the async API, the blocking API and the command line. Blocks."""
+    """Exercises a store through the async API, the blocking API and the command line. This call blocks."""
     return [*asyncio.run(use_store(url, name)), *use_sync(url, name), *use_commands(url, name)]
 
 

@@ -20,7 +20,7 @@ TIMEOUT_S = 30.0
 
 
 class Member:
-    """A member of the cluster. The clients of `shoal lab` can use it as one of their nodes."""
+    """A member of the test cluster. It has the interface that the `shoal lab` clients expect of a node."""
 
     def __init__(self, node_id: str, data_dir: Path, port: int, settings: dict[str, str]) -> None:
         self.node_id = node_id
@@ -30,17 +30,20 @@ class Member:
 
     @property
     def url(self) -> str:
-        """The node's URL, which is the same for every release."""
+        """The node's URL. It stays the same when the node is restarted with another release of shoal."""
         return self.node.url
 
     def run(self, release: Path | None, **settings: str) -> Shoald:
-        """Prepares a process on the member's data. The process runs `release`, or the current code if that is None."""
+        """Returns a new, unstarted shoald process that uses this member's data directory.
+
+        The process runs `release`, or the current code if `release` is None.
+        """
         environ = {**environ_of(release), **self._settings, **settings}
         self.node = Shoald(self.node.data_dir, self.node.port, environ)
         return self.node
 
     async def start(self, release: Path | None) -> None:
-        """Starts a release, and waits until the node accepts requests."""
+        """Starts a node that runs `release` (None for the current code), and waits until it accepts requests."""
         await self.run(release).start()
 
     async def get_json(self, path: str) -> Any:
@@ -67,7 +70,10 @@ class Member:
                 await asyncio.sleep(0.02)  # The node is a separate process, so poll it.
 
     async def change(self, what: str, node_id: str) -> None:
-        """Makes a node join, leave or lead. Retries while there is no leader or the node is not yet discovered."""
+        """Requests the cluster operation `what` for a node: joining, leaving or becoming leader.
+
+        Retries while the cluster has no leader, or has not yet discovered the node.
+        """
         async with asyncio.timeout(TIMEOUT_S), aiohttp.ClientSession() as session:
             while True:
                 async with session.post(

@@ -1,4 +1,7 @@
-"""The commands recorded in a release's test log. Each kind has an accepted, a refused and a no-op case."""
+"""The commands in the log that is recorded for each release.
+
+For each kind of command, the log has one that is accepted, one that is refused and one that changes nothing.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ MAIN = "main"
 
 
 def event(number: int, *, own_id: bool = True, kind: str = "measured") -> ProposedEvent:
-    """An event with every optional field. Its id is either 16 bytes or text."""
+    """Build a test event with metadata and tags. Its id is 16 bytes if `number` is odd, and text otherwise."""
     event_id = number.to_bytes(16, "big") if number % 2 else f"id-{number}"
     return ProposedEvent(
         event_id,
@@ -76,10 +79,10 @@ def forbids(types: tuple[str, ...], tags: tuple[str, ...] = (), after: int = 0) 
 
 
 def entries(generation_of: Callable[[str], int]) -> Iterator[list[Command]]:
-    """Yields the commands of each entry, in order.
+    """Yields one list of commands for each log entry, in log order.
 
-    `generation_of` returns the current generation of a subscription of the store `main`. If an entry creates or drops a
-    store, no later command of that entry uses the store. A real leader follows the same rule.
+    `generation_of` returns the current epoch of a subscription in the store `main`. Like a real leader, this function
+    never uses a store later in the entry that creates or drops that store.
     """
     yield [CreateStore(MAIN), CreateStore("second")]
     yield from _appends()

@@ -1,4 +1,4 @@
-"""The recorded files of each release in `tests/released/COMMIT`: data directories and their expected responses."""
+"""Finds the data directories and expected responses that each release recorded in `tests/released/COMMIT`."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ LOG = "log"
 BACKUP = "backup.xz"
 
 TOO_NEW = re.compile(r"written by a later release|understands levels up to \d")
-"""Matches a release's error for data that is too new. The databases and the log cause different messages."""
+"""Matches the two errors with which an old release refuses newer data: one for databases, one for the log."""
 
 UNWANTED = {"LOCK", "spare"}
 """Files that a node recreates and that contain none of its data."""
 
 
 def released_commits() -> list[str]:
-    """The releases that have recorded files."""
+    """Return the commit ids of the releases for which test data was recorded."""
     return sorted(path.parent.name for path in FOLDER.glob(f"*/{OFFERS}"))
 
 
@@ -50,7 +50,7 @@ def pack(data_dir: Path, commit: str, name: str) -> None:
 
 
 def _wanted(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    """Drops the owner's name, and the files that SQLite or the node recreates."""
+    """A tar filter that strips file ownership, and omits files that SQLite or the node can recreate."""
     name = Path(member.name).name
     if name in UNWANTED or name.endswith("-shm"):
         return None

@@ -38,7 +38,7 @@ DIGEST_EVERY = 5
 
 
 class _Database:
-    """A database that discards all entries, so that the whole state stays in memory."""
+    """A fake database that stores nothing, so that the state machine keeps its whole state in memory."""
 
     backlog = 0
 
@@ -68,7 +68,7 @@ class Machine:
             self.outcomes.append([_outcome(response) for response in responses])
 
     def summary(self) -> dict[str, Any]:
-        """All outcomes, and the digest of the state after the last entry."""
+        """Returns the outcome of every applied command, and a digest of the final state."""
         state = {"form": FORM, "digest": f"{digest_of(self.decider.stores):016x}"}
         return {"outcomes": self.outcomes, "state": state}
 
@@ -124,7 +124,7 @@ def write_log(data_dir: Path) -> dict[str, Any]:
 
 
 def decide_again(data_dir: Path) -> dict[str, Any]:
-    """Replays a release's log with the running code. Returns the outcomes and the final digest."""
+    """Replays a log written by an earlier release. Returns the commands' results and the final state digest."""
     journal, machine = _journal_in(data_dir), Machine()
     for record in journal.read(0):
         machine.decide(record.kind, record.index, record.term, record.payload)
@@ -152,7 +152,7 @@ def _journal_in(data_dir: Path) -> Journal:
     )
 
 
-if __name__ == "__main__":  # Run as a script with a release's code, to write that release's log.
+if __name__ == "__main__":  # Run this script with a released version of shoal to write its test log.
     directory = Path(sys.argv[1])
     directory.mkdir()
     print(json.dumps(write_log(directory)))  # noqa: T201 - the caller reads this output

@@ -1,4 +1,7 @@
-"""Makes a release store data of every kind, and records the files and responses. See tests/released/make.py."""
+"""Writes every kind of data with a released version of shoal, and records its files and responses.
+
+See tests/released/make.py.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ SETTINGS = {
     "SHOAL_STORAGE_SEGMENT_BYTES": str(64 * 1024),
 }
 COMMIT_ROWS = "25"
-"""The rows per SQLite commit in the node's second run.
+"""The number of rows per SQLite commit after the recorded node is restarted.
 
 The value is low, so that the recorded data is partly in SQLite's WAL and partly only in the journal.
 """
@@ -56,7 +59,7 @@ def keep(commit: str, release: Path | None) -> None:
 
 
 def _printed(module: str, environ: Mapping[str, str], *arguments: str) -> Any:
-    """The JSON that a module of this package prints when it runs with the release."""
+    """Runs `module` of this package in the environment of a release, and returns the JSON that it prints."""
     command = [sys.executable, "-m", f"{__package__}.{module}", *arguments]
     return json.loads(
         subprocess.run(command, cwd=ROOT, env=environ, check=True, stdout=subprocess.PIPE).stdout

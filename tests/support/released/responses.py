@@ -17,14 +17,17 @@ Responses = dict[str, Any]
 
 ALL = "limit=10000&system=true"
 SENT = frozenset({"data", "metadata", "selector"})
-"""Fields whose values come from users, and must match exactly. In other fields, a later release may add keys."""
+"""Fields that hold user data, which must match exactly between releases. Other fields may gain new keys."""
 
 ADDED = frozenset({"clock_time"})
 """Fields that may be missing from a response, because the first release does not know them."""
 
 
 async def get_response(session: aiohttp.ClientSession, url: str, path: str) -> Any:
-    """`[status, body]` of a GET. For a problem, only the code is returned, because the wording may change."""
+    """Send a GET, and return `[status, body]`.
+
+    For an error response, the error code replaces the body, because the wording may differ between releases.
+    """
     async with session.get(url + path) as response:
         body = json.loads(await response.text(), parse_float=str)
         return [response.status, body if response.status == 200 else body["code"]]

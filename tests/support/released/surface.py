@@ -95,7 +95,10 @@ def _written(parameter: inspect.Parameter) -> str:
 
 
 def _commands(path: str, command: click.Command) -> Iterator[tuple[str, Signature]]:
-    """Yields the signatures of a command and its subcommands, and an item for each choice that an option accepts."""
+    """Yields the name and signature of a CLI command and of each subcommand.
+
+    For a parameter with fixed choices, also yields one item per choice, with None as the signature.
+    """
     signature = []
     for parameter in command.params:
         mark = "/" if isinstance(parameter, click.Argument) else "*"
@@ -131,7 +134,7 @@ def _routes() -> Iterator[tuple[str, Signature]]:
 
 
 def missing(old: Offers, new: Offers) -> list[str]:
-    """Returns a sentence for each name or call that works with `old` but not with `new`."""
+    """Describes each API name or call that works in the release `old` but is broken in `new`."""
     found = []
     for name, signature in old.items():
         if name not in new:

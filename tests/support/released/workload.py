@@ -13,7 +13,7 @@ DELETED = ("deleted", "deleted-for-ever", "never-written")
 """Streams that must not appear in a listing, because they were deleted or never written."""
 
 SETTINGS_PATHS = ("/v1/retention", "/v1/corrections", "/v1/alarms", "/v1/mp/devices")
-"""The routes that show what `_use_level_two` defines."""
+"""The routes that return the settings made by `_use_level_two`."""
 
 ODD_NAME = "küche ☃/a b?c"
 
@@ -51,7 +51,7 @@ class Writer:
 
 
 def readings(first: int, count: int) -> list[dict[str, Any]]:
-    """Events with ids of their own, of two types, with tags and metadata."""
+    """Returns `count` sample events, each with an explicit id, tags and metadata."""
     return [
         {
             "event_type": "measured" if at % 3 else "calibrated",
@@ -65,7 +65,7 @@ def readings(first: int, count: int) -> list[dict[str, Any]]:
 
 
 async def write_first_run(writer: Writer) -> None:
-    """Writes the data for the node's first run, which ends cleanly and so commits this data to SQLite."""
+    """Writes the test data of the node's first run. The clean shutdown afterwards commits it to SQLite."""
     await _append_every_kind(writer)
     await _define_subscriptions(writer)
     await writer.call("PUT", "stores/second", status=201)
@@ -80,7 +80,7 @@ async def write_first_run(writer: Writer) -> None:
 
 
 async def write_second_run(writer: Writer) -> None:
-    """Writes the data that is only in the journal when the node is killed."""
+    """Makes the writes of the second run. The node is then killed before they reach SQLite."""
     await writer.append("sensor-0", readings(0, 2), status=200)  # a duplicate
     await writer.call("DELETE", "stores/dropped", status=204)
     await writer.call("PUT", "stores/dropped", status=201)
@@ -150,7 +150,7 @@ async def _define_subscriptions(writer: Writer) -> None:
 
 
 async def _change_everything(writer: Writer, run: int) -> None:
-    """Makes multi-stream and conditional appends, changes snapshots, and acks, parks and retries events."""
+    """Runs many kinds of write: appends, snapshot changes, and acks and nacks of delivered events."""
     start = 100 * run
     writes = [
         {"stream_id": "sensor-0", "expected_version": -4, "events": readings(start, 2)},
@@ -171,7 +171,7 @@ async def _change_everything(writer: Writer, run: int) -> None:
         unsettled, parked, acked = await writer.pull(name, 3)
         await writer.settle(name, "nack", leases=[parked], action="park", reason=f"in life {run}")
         await writer.settle(name, "ack", leases=[acked])
-        if run == 1:  # The second run omits this ack, so that an unsettled event precedes the settled ones.
+        if run == 1:  # Run 2 leaves this event unsettled, to create a gap before the settled events.
             await writer.settle(name, "ack", leases=[unsettled])
     (tried,) = await writer.pull("all", 1)
     await writer.settle("all", "nack", leases=[tried], action="retry", reason="tried in vain")

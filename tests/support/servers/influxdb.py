@@ -87,7 +87,7 @@ class Influxdb(ServerProcess):
         return name
 
     def url(self, database: str, user: str = USER, password: str = PASSWORD) -> str:
-        """Return the URL of a database for an output."""
+        """Return the URL that an output connector uses to write to `database`."""
         return f"influxdb://{user}:{password}@127.0.0.1:{self.port}/{database}"
 
 

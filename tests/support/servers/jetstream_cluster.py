@@ -27,7 +27,10 @@ class Replica(NamedTuple):
 
 
 class JetStreamCluster:
-    """Nodes n1, n2 and so on, which follow one new log. Each has a data directory below `directory`."""
+    """A test cluster of nodes n1, n2 and so on, which share a new JetStream log.
+
+    Each node has a data directory below `directory`.
+    """
 
     def __init__(self, directory: Path, urls: Sequence[str], session: aiohttp.ClientSession) -> None:
         self.directory = directory

@@ -29,9 +29,10 @@ def nats_servers(directory: Path, count: int = 1, **options: str) -> NatsServers
 
 @cache
 def shared_nats() -> NatsServers:
-    """Return one running server for all tests of this process. Use a cluster id of your own, and inject no faults.
+    """Return the NATS server that all tests in this process share.
 
-    Call this from the main thread, because the server ends with the thread that started it.
+    Each test must use its own cluster id, and must not inject faults. Call this from the main thread, because the
+    server is killed when the thread that started it exits.
     """
     directory = tempfile.mkdtemp(prefix="shoal-nats-", dir=os.environ.get("PYTEST_DEBUG_TEMPROOT"))
     atexit.register(shutil.rmtree, directory, ignore_errors=True)

@@ -39,7 +39,10 @@ def make_tls(directory: Path) -> Tls:
 
 
 class Accounts:
-    """An operator with a system account and one account that may use JetStream. Pass `settings` to the servers."""
+    """NATS credentials for tests: an operator, a system account, and an account that may use JetStream.
+
+    Add the text in `settings` to each NATS server's configuration.
+    """
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)

@@ -16,7 +16,8 @@ from tests.support.servers.process import ServerProcess
 
 USER = "ada"
 PASSWORD = "s3cret-of-ada"
-READY = (["ready"], ["standby"])  # The last word of postmaster.pid.
+# The last word of postmaster.pid is one of these once the server accepts connections.
+READY = (["ready"], ["standby"])
 
 
 def _programs() -> Path:

@@ -55,7 +55,7 @@ class ServerProcess:
             for child in children:
                 with suppress(psutil.NoSuchProcess):
                     child.kill()
-            # The stopped parent cannot collect its children, so each remains as a zombie.
+            # Wait until the children are dead. They remain as zombies, because their paused parent cannot reap them.
             while any(child.is_running() and child.status() != psutil.STATUS_ZOMBIE for child in children):
                 time.sleep(0.005)
             self.process.kill()

@@ -206,13 +206,20 @@ class ConsumersMachine(RuleBasedStateMachine):
     # -- settling --------------------------------------------------------------------------------
 
     def _picked(self, numbers: list[int], now: bool) -> list[Lease]:
-        """Picks a lease for each number: a held one if `now` is set and any is held, else any ever granted."""
+        """Picks one lease for each of the random `numbers`.
+
+        If `now` is true and some leases are currently held, it picks among those. Otherwise it picks among all leases
+        ever granted.
+        """
         held = [event.lease for event in self.leader.live()]
         given = held if held and now else self.given
         return [given[-1 - number % len(given)] for number in numbers]
 
     def _lease_status(self, lease: Lease) -> str:
-        """Returns "held", "early", "settled" or "expired"."""
+        """Returns the status that `lease` should have: "held", "settled", "expired" or "early".
+
+        "early" means that a previous leader issued the lease, and the current leader has not loaded its event yet.
+        """
         event = self.leader.events.get(lease.position)
         if lease.generation != self.delivery.generation:
             return "expired"
@@ -230,9 +237,9 @@ class ConsumersMachine(RuleBasedStateMachine):
         return "expired"
 
     def settled_here(self) -> set[int]:
-        """Returns every position that the `Delivery` has read so far, and those already known to be settled.
+        """Returns the positions that `Delivery` has scanned so far, plus the positions known to be settled.
 
-        Such a position counts as settled once it is no longer in the delivery window.
+        A returned position counts as settled only when `Delivery` no longer tracks it in its window.
         """
         return {at for at, _ in self.log if at <= self.delivery.scanned} | self.settled_known
 

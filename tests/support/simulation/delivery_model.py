@@ -24,9 +24,10 @@ class Call:
 
 @dataclass(eq=False)
 class Event:
-    """The leader's state of one event that matches the subscription.
+    """The model leader's delivery state for one event of the subscription.
 
-    `done` is "", "settled" or "parked". A consumer may settle the event with any lease in `leases`.
+    `done` is "settled" or "parked", or "" while the event is unfinished. A consumer may settle the event with any lease
+    in `leases`.
     """
 
     position: int
@@ -118,7 +119,7 @@ class Leader:
             self.last_activity.pop(consumer, None)
 
     def refuses(self, consumer: str) -> bool:
-        """Whether the consumer must get no more events, because it is late with those already pushed to it."""
+        """Whether the consumer must get no more events, because it is overdue in acking the events pushed to it."""
         return self.calls[consumer].pushed and self.calls[consumer].late
 
     def deliver(self, event: Event, consumer: str, lease: Any, now_ms: int) -> None:
@@ -136,14 +137,14 @@ class Leader:
             self.resume(call, now_ms)
 
     def resume(self, call: Call, now_ms: int) -> None:
-        """Moves the consumer on to the next leased event of `call`, and starts that event's ack timeout."""
+        """Simulates the consumer starting the next event leased by `call`, and starts its ack timeout."""
         waiting = [event for event in call.sent if event.lease and event.call is call and not event.reached]
         call.at = waiting[0] if waiting else None
         if call.at:
             call.at.reached, call.at.due_ms = True, now_ms + self.options.ack_timeout_ms
 
     def receive(self, event: Event, now_ms: int) -> None:
-        """Records that a consumer has settled the event or extended the event's lease."""
+        """Updates the model when a consumer acks or nacks the event, or extends its lease."""
         call = event.call
         if call is None:
             return
@@ -169,7 +170,7 @@ class Leader:
     def _is_behind(self, event: Event, call: Call) -> bool:
         """Whether `event` must wait for an earlier event of its stream, in an ordered subscription.
 
-        An earlier event blocks it if that event is neither settled nor leased by `call`.
+        `event` need not wait for earlier events that are settled, or that are leased by the same `call`.
         """
         before = [each for each in self.stream(event.stream_id) if each.position < event.position]
         return self.options.ordered and any(
@@ -257,11 +258,11 @@ class Leader:
                 self._expire_lease(event, now_ms)
 
     def _expire_lease(self, event: Event, now_ms: int) -> None:
-        """Expires the event's lease.
+        """Handles the end of an event's lease.
 
-        If the consumer has skipped the event, only this lease expires. If the consumer is working on the event, the
-        leases of all events sent to the consumer expire. In that case, recent activity of the consumer postpones the
-        expiry.
+        If the consumer has skipped the event, only this lease expires. If the consumer is still processing the event
+        and was recently active, the lease is extended. If it was not recently active, the leases of the events queued
+        behind this one expire too.
         """
         call, lapsed = event.call, [event]
         assert call is not None
@@ -293,7 +294,7 @@ class Leader:
         return "leased" if event.lease else "waiting" if event.pause_ms > self.now_ms else "ready"
 
     def extend(self, events: list[Event], now_ms: int) -> bool:
-        """Extends the leases. Returns whether all events still belong to the consumers that extend them."""
+        """Extends the events' leases. Returns False, and extends none, if a consumer has lost its lease."""
         for event in events:
             self.receive(event, now_ms)
         if any(event.call and not event.lease for event in events):
@@ -310,7 +311,7 @@ class Leader:
             del self.events[position]
 
     def undone(self, positions: list[int], leases: dict[int, Any], now_ms: int) -> None:
-        """Reverts a settlement that was not committed.
+        """Undoes the settling (ack, skip or park) of events, because the log entry that recorded it was not committed.
 
         An event keeps its lease if the lease has not expired and its consumer is still present. The other events are
         redelivered.

@@ -56,7 +56,7 @@ EXPECTED = (
     *("append unknown", "append not-applied", "append again", "read applied", "read_all applied"),
     *("delete applied", "delivered", "acked", "lease expired", "pull failed", "ack failed"),
 )
-"""The faults and outcomes that must occur in a range of seeds for the run to be meaningful."""
+"""The faults and outcomes that a run over several seeds must produce, or else the run has tested too little."""
 
 
 class Simulation:
@@ -96,7 +96,7 @@ class Simulation:
             "reserve_bytes": 0,
         }
         config = small(directory / name, **storage)
-        # For a quarter of the seeds, the store's file is in a different directory from the catalogue.
+        # For a quarter of the seeds, put the store's database outside the node's usual database directory.
         own = directory / name / "elsewhere" if self.seed % 4 == 1 else None
         stores = tuple(msgspec.structs.replace(store, data_dir=own) for store in config.stores)
         return msgspec.structs.replace(
@@ -316,7 +316,10 @@ def _rows(connection: Any, state: StoreState) -> dict[str, Any]:
 
 
 def _known_ids(connection: Any, state: StoreState) -> list[tuple[int, str, int]]:
-    """Returns the deleted event ids that have not expired. Nodes purge expired ids at different times."""
+    """Returns the unexpired ids of deleted events.
+
+    Expired ids are left out because nodes purge them at different times, so comparing them would fail.
+    """
     known_from = {
         stream: Deletion(*kept).first_known(version + 1, state.epoch_us, state.deleted_ids)
         for stream, version, *kept in connection.execute(
@@ -350,7 +353,7 @@ def simulate(directory: Path, seed: int, **options: Any) -> Simulation:
 
 
 def outcomes(seeds: Sequence[int], mutant: str | None = None, *, enough: int = 1_000_000) -> list[Outcome]:
-    """Runs seeds until `enough` have failed.
+    """Runs one simulation for each seed, and stops early once `enough` simulations have failed.
 
     Call this in a separate process, because the simulation does blocking disk I/O on its event loop.
     """

@@ -197,7 +197,7 @@ class Client:
         return True
 
     async def _delete(self, host: SimNode) -> None:
-        """Deletes the stream or only its beginning. The history records both as a delete."""
+        """Deletes the stream or only its oldest events. Either call is recorded as a "delete" operation."""
         work = _shorten if self.rng.random() < 0.6 else _delete
         try:
             await self._record_call(host, {"kind": "delete", "stream_id": DELETED}, work)
@@ -207,7 +207,7 @@ class Client:
     async def _record_call(
         self, host: SimNode, facts: dict[str, Any], work: Callable[[Node], Awaitable[Any]]
     ) -> tuple[Any, SimProcess]:
-        """Runs the operation and records it in the history."""
+        """Runs `work` on `host`, and records the call and its outcome in `client_network.operations`."""
         client_network = self.client_network
         number = len(client_network.operations)
         operation = Operation(
@@ -263,7 +263,7 @@ def _shown(operation: Operation) -> str:
 
 
 def _requested(consistency: Consistency) -> Consistency | None:
-    """The `consistency` argument that a user passes. A linearizable read is the default, so it needs none."""
+    """Converts `consistency` to the argument that a user would pass: None for the default, `linearizable`."""
     return None if consistency == "linearizable" else consistency
 
 

@@ -56,9 +56,9 @@ async def _at_once(_self: Sequencer, _index: int, _timeout_ms: int) -> None:
 MUTANTS = ("no sync of the journal",)
 """Deliberate bugs (mutants) that the simulation detects within very few random seeds."""
 SLOW = ("one is a quorum", "reads do not wait", "late is not applied")
-"""Mutants that take about a dozen seeds to detect."""
+"""Deliberate bugs (mutants) that the simulation needs about a dozen random seeds to detect."""
 RARE = ("answered before it is durable", "one cut off leads on and asks nobody")
-"""Injected bugs that only a run with many seeds detects. Run them after changing the simulation."""
+"""Injected bugs that take many random seeds to detect. After changing the simulation, check that it finds them."""
 
 
 @contextmanager

@@ -17,7 +17,7 @@ def in_soak(count: int, *, otherwise: int | None = None) -> int:
 
 
 def quick_first(values: Iterable[Any]) -> list[Any]:
-    """Returns parameters for a slow test. `make test` runs only the first value, and `make soak` runs the others."""
+    """Returns `values` as pytest parameters. `make test` runs only the first, and `make soak` runs the others."""
     first, *others = values
     many = [value if isinstance(value, tuple) else (value,) for value in others]
     return [first, *(pytest.param(*value, marks=pytest.mark.soak) for value in many)]

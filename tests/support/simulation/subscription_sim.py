@@ -1,7 +1,7 @@
-"""Simulates crashing consumers and lost calls against a real node with a fake clock, from one seed.
+"""Simulates crashing consumers and lost calls against a real node with a fake clock. A seed determines the run.
 
-The oracle records only which events match, which were delivered, and which were acked or skipped. It knows nothing
-about windows, leases and settlements.
+The expected results come from a simple record of which events match, which were delivered, and which were acked or
+skipped. That record is independent of how the node implements delivery.
 """
 
 from __future__ import annotations
@@ -251,7 +251,7 @@ class Simulation:
             if got:
                 await self._subscriptions.ack_leases(NAME, [event.lease for event in got])
                 continue
-            # Flush explicitly. Lazy acks are flushed by a real-time timer, which may not fire before this loop ends.
+            # Flush the buffered acks explicitly. Their timer runs on real time, and may not fire before this loop ends.
             await self._subscriptions._dispatchers[NAME].flush()
             if await self._is_done():
                 break
@@ -278,7 +278,7 @@ async def simulate(directory: Path, seed: int, steps: int) -> Simulation:
 
 
 class Report(NamedTuple):
-    """The result of a block of seeds."""
+    """The combined statistics of the simulations for a range of seeds."""
 
     tally: Counter[str]
     lost_responses: int

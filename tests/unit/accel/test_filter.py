@@ -1,4 +1,4 @@
-"""Filters over texts: wildcards, prefixes, suffixes, regular expressions."""
+"""Tests for filtering strings by wildcard, prefix, suffix or regular expression."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hashes: the same values with and without the native package."""
+"""Tests that the pure Python and native hash functions give the same values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests for choosing and reporting the native or pure Python implementation, and for functions that have only one."""
+"""Tests that `shoal.accel` picks a native or pure Python implementation, and reports which is in use."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from shoal.alarms.state import MAX_WAITING, AlarmState, Notice
 
 
 def play(evaluator, steps):
-    """Observes each (time, holds) pair and evaluates it immediately. Returns the changes in the same form."""
+    """Feeds (time, whether the condition holds) pairs to `evaluator`, and returns its state changes as such pairs."""
     changes = []
     for at_ms, holds in steps:
         evaluator.observe(Observation("s", holds, "", at_ms))

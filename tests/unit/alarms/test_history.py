@@ -1,4 +1,4 @@
-"""The incidents that an alarm keeps after they have ended."""
+"""Tests for an alarm's history of incidents that have ended."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ LAST_US = BUILD_EPOCH_US + 100 * HOUR_US
 
 
 class TestSystemClock:
-    """The real clock of this machine."""
+    """Tests that use the real clock of this machine."""
 
     def test_monotonic_time_passes_and_never_goes_back(self) -> None:
         clock = SystemClock()
@@ -139,7 +139,7 @@ class TestTrusted:
 
 
 class TestNotTrusted:
-    """Clock readings that must not move the store's time."""
+    """Tests that event timestamps do not follow a wall clock that is probably wrong."""
 
     @pytest.mark.parametrize(
         ("reading_us", "quality"),
@@ -184,7 +184,7 @@ class TestNotTrusted:
     def test_the_order_does_not_follow_a_jump_ahead_of_synchronised_time(self) -> None:
         """The timestamp that orders events ignores a sudden forward jump of the wall clock.
 
-        The jump may soon be corrected, but that timestamp can never decrease.
+        That timestamp can never decrease, so it would stay wrong after the wall clock is corrected.
         """
         clock, event_time = FakeClock(), EventTime()
         stamp(event_time, clock, 0)

@@ -1,4 +1,4 @@
-"""Calls over HTTP: the requests, the retries, and the error that a caller gets when all attempts fail."""
+"""Tests the HTTP client's requests and retries, and the error that it raises when all attempts fail."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""A client never applies a write twice, even if the leader changes, the leader hangs, or a response is lost.
+"""Tests that a client's retries never cause a write to be applied twice.
 
-The client tries another node after `attempt_ms` of real time, 200 ms here. Everything else uses a fake clock.
+The cases are a leader change, a hanging leader and a lost response. All timing uses a fake clock, except for the 200 ms
+(`attempt_ms`) after which the client tries another node.
 """
 
 from __future__ import annotations
@@ -300,8 +301,8 @@ async def test_the_outcome_is_unknown_and_lists_the_ids_if_no_node_responds(clie
         (problem(429, "too-busy"), OutcomeUnknown, "unknown"),
         (no_leader(), OutcomeUnknown, "unknown"),
         (problem(403, "forbidden"), ShoalError, "unknown"),
-        # The retry gets a version conflict, but the outcome is still unknown. The first attempt may be in flight, and
-        # would succeed if the stream were deleted.
+        # The retry gets a version conflict, but the outcome is still unknown. The first attempt may still be in flight.
+        # It could yet succeed if someone deletes the stream, because it expects no stream.
         (
             problem(409, "wrong-expected-version", stream_id="s", expected_version=-1, actual_version=4),
             WrongExpectedVersion,
@@ -337,7 +338,7 @@ async def test_the_outcome_is_not_applied_if_every_attempt_was_refused(clients, 
 
 
 def delivering(events: list[dict[str, Any]]) -> Step:
-    """Returns a step that delivers the remaining `events`, one per pull."""
+    """Returns a handler for a scripted node, which responds to each pull with the next of `events`."""
 
     async def step(request):
         if request.path.endswith("/pull"):

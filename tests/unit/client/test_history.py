@@ -1,4 +1,4 @@
-"""A client sends the store's history id along with positions. The id changes when the store is restored."""
+"""Tests that a client sends the `Shoal-History` header with positions, so that a restore can be detected."""
 
 from __future__ import annotations
 

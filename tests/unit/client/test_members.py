@@ -173,7 +173,7 @@ def test_valid_node_urls_are_accepted(url: str) -> None:
 
 
 async def test_a_loopback_url_from_a_remote_node_is_ignored() -> None:
-    """Otherwise the token would be sent to whichever process listens on the client's machine."""
+    """Otherwise the client would send its token to whatever process listens on that port of its own machine."""
     members = view(member("A", "http://board-1:1"), member("B", "http://127.0.0.1:1"))
     far, near = Discovery("http://board-1:1"), Discovery("http://localhost:1")
     far.responses["http://board-1:1"] = near.responses["http://localhost:1"] = members

@@ -1,4 +1,7 @@
-"""Concurrent appends share a request, and each keeps its own outcome, retries and cancellation."""
+"""Tests that the client combines concurrent appends into one request.
+
+Each append must still succeed, fail, be retried or be cancelled independently.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Appends on a reused connection survive odd responses, closed connections and cancellation."""
+"""Tests that appends on a reused connection handle unusual responses, closed connections and cancellation."""
 
 from __future__ import annotations
 

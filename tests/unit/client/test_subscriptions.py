@@ -254,7 +254,7 @@ async def test_a_consumer(clients):
 
 
 async def test_a_consumer_begins_its_next_keep_alive_before_the_last_one_ends(clients):
-    """A node can detect that a consumer's process has ended only while a keep-alive request is open."""
+    """Keep-alive requests overlap, because a node can detect a consumer's crash only while one is open."""
     waits, overlapping = [], asyncio.Event()
 
     async def hold_open(request):
@@ -469,6 +469,6 @@ async def test_a_read_only_token_can_use_an_existing_subscription(clients):
 
 
 def test_an_option_from_a_later_release_is_ignored() -> None:
-    """Nodes are upgraded before their clients."""
+    """Nodes are upgraded before their clients, so a client must tolerate fields that it does not know."""
     document = json.dumps({**DOCUMENT, "of_a_later_release": True}).encode()
     assert wire.decode(document, wire.ReadSubscription).subscription() == SUBSCRIPTION

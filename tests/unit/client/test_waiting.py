@@ -1,4 +1,7 @@
-"""Tests that a waiting tail or pull does not block other calls, and that an unsent call reports "not-applied"."""
+"""Tests for client calls that wait.
+
+A call that waits for new events must not block other calls. A call that was never sent reports "not-applied".
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ async def clients():
 
 @pytest.fixture
 def backlogged_url() -> Iterator[str]:
-    """A URL whose listener accepts no connection, because its backlog is full."""
+    """A URL at which connecting hangs, because the listening socket's backlog is full."""
     with ExitStack() as stack:
         listener = stack.enter_context(socket.socket())
         listener.bind(("127.0.0.1", 0))
@@ -46,7 +49,7 @@ def backlogged_url() -> Iterator[str]:
 
 
 async def serving(request):
-    """Acts as a node without new events: tails and pulls wait, and other requests get a response."""
+    """Acts as a node that has no new events: live reads and pulls hang, and other requests get a response."""
     if request.path.endswith("/pull"):
         return await never_respond(request)
     if "text/event-stream" in request.headers.get("Accept", ""):
@@ -72,7 +75,7 @@ async def test_waiting_tails_and_pulls_do_not_block_appends(clients, waiting):
 
 async def test_concurrent_calls_are_limited_and_unsent_ones_are_not_applied(clients):
     async with ScriptedNode(never_respond) as node:
-        # The clock is fake, so the calls in flight are retried until it advances.
+        # The calls in flight keep retrying until the test advances the fake clock past their timeout.
         store = clients.connect(node, timeout_ms=300, retry=RetryPolicy(attempts=1_000, base_ms=0))
         writes = [StreamWrite("s", ANY_VERSION, [EVENT])]
         calls = [asyncio.create_task(store.streams.append_many(writes)) for _ in range(MANY)]

@@ -1,4 +1,4 @@
-"""Tests for cluster bootstrap: which node starts it, when other nodes agree, and the status meanwhile."""
+"""Tests for forming a new cluster: which node starts it, when the others agree, and what status they report."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class TestClusterFormation:
         assert machine.ready() == []
         promise = machine.to_save
         assert promise is not None
-        # `saved` compares by identity, so it ignores this equal copy of the promise.
+        # `saved` ignores a promise that is equal to `to_save` but not the same object.
         machine.saved(Promise(MEMBERS))
         assert machine.ready() == []
         machine.saved(promise)
@@ -158,7 +158,10 @@ class TestGrants:
 
 
 class TestInitiator:
-    """The node that initiates a bootstrap counts only valid grants from the other members."""
+    """The node that initiates a bootstrap needs the other members' consent (`BootstrapGrant`).
+
+    It must ignore grants that are invalid.
+    """
 
     def test_grants_for_other_lists_and_from_non_members_do_not_count(self) -> None:
         machine = promised("a")
@@ -248,7 +251,7 @@ class TestCounts:
             machine.receive(candidate(name), at_ms)
         assert machine.deadline_ms is None
         machine.lost("d", 30)
-        machine.receive(candidate("c"), 500)  # Receiving the same candidate again is not a change.
+        machine.receive(candidate("c"), 500)  # A repeated announcement does not restart the timer.
         assert machine.deadline_ms == 30 + STABLE_MS
         machine.handle_deadline(29 + STABLE_MS)
         assert machine.to_save is None

@@ -1,4 +1,4 @@
-"""Tests that a node whose transfer of a database copy fails either retries, or reports the error and stops."""
+"""Tests for a lagging node that fails to receive a Raft snapshot: it either retries, or stops with an error."""
 
 from __future__ import annotations
 
@@ -85,6 +85,6 @@ async def test_a_sender_reports_a_database_failure(caplog: pytest.LogCaptureFixt
 
 
 def test_the_pause_after_a_large_chunk_is_shorter_than_the_receivers_timeout() -> None:
-    """Otherwise the receiver would time out and request the same data repeatedly."""
+    """With a longer pause, the receiver of the snapshot would time out and request the same data repeatedly."""
     assert catch_up.pause_s(catch_up.RATE_BYTES_S) == 1
     assert catch_up.pause_s(512 * 1024 * 1024) < catch_up.SILENCE_S

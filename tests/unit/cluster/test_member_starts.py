@@ -1,4 +1,4 @@
-"""A member that runs from an old copy of its SD card is detected by its boot count, without false positives."""
+"""Tests that boot counts reveal a node that runs from an old copy of its SD card, and raise no false alarms."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Configuration: the sources of values, their precedence, and the errors for invalid values."""
+"""Tests for the sources of configuration values, their precedence, and the errors for invalid values."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ SAMPLES: dict[str, tuple[str, str, Any]] = {
     "nats.allow_anonymous": ("true", "true", True),
     "nats.copy_after_bytes": ("1000", "1000", 1000),
 }
-# The other keys that a key requires, so that each key can be tested separately.
+# Maps a configuration key to the other settings that it requires, so that each key can be tested separately.
 COMPANIONS: dict[str, dict[str, Any]] = {
     "mode": {"discovery": {"secret": SECRET}},
     "join_token_file": {"mode": "cluster", "tls_dir": "/tls", "discovery": {"secret": SECRET}},

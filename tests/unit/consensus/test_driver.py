@@ -80,7 +80,7 @@ class FakeNode:
         self.driver.propose(data, lambda outcome: self.actions.append(("done", outcome)))
 
     async def lead(self) -> int:
-        """Win an election with B's vote, complete all writes, and return the index of the no-op."""
+        """Win an election with B's vote, complete all disk writes, and return the index of the leader's no-op entry."""
         self.clock.advance(5_000)
         self.driver._on_timer()
         await self.receive("B", Vote(self.driver.term + 1, granted=True, pre=True))
@@ -219,7 +219,7 @@ async def test_a_disk_failure_stops_the_node_and_nothing_is_acknowledged() -> No
 async def test_a_write_to_a_full_disk_is_retried_and_not_acknowledged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The other members can continue. This member acknowledges the entry only after a retry has written it."""
+    """A follower with a full disk keeps running, and acknowledges an entry only once a retry has written it."""
     later: list[Callable[[], None]] = []
     node = FakeNode("B")
     node.error = DiskFull("no room")
@@ -238,9 +238,9 @@ async def test_a_write_to_a_full_disk_is_retried_and_not_acknowledged(
 async def test_a_write_is_not_retried_while_the_node_becomes_the_sole_voter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Becoming the sole voter writes new log entries.
+    """A node that becomes the sole voter writes new log entries.
 
-    Retrying a failed journal write would put old ones at their indexes.
+    If it retried an earlier failed journal write meanwhile, old entries would take the indexes of the new ones.
     """
     later: list[Callable[[], None]] = []
     node = FakeNode("B")
@@ -323,7 +323,7 @@ async def test_no_read_waits_for_a_driver_that_has_stopped() -> None:
 
 
 async def test_a_leader_with_a_full_disk_tries_one_transfer_and_then_reports_it() -> None:
-    """The leader tries a transfer because another member may have space. If that fails, the client gets DiskFull."""
+    """The leader tries to transfer leadership, as another member may have space. If that fails, it returns DiskFull."""
     node = FakeNode()
     node.fits = lambda size: False
 

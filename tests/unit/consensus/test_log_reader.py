@@ -42,7 +42,7 @@ def test_consecutive_batches_share_one_journal_read(log):
         assert len(part) <= 3
         found += part
     assert indexes(found) == list(range(1, 31))
-    assert log.reads == 2  # The second read checked for new entries at the end.
+    assert log.reads == 2  # One read fetched all 30 entries, and a second read found no more.
 
 
 def test_a_batch_at_another_index_is_read_from_that_index(log):
@@ -85,7 +85,10 @@ def test_an_idle_read_is_released(log):
 
 
 def test_a_segment_dropped_during_a_read_gives_an_empty_batch(tmp_path, monkeypatch):
-    """Another thread compacts the journal between two batches. The member then needs a snapshot instead."""
+    """If the journal is compacted between two reads, a read of the dropped entries returns nothing.
+
+    The follower that needed those entries then has to get a Raft snapshot.
+    """
     monkeypatch.setattr(log_io, "FETCH_BYTES", 100)
     journal = journal_in(tmp_path / "j", segment_bytes=8192)
     for index in range(1, 31):

@@ -1,4 +1,4 @@
-"""The election timeout follows the measured disk sync times and network round trips."""
+"""Tests that the election timeout adapts to the measured disk sync times and network round trips."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The board agent: what it measures, how it buffers readings while the store is down, and when it exits."""
+"""Tests for the board agent's measurements, its buffering while the store is down, and its exit."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ class MemoryStream:
 
 @dataclass
 class Harness:
-    """A running monitor and its dependencies."""
+    """A running board `Monitor`, together with the fakes that it uses."""
 
     monitor: Monitor
     time: VirtualTime
@@ -154,7 +154,7 @@ class Harness:
 
 @asynccontextmanager
 async def running(stream: MemoryStream, **options: Any) -> AsyncIterator[Harness]:
-    """Run a monitor on a fake clock until the block exits."""
+    """Run the agent's `Monitor` on a fake clock for the duration of the `async with` block."""
     time, reports = VirtualTime(), []
     dependencies = Dependencies(FakeBoard(), time, time.sleep, counting(), Random(1), reports.append)
     monitor = Monitor(stream, Settings("n1", **options), dependencies)

@@ -90,7 +90,7 @@ def test_packing_leaves_out_tools_and_refuses_links_to_the_outside(tmp_path):
 
 @pytest.fixture
 def packed_with(tmp_path, monkeypatch):
-    """Pack a program with some requirements, from local wheels, and return the names of its packages."""
+    """Returns a function that packs a program with the given requirements, and lists the packed modules."""
     monkeypatch.setenv("PIP_NO_INDEX", "1")
     monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path))
     needs = 'Requires-Dist: new; python_version == "3.99"\nRequires-Dist: intel; python_version < "3.99"\n'

@@ -1,4 +1,4 @@
-"""The example for the DS18B20, with files in place of the kernel's driver."""
+"""Tests the example program for the DS18B20 thermometer, using plain files to fake the kernel's driver."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Per-minute summaries: their contents, and that each minute is summarised once despite failures."""
+"""Tests that a board's readings are summarised correctly, and once per minute even after failures."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ async def test_a_clock_that_goes_back_or_stands_still_loses_no_reading(store: St
 
 
 class _LosingResponses:
-    """Streams that store each append, and then raise a timeout with an unknown outcome."""
+    """Wraps a store's streams to simulate lost responses: each append is stored, and then raises Timeout."""
 
     def __init__(self, store: Store) -> None:
         self._streams = store.streams
@@ -174,7 +174,8 @@ async def test_a_lost_response_causes_no_duplicate_summary(
         patched.setattr(store, "streams", _LosingResponses(store))
         with pytest.raises(Asleep):
             await summaries.run()
-    assert reports == []  # No report is needed: the board monitor logs store outages.
+    # The summariser does not report the failure, because the board monitor already logs store outages.
+    assert reports == []
     await poll_until_idle(summaries)
     assert [event.data["through_version"] for event in await minutes(store)] == [59, 119]
 

@@ -1,4 +1,4 @@
-"""`shoal up --open` on a machine without a graphical browser."""
+"""Tests `shoal up --open` on a machine without a graphical browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command line without a node: help, parsing, exit codes, output, and child processes."""
+"""Tests for the parts of the command line that need no node, such as help, parsing and exit codes."""
 
 from __future__ import annotations
 
@@ -258,7 +258,7 @@ def test_bad_usage_exits_with_2_and_explains_the_correction(
 
 
 def test_an_invalid_line_reports_how_many_events_were_appended() -> None:
-    """Lines are appended as they arrive. The invalid line has no newline, so it is parsed only at end of input."""
+    """The valid first line is appended before the invalid last line, which has no newline, is parsed."""
     store = Recorder()
     result = run("append", "s", "t", "-", store=store, stdin="1\n{")
     assert result.exit_code == 2

@@ -1,4 +1,4 @@
-"""Validation of the data directory by the commands that work directly on a node's files."""
+"""Tests how commands that work directly on a node's files check the data directory that they are given."""
 
 from __future__ import annotations
 

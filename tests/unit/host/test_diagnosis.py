@@ -1,4 +1,4 @@
-"""The diagnosis of a cluster, based on the status that its nodes report."""
+"""Tests for diagnosing a cluster's problems from the status that its nodes report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that the agent of `shoal up` gets its retention policy, although its token has limited permissions."""
+"""Tests that `shoal up` sets a retention policy for the agent's readings, although the agent's token is limited."""
 
 from __future__ import annotations
 

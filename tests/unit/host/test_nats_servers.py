@@ -1,4 +1,4 @@
-"""The launcher of local NATS servers, and the directories that `shoal up --jetstream` refuses."""
+"""Tests for starting local NATS servers, and for the directory checks of `shoal up --jetstream`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests how `shoal ota` treats the user's program: warnings about compiled packages, and --ignore-app."""
+"""Tests how `shoal ota` handles the user's application on a board, including compiled packages and --ignore-app."""
 
 from __future__ import annotations
 

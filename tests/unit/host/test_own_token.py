@@ -1,4 +1,7 @@
-"""Tests the access token that `shoal up` creates for itself: only when needed, with few rights, and revoked later."""
+"""Tests for the access token that `shoal up` creates for its own use.
+
+The token must be created only when needed, have few rights, and be revoked afterwards.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from shoal_host.terminal.exits import Failure
 def top(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A directory that all users can read, unlike `tmp_path`.
 
-    Its `home` subdirectory counts as hidden from services.
+    The code under test is told that systemd services cannot access the subdirectory `home`.
     """
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         monkeypatch.setattr(service_python, "_HIDDEN", (f"{name}/home",))

@@ -1,6 +1,6 @@
-"""The `shoal` commands can write to network shares and FAT, although a node refuses to.
+"""Tests that the `shoal` commands can write files to network shares and FAT file systems.
 
-These file systems cannot sync directories or restrict access to files.
+These file systems cannot sync directories or restrict access to files. A node refuses to keep its data on them.
 """
 
 from __future__ import annotations

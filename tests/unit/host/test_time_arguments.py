@@ -41,8 +41,8 @@ def shown(text: str, edge: str = "since", now: datetime = NOW) -> str:
         ("2026-12-12T17:00:00Z", "2026-12-12 18:00:00+01:00", "2026-12-12 18:00:00+01:00"),
         ("2026-12-12 17:00-05:00", "2026-12-12 23:00:00+01:00", "2026-12-12 23:00:00+01:00"),
         ("1797094800000000", "2026-12-12 18:00:00+01:00", "2026-12-12 18:00:00+01:00"),
-        # Daylight saving repeats 02:30 on 25 October and skips it on 29 March. `since` takes the earlier possible time,
-        # and `until` the later.
+        # Because of daylight saving, 02:30 occurs twice on 25 October and not at all on 29 March. Of the two candidate
+        # times, `since` takes the earlier and `until` the later.
         ("2026-10-25 02:30", "2026-10-25 02:30:00+02:00", "2026-10-25 02:30:00+01:00"),
         ("2026-03-29 02:30", "2026-03-29 01:30:00+01:00", "2026-03-29 03:30:00+02:00"),
         ("2026-10-25", "2026-10-25 00:00:00+02:00", "2026-10-25 23:59:59+01:00"),

@@ -61,7 +61,7 @@ def test_schema_names_are_valid() -> None:
 
 @pytest.mark.parametrize(("method", "path", "operation"), OPERATIONS, ids=lambda value: str(value)[:60])
 def test_each_operation_is_complete(method: str, path: str, operation: dict[str, Any]) -> None:
-    """Each operation lists its parameters once, a success, the common errors, and only statuses that shoal uses."""
+    """Each operation has unique parameters, documents success and the common errors, and lists no unused status."""
     parameters = [(each["in"], each["name"]) for each in operation["parameters"]]
     assert len(set(parameters)) == len(parameters)
     assert {name for place, name in parameters if place == "path"} == set(re.findall(r"\{(\w+)\}", path))
@@ -100,7 +100,7 @@ def test_pull_and_replay_limits_follow_the_configuration() -> None:
     """A pull's default count is the configured page size. A replay of parked events has no default limit."""
     document = json.loads(openapi.document(ROUTES, Limits(page_events=77)))
     count = document["components"]["schemas"]["SentPull"]["properties"]["count"]
-    assert count["default"] == 77  # a larger count is accepted, but the page is capped
+    assert count["default"] == 77  # a pull may ask for more than 77 events, but gets at most 77
     path = "/v1/subscriptions/{name}/parked/replay"
     limit = next(
         each["schema"] for each in document["paths"][path]["post"]["parameters"] if each["name"] == "limit"

@@ -1,4 +1,4 @@
-"""Which NATS servers a node accepts."""
+"""Tests the requirements that a node places on a NATS server, such as its version."""
 
 from __future__ import annotations
 

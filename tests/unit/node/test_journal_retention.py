@@ -92,7 +92,7 @@ def test_a_witness_keeps_all_segments_that_a_member_lacks(harness):
 
 
 def test_a_job_in_flight_is_not_submitted_again(harness):
-    """A witness calls `shorten` after every message, so duplicate jobs would pile up."""
+    """A witness tries to shorten its journal after every message, so duplicate jobs would pile up."""
     harness.fill(3)
     while not harness.journal.needs_spare():
         harness.journal.append_records([(Kind.NORMAL, harness.journal.last_index + 1, 1, b"x" * 1_000)])

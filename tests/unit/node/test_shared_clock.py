@@ -1,4 +1,4 @@
-"""The time that nodes share: which source is trusted, and how the time propagates."""
+"""Tests how nodes choose the most reliable clock in the cluster, and pass its time to each other."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NEAR_US = 50_000
 
 
 class Nodes:
-    """Nodes with separate monotonic clocks. Those in `up` exchange their time once a second."""
+    """Simulated nodes, each with its own clock. The nodes listed in `up` exchange their time once a second."""
 
     def __init__(self, **clocks: tuple[int, Quality]) -> None:
         self.machines = {
@@ -86,7 +86,7 @@ def test_the_time_source_stays_the_same_while_the_others_agree() -> None:
     taken: list[KnownTime] = []
     nodes.clocks["d"].on_new = taken.append
     for second in range(30):
-        # Rotate the offsets, so that the median clock changes every second.
+        # Rotate the three clocks' errors, so that a different node has the median time each second.
         for number, name in enumerate("abc"):
             error_us = 3_000 * ((second + number) % 3)
             nodes.machines[name].set_wall(START_US + second * 1_000_000 + error_us)
@@ -126,7 +126,7 @@ def test_a_time_set_later_replaces_an_earlier_one_on_every_node() -> None:
     nodes.clocks["b"].set_time(START_US)
     nodes.run_s(10)
     assert max(nodes.error_us(name, START_US + 10_000_000) for name in "abc") < NEAR_US
-    clock = nodes.clocks["c"]  # If c became the leader, it would order events by the corrected time.
+    clock = nodes.clocks["c"]  # If c became the leader, it would use the time set on b to order events.
     assert (
         clock.event_time.stamp(clock.wall(), clock.monotonic_ms(), START_US).order_us == clock.wall().epoch_us
     )
@@ -150,13 +150,15 @@ def test_synchronised_time_replaces_a_manual_time_and_is_held_when_sync_is_lost(
 
 def test_forwarded_time_ages_after_the_synchronised_node_is_gone() -> None:
     nodes = Nodes(a=(START_US, "ntp"), b=(0, "unknown"), c=(0, "unknown"), d=(0, "unknown"))
-    nodes.partitions = {frozenset("ac"), frozenset("ad"), frozenset("bd")}  # The nodes form a chain.
+    # Only the links a-b, b-c and c-d remain.
+    nodes.partitions = {frozenset("ac"), frozenset("ad"), frozenset("bd")}
     nodes.run_s(10)
     assert [nodes.clocks[name].time_message().hops for name in "abcd"] == [0, 1, 2, 3]
     nodes.up.remove("a")
     nodes.run_s(10 * LIVE_MS // 1000)
     assert all(nodes.clocks[name].time_message().age_s * 1000 > LIVE_MS for name in "bcd")
-    nodes.clocks["d"].set_time(START_US + DAY_US)  # A newly set time overrides the old shared time.
+    # A time that an operator sets now replaces the outdated time from node a.
+    nodes.clocks["d"].set_time(START_US + DAY_US)
     nodes.run_s(5)
     assert nodes.error_us("b", START_US + DAY_US + 5_000_000) < NEAR_US
 

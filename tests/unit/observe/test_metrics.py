@@ -1,4 +1,4 @@
-"""Metrics: how a scrape shows telemetry events, the node's own counters and the kernel's counters."""
+"""Tests that a metrics scrape reports telemetry events, the node's counters and the kernel's counters."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def test_the_nodes_own_numbers_are_shown_with_the_store_as_label(metrics: Metric
 
 
 def test_numbers_of_a_subscription_have_its_store_and_its_name(metrics: Metrics) -> None:
-    """A subscription's name may contain colons, but a store's name cannot."""
+    """The metric labels are split correctly even if the subscription's name contains a colon."""
     found = scrape(metrics)
     assert found["shoal_subscription_lag", (("store", "main"), ("subscription", "a:b"))] == 5
     assert found["shoal_subscription_delivered_total", (("store", "main"), ("subscription", "a"))] == 9

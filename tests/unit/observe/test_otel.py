@@ -1,4 +1,4 @@
-"""What an OpenTelemetry collector would receive, checked with the SDK's in-memory exporters."""
+"""Tests what an OpenTelemetry collector would receive, using the SDK's in-memory exporters."""
 
 from __future__ import annotations
 

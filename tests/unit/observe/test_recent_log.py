@@ -1,4 +1,4 @@
-"""The lines that `GET /v1/log` shows are bounded, and hold no secrets."""
+"""Tests that `GET /v1/log` returns a limited amount of text, and no secrets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The dialler, which maintains the connections to one peer."""
+"""Tests for `Dialler`, which maintains the outgoing connections to one peer."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shoal.testing.clock import FakeClock
 
 
 async def test_a_node_that_moved_is_dialled_at_once_at_its_new_address() -> None:
-    """Connection attempts to the old address hang, without even being refused."""
+    """The dialler must not wait for its attempts to reach the old address, which hang forever in this test."""
     tried: asyncio.Queue[str] = asyncio.Queue()
 
     async def connect(address: str, _node_id: str) -> Any:

@@ -93,7 +93,7 @@ class TestMemory:
         assert peers.receive(Beacon("reef", "a", (), 4, 99), 0) is None
         assert peers.boot_of("a") == 5
         assert peers.receive(Beacon("reef", "a", (), 5, 1), 0) is not None
-        # The beacon is accepted. The result is None because the peer is already known.
+        # This beacon has a newer boot number and is accepted. `receive` returns None as the peer is already known.
         assert peers.receive(Beacon("reef", "a", (), 6, 1), 0) is None
         assert (peers.boot_of("a"), peers.boot_of("b")) == (6, 0)
 

@@ -24,7 +24,7 @@ def test_a_follower_acknowledges_only_what_is_durable() -> None:
 
 
 def test_entries_replaced_while_they_were_written_do_not_become_durable() -> None:
-    """The write that completes contains entries that are no longer in the log."""
+    """A new leader replaces entries while they are being written. That write must not count for the new entries."""
     cluster = Cluster("ABCD", logs={"A": [2, 2], "D": [3]}, terms=dict.fromkeys("ABCD", 3))
     cluster.slow.add("B")
     old = cluster.boards["A"].journal.entries[1:]
@@ -56,7 +56,10 @@ def test_entries_that_replace_durable_ones_need_their_own_write() -> None:
 
 
 def test_a_leader_sends_entries_while_it_writes_them_and_counts_itself_after() -> None:
-    """Thesis 10.2.1: a leader replicates while it writes, and counts itself only when its write is done."""
+    """Raft thesis 10.2.1: a leader sends entries while it is still writing them to its own disk.
+
+    It counts itself towards the quorum only when that write is done.
+    """
     cluster = led_by_a()
     cluster.slow.add("A")
     cluster.cut("C")
@@ -102,7 +105,7 @@ def test_a_follower_applies_only_what_is_durable_in_its_own_journal() -> None:
 
 
 def test_one_write_at_a_time_and_in_order() -> None:
-    """Only one Ready at a time has data to persist, and advancing a different Ready is refused."""
+    """Raft hands out one batch to persist (a `Ready`) at a time. `advance` refuses any other batch."""
     cluster = led_by_a("A", members=configuration("A"))
     cluster.slow.add("A")
     cluster.propose("A")
@@ -131,7 +134,7 @@ def test_entries_lost_in_a_power_cut_are_sent_again() -> None:
 
 
 def test_a_leader_whose_disk_hangs_transfers_leadership() -> None:
-    """Heartbeats do not wait for the disk, so they would otherwise keep a stalled leader in place."""
+    """A leader with a hung disk still sends heartbeats, so no follower would start an election by itself."""
     cluster = led_by_a()
     cluster.slow.add("A")
     index = cluster.propose("A")
@@ -162,7 +165,7 @@ def test_a_leader_whose_disk_hangs_and_who_has_no_successor_steps_down() -> None
 
 
 def test_a_leader_whose_disk_hangs_and_whose_successor_does_not_take_over_steps_down() -> None:
-    """The leadership transfer times out (Raft thesis 3.10), but the leader cannot resume with a hung disk."""
+    """After a leadership transfer times out (Raft thesis 3.10), a leader with a hung disk must still step down."""
     cluster = led_by_a()
     cluster.slow.add("A")
     cluster.propose("A")
@@ -190,7 +193,7 @@ def test_a_sole_voter_waits_for_its_disk() -> None:
 
 
 def test_a_member_whose_disk_hangs_does_not_campaign() -> None:
-    """The member could not persist its own vote. For the same reason, it ignores TimeoutNow from the leader."""
+    """A member with a hung disk cannot persist its vote, so it does not campaign, even when it receives TimeoutNow."""
     cluster = led_by_a()
     cluster.slow.add("B")
     cluster.propose("A")
@@ -217,7 +220,10 @@ def test_a_member_whose_disk_hangs_does_not_campaign() -> None:
     ],
 )
 def test_all_members_use_the_longest_preferred_timeout(preferred: dict[str, int], agreed: int) -> None:
-    """Heartbeats carry the longest preferred timeout, limited to between 0.3 s and 5 s."""
+    """Each member prefers an election timeout.
+
+    The leader sends the longest to all, clamped to between 0.3 s and 5 s.
+    """
     cluster = led_by_a()
     assert [cluster[name].timeout_ms for name in "ABC"] == [1_000] * 3
     for name, preferred_timeout_ms in preferred.items():

@@ -1,4 +1,4 @@
-"""Elections: pre-votes, votes and their guarantees. Each test covers one rule and cites its source."""
+"""Tests for Raft elections, including pre-votes. Each test covers one rule, and cites the paper or thesis."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_a_partitioned_node_keeps_its_term_and_rejoins_without_disruption() -> N
 
 
 def test_a_pre_vote_promises_nothing() -> None:
-    """Thesis 9.6: the voter changes neither its term nor its vote, and may grant several pre-votes."""
+    """Raft thesis 9.6: a pre-vote changes neither the voter's term nor its vote, so it may grant several."""
     cluster = Cluster()
     for candidate in "BC":
         cluster.inject("A", candidate, vote_request("A", 2, pre=True))
@@ -42,7 +42,7 @@ def test_a_pre_vote_promises_nothing() -> None:
 
 
 def test_a_pre_vote_for_a_term_that_is_not_new_is_refused() -> None:
-    """Thesis 9.6: the candidate would not get a real vote in that term either."""
+    """A pre-vote is refused if a real vote in the same term would be refused (Raft thesis 9.6)."""
     cluster = Cluster(terms={"A": 5})
     cluster.inject("A", "B", vote_request("A", 5, pre=True))
     assert votes_from(cluster, "A") == [Vote(5, granted=False, pre=True)]
@@ -61,7 +61,7 @@ def test_a_member_with_an_active_leader_ignores_a_candidates_term() -> None:
 
 
 def test_a_member_votes_after_a_timeout_without_a_leader() -> None:
-    """A member ignores vote requests only for the minimum election timeout after a heartbeat (thesis 4.2.3)."""
+    """Thesis 4.2.3: a member grants votes again once it has had no heartbeat for the minimum election timeout."""
     cluster = led_by_a()
     cluster.wait(cluster["B"].timeout_ms)
     cluster.inject("B", "C", vote_request("B", 7))
@@ -109,7 +109,7 @@ def test_votes_that_do_not_count() -> None:
     cluster.inject("A", "B", Vote(3, granted=True, pre=True))
     cluster.inject("A", "B", Vote(2, granted=False, pre=True))
     cluster.inject("A", "B", Vote(2, granted=True))
-    assert cluster["A"].role == "follower"  # The vote moved A to term 2.
+    assert cluster["A"].role == "follower"  # A stays a follower, but adopts term 2 from the last vote.
     cluster.due("A")
     cluster.inject("A", "B", Vote(3, granted=True, pre=True))
     assert (cluster["A"].role, cluster["A"].term) == ("candidate", 3)
@@ -150,7 +150,7 @@ def test_one_vote_in_a_term() -> None:
 
 
 def test_a_vote_is_sent_only_when_it_is_durable_and_survives_a_restart() -> None:
-    """Paper, figure 2: persistent state is updated before responding to RPCs."""
+    """Raft paper, figure 2: a node must persist its vote before it responds to the candidate."""
     cluster = Cluster()
     cluster.slow.add("A")
     cluster.inject("A", "B", vote_request("A", 2))
@@ -210,7 +210,7 @@ def test_a_candidate_asks_for_votes_only_when_its_own_is_durable() -> None:
 
 
 def test_a_candidate_counts_its_own_vote_only_when_it_is_durable() -> None:
-    """Raft paper, figure 2. The test covers both a cluster of three and a sole voter."""
+    """A vote must be on disk before it counts (Raft paper, figure 2), even if the candidate is the only voter."""
     cluster = Cluster()
     cluster.slow.add("A")
     cluster.due("A")
@@ -228,7 +228,7 @@ def test_a_candidate_counts_its_own_vote_only_when_it_is_durable() -> None:
 
 
 def test_a_candidate_with_all_other_votes_waits_until_its_own_is_durable() -> None:
-    """Paper, figure 2: a leader must not send messages in a term that it could lose in a restart."""
+    """Raft paper, figure 2: a candidate must not lead until its term and its own vote are on disk."""
     cluster = Cluster()
     cluster.slow.add("A")
     cluster.due("A")
@@ -320,7 +320,10 @@ def test_a_new_incarnation_has_no_vote() -> None:
 
 
 def test_a_new_incarnation_confirms_nothing() -> None:
-    """A member whose disk was wiped has forgotten its term, so its acks must not help a deposed leader to commit."""
+    """A member whose disk was wiped has forgotten its term and its log.
+
+    Its acks must not count towards a quorum, or a deposed leader could still commit.
+    """
     cluster = led_by_a()
     cluster.cut("C")
     cluster.start_empty("B", generation=2)
@@ -355,7 +358,7 @@ def test_a_learner_does_not_campaign() -> None:
 
 
 def test_election_timeouts_are_random_between_one_and_two_times_the_base() -> None:
-    """Paper 5.2 and 9.3: otherwise split votes could repeat indefinitely."""
+    """Without random timeouts, split votes could repeat indefinitely (Raft paper, 5.2 and 9.3)."""
     cluster = Cluster("ABCDE")
     drawn = {cluster[name].deadline_ms() for name in "ABCDE"}
     assert len(drawn) == 5
@@ -375,7 +378,7 @@ def test_a_heartbeat_or_a_granted_vote_resets_the_election_timer() -> None:
 
 
 def test_a_vote_granted_in_the_current_term_resets_the_election_timer() -> None:
-    """Paper 5.2: otherwise the voter would campaign against the candidate that it voted for."""
+    """Without the reset, the voter might start an election against its own candidate (Raft paper, 5.2)."""
     cluster = Cluster()
     cluster.inject("B", "A", vote_request("B", 3, 0, 0))
     cluster.wait(900)

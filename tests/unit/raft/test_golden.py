@@ -17,7 +17,7 @@ GOLDEN = Path(__file__).parents[2] / "golden"
 
 
 def election_of_three() -> Cluster:
-    """Pre-vote, vote, and the no-op that begins a term."""
+    """Runs an election among three nodes: the pre-vote, the vote, and the new leader's no-op entry."""
     cluster = Cluster()
     cluster.elect("A")
     cluster.due("A")
@@ -106,7 +106,7 @@ def one_becomes_three() -> Cluster:
 
 
 def transfer() -> Cluster:
-    """Leader A brings B up to date and tells it to campaign. B wins, although all nodes still hear from A."""
+    """Leader A hands leadership to B. B wins the election, although no node has lost contact with A."""
     cluster = fresh(led_by_a())
     cluster.propose("A")
     late = cluster.take(Append, to="B")

@@ -1,4 +1,4 @@
-"""Tests that restoring a cluster gives every store a new history id, which identifies the new timeline."""
+"""Tests that restoring a cluster gives every store a new history id, which marks a new timeline of events."""
 
 from __future__ import annotations
 

@@ -92,7 +92,10 @@ def test_one_change_at_a_time() -> None:
 
 
 def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
-    """Otherwise two leaders could commit conflicting changes (the 2015 correction to Raft thesis 4.1)."""
+    """A new leader must commit an entry of its own term before it changes the membership.
+
+    Otherwise two leaders could commit conflicting changes (the 2015 correction to Raft thesis 4.1).
+    """
     cluster = led_by_a("ABCD")
     cluster.cut("A")
     cluster.change("A", configuration("ABCDE"))  # Only A has this entry, and A loses leadership.
@@ -101,14 +104,17 @@ def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
     cluster.deliver(rounds=4)
     assert cluster["B"].role == "leader"
     with pytest.raises(ChangeRefused, match="just elected"):
-        # If this were allowed, the quorum {B, C} could commit it while the quorum {A, D, E} commits A's change.
+        # If B's change were allowed, {B, C} could commit it while {A, D, E} commit A's conflicting change.
         cluster.change("B", configuration("BCD"))
     cluster.deliver()
     assert cluster.change("B", configuration("BCD")) > 0
 
 
 def test_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
-    """Thesis 4.2.2: the leader does not count itself, and transfers leadership after the commit."""
+    """A leader that removes itself is not counted in the quorum (Raft thesis, section 4.2.2).
+
+    It transfers leadership once the removal is committed.
+    """
     cluster = led_by_a()
     index = cluster.change("A", configuration("BC"))
     late = cluster.take(Append, to="C")
@@ -128,7 +134,7 @@ def test_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
 
 
 def test_reads_of_a_removed_leader_fail() -> None:
-    """The reads would otherwise never complete."""
+    """A leader that is removed from the cluster must fail its pending reads, or they would wait forever."""
     cluster = led_by_a()
     cluster.change("A", configuration("BC"))
     for sent in cluster.take(Append):
@@ -213,7 +219,7 @@ def test_a_wiped_node_rejoins_as_a_learner_after_it_was_removed() -> None:
     ],
 )
 def test_changes_that_are_refused(after: Configuration, reason: str) -> None:
-    """Thesis 4.1: old and new majorities must overlap."""
+    """The majorities of the old and the new configuration must overlap (Raft thesis, 4.1)."""
     with pytest.raises(ChangeRefused, match=reason):
         check_change(configuration("ABC"), after)
 

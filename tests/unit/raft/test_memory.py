@@ -1,4 +1,4 @@
-"""Caching log entries in memory, fetching them from the journal, and compacting them."""
+"""Tests for how Raft caches log entries in memory, fetches old ones from the journal, and compacts its log."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from tests.support.raft.cluster import Cluster, configuration, led_by_a, log_of
 
 
 def led_from_the_journal() -> Cluster:
-    """Returns a cluster in which B lacks entries that leader A has only on disk.
+    """Returns a cluster in which follower B lacks entries that leader A must read from disk.
 
-    The test must answer A's disk reads.
+    The test has to complete those disk reads itself.
     """
     cluster = Cluster(logs={"A": [1] * 30, "B": [1] * 3, "C": [1] * 30})
     cluster.crash("A")
@@ -48,7 +48,7 @@ def test_entries_fetched_for_another_index_or_another_log_are_not_sent() -> None
 
 
 def test_a_member_is_behind_when_the_journal_no_longer_has_its_entries() -> None:
-    """If the entries are gone, the leader sends `Behind` rather than trying forever to read them from its journal."""
+    """The leader tells a follower that it is `Behind`, instead of forever trying to fetch the deleted entries."""
     cluster = led_from_the_journal()
     cluster["A"].fetched("B", [], cluster.now_ms)
     cluster.boards["A"].fetches.clear()
@@ -82,7 +82,7 @@ def test_the_cache_of_entries_that_a_member_lacks_is_bounded() -> None:
 
 
 def test_a_witness_learns_the_index_that_all_full_members_hold() -> None:
-    """A witness may compact the entries that all full members hold. The progress of witnesses does not count."""
+    """A witness may discard the entries that every non-witness member holds, however far witnesses lag."""
     cluster = led_by_a("ABW", members=configuration("AB", witnesses="W"))
     cluster.cut("W")
     index = cluster.propose("A")

@@ -87,7 +87,7 @@ def rules_table() -> Iterable[str]:
 
 
 def test_the_page_lists_every_rule_with_its_tests() -> None:
-    """`SHOAL_WRITE_DOCS=1 pytest tests/unit/raft/test_mutants.py` regenerates the table."""
+    """To regenerate the page's table of rules, run this file with `SHOAL_WRITE_DOCS=1`."""
     text = PAGE.read_text()
     before, _, rest = text.partition(_BEGIN)
     found, _, after = rest.partition(_END)

@@ -1,4 +1,4 @@
-"""ReadIndex: a read sees every write acknowledged before it (thesis 6.4). Each test covers one rule."""
+"""Tests each rule of ReadIndex (Raft thesis, 6.4), by which a read sees every write acknowledged before it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.support.raft.cluster import Cluster, configuration, incarnation, led_
 
 
 def test_a_read_is_served_when_a_quorum_confirms_the_leader() -> None:
-    """Thesis 6.4, steps 2 and 3: the commit index is noted, then a round of heartbeats confirms leadership."""
+    """Raft thesis 6.4, steps 2 and 3: the leader notes its commit index, then confirms its leadership by heartbeats."""
     cluster = led_by_a("ABCDE")
     index = cluster["A"].log.commit
     cluster.read("A", 7)
@@ -19,7 +19,7 @@ def test_a_read_is_served_when_a_quorum_confirms_the_leader() -> None:
 
 
 def test_an_earlier_acknowledgement_confirms_no_read() -> None:
-    """Thesis 6.4: the round must begin after the read. A response that is already in flight proves nothing."""
+    """Only heartbeats sent after a read began can confirm leadership for that read (Raft thesis 6.4)."""
     cluster = led_by_a()
     cluster.due("A")
     cluster.deliver(Append, rounds=1)
@@ -49,7 +49,7 @@ def test_reads_share_a_round_and_one_that_comes_later_waits_for_the_next() -> No
 
 
 def test_a_read_after_a_commit_sees_it() -> None:
-    """Linearizability: a later round does not reuse the index of an earlier round."""
+    """A new read must get the current commit index, and not the index that an earlier read was given."""
     cluster = led_by_a()
     cluster.read("A", 1)
     index = cluster.propose("A")
@@ -73,7 +73,7 @@ def test_a_follower_asks_the_leader() -> None:
 
 
 def test_a_read_response_commits_only_entries_known_to_match() -> None:
-    """Paper, figure 2, AppendEntries step 5: the follower's unverified entries may be from another leader."""
+    """A follower must not commit entries that may differ from the leader's (Raft paper, figure 2, AppendEntries 5)."""
     cluster = led_by_a()
     cluster.read("B", 1)
     [asked] = cluster.waiting(AskRead)
@@ -86,7 +86,10 @@ def test_a_read_response_commits_only_entries_known_to_match() -> None:
 
 
 def test_a_read_response_commits_no_entries_matched_with_an_old_leader() -> None:
-    """Node B holds entries from the old leader A, which the new leader C may lack (Raft paper, 5.3)."""
+    """Follower B has entries from the old leader A. It must not commit them on a ReadIndex response from C.
+
+    The new leader C may lack those entries (Raft paper, 5.3).
+    """
     cluster = Cluster(logs={"A": [2], "B": [2, 2, 2], "C": [2]}, terms=dict.fromkeys("ABC", 2))
     cluster.inject("B", "A", Append(2, 4, 2, [], 1, 0, 1_000))
     cluster.inject("B", "C", AskVote(3, 9, 9, incarnation("B"), transfer=True))
@@ -99,7 +102,7 @@ def test_a_read_response_commits_no_entries_matched_with_an_old_leader() -> None
 
 
 def test_the_round_that_a_follower_caused_brings_it_the_commit_index() -> None:
-    """The follower cannot serve the read until it knows the commit index, and should not wait for a heartbeat."""
+    """A follower needs the commit index to serve a read. It must get that index without waiting for a heartbeat."""
     cluster = led_by_a("ABCDE")
     index = cluster.propose("A")
     cluster.deliver()
@@ -110,9 +113,9 @@ def test_the_round_that_a_follower_caused_brings_it_the_commit_index() -> None:
 
 
 def test_a_read_request_confirms_the_leader_if_both_form_a_quorum() -> None:
-    """The leader and the requesting follower form a quorum, and neither has voted in a later term.
+    """A follower's read request shows that it still follows this leader. Together, the two nodes form a quorum.
 
-    No newer leader can therefore exist. See docs/design/raft.md.
+    No newer leader can then exist, so no heartbeat round is needed. See docs/design/raft.md.
     """
     cluster = led_by_a()
     cluster.cut("C")
@@ -126,7 +129,7 @@ def test_a_read_request_confirms_the_leader_if_both_form_a_quorum() -> None:
 
 
 def test_a_read_request_does_not_confirm_the_leader_of_a_larger_cluster() -> None:
-    """Two of five are not a quorum: the other three may follow another leader."""
+    """The leader and the requesting follower are only two of five. The other three may have a new leader."""
     cluster = led_by_a("ABCDE")
     cluster.cut("C", "D", "E")
     cluster.read("B", 7)
@@ -144,7 +147,7 @@ def test_a_read_request_from_a_learner_confirms_nothing() -> None:
 
 
 def test_a_read_request_from_a_wiped_member_confirms_nothing() -> None:
-    """A wiped member may have forgotten a vote in a later term, so it cannot confirm that A is still the leader."""
+    """A member whose data was erased may have forgotten a later term, so it cannot confirm A's leadership."""
     cluster = led_by_a()
     for generation, responds in ((2, False), (1, True)):
         cluster.inject("A", "B", AskRead(2, 5, confirmed=True, incarnation=incarnation("B", generation)))
@@ -152,7 +155,7 @@ def test_a_read_request_from_a_wiped_member_confirms_nothing() -> None:
 
 
 def test_a_leader_being_removed_does_not_count_itself_for_a_read_request() -> None:
-    """Thesis 4.2.2: the leader continues to lead, but the quorum is that of the remaining members."""
+    """Thesis 4.2.2: while its removal is pending, a leader needs a quorum of the other members."""
     cluster = led_by_a()
     cluster.change("A", configuration("BC"))
     cluster.take()
@@ -161,7 +164,7 @@ def test_a_leader_being_removed_does_not_count_itself_for_a_read_request() -> No
 
 
 def test_a_new_leader_serves_no_follower_read_before_its_first_commit() -> None:
-    """Thesis 6.4, step 1: even a leader that a quorum has confirmed does not yet know the commit index."""
+    """Raft thesis 6.4, step 1: a new leader knows the commit index only once it commits an entry of its own term."""
     cluster = led_by_a()
     cluster.crash("A")
     cluster.due("B")
@@ -190,7 +193,7 @@ def test_a_leader_cut_off_serves_no_read() -> None:
 
 
 def test_a_new_leader_serves_no_read_before_an_entry_of_its_term_is_committed() -> None:
-    """Thesis 6.4, step 1: until then, the leader does not know the commit index."""
+    """A new leader learns the commit index only by committing an entry of its own term (Raft thesis, 6.4, step 1)."""
     cluster = led_by_a()
     index = cluster.propose("A")
     cluster.deliver()  # A has committed the entry, but B and C do not know that yet.
@@ -248,7 +251,10 @@ def test_a_read_request_of_an_old_term_gets_a_response() -> None:
 
 
 def test_reads_fail_when_leadership_changes() -> None:
-    """Reads fail even if the same node leads in the new term, because that node has dropped the read request."""
+    """A pending read fails when the term changes, even if the same node is the leader again.
+
+    The leader forgets its pending read requests when its term ends.
+    """
     cluster = led_by_a()
     cluster.read("B", 1)
     cluster.read("C", 2)
@@ -260,7 +266,7 @@ def test_reads_fail_when_leadership_changes() -> None:
 
 
 def test_reads_fail_at_once_when_the_leader_steps_down() -> None:
-    """The driver calls `step_down` when its disk fails. Pending reads must not wait for the next message."""
+    """Pending reads fail as soon as the driver calls `step_down`, for example after a disk failure."""
     cluster = led_by_a()
     cluster.read("A", 1)
     cluster["A"].step_down()
@@ -294,9 +300,9 @@ def test_a_learner_whose_leader_is_gone_fails_its_reads_too() -> None:
 
 
 def test_a_response_to_a_request_from_before_a_restart_is_ignored() -> None:
-    """A restarted node reuses read ids.
+    """A restarted node reuses read ids, so a late response may match one of its new reads.
 
-    It must not take the old commit index from a late response as its read index.
+    The node must ignore that response, because the commit index in it is outdated.
     """
     cluster = led_by_a()
     cluster.read("B", 1)
@@ -316,7 +322,7 @@ def test_a_response_to_a_request_from_before_a_restart_is_ignored() -> None:
 
 
 def test_a_response_counts_once_and_only_from_the_leader_that_was_asked() -> None:
-    """Duplicates and responses from other members are dropped."""
+    """A follower ignores a duplicate read index response, and a response from a node that it did not ask."""
     cluster = led_by_a()
     cluster.read("B", 1)
     [asked] = cluster.waiting(AskRead)
@@ -328,7 +334,7 @@ def test_a_response_counts_once_and_only_from_the_leader_that_was_asked() -> Non
 
 
 def test_a_round_completes_when_a_smaller_configuration_has_a_quorum() -> None:
-    """Raft thesis 4.1: a read's quorum is counted in the latest configuration, as a write's quorum is."""
+    """Reads, like writes, need a quorum of the latest configuration only (Raft thesis 4.1)."""
     cluster = led_by_a("AB")
     cluster.cut("B")
     cluster.read("A", 1)

@@ -49,7 +49,7 @@ def test_an_entry_of_another_term_replaces_the_log_from_there_on() -> None:
 
 
 def test_what_is_committed_is_never_replaced() -> None:
-    """Paper 5.4.3: neither an Append's entries nor its previous entry may contradict a committed entry."""
+    """Raft paper 5.4.3: a follower refuses an Append whose entries, or previous term, contradict a committed entry."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
     cluster.inject("B", "A", append(2, (4, 2), commit=3))
     assert cluster["B"].log.commit == 3
@@ -60,14 +60,17 @@ def test_what_is_committed_is_never_replaced() -> None:
 
 
 def test_entries_with_a_hole_are_refused() -> None:
-    """Only a bug can produce a message whose entries are not consecutive."""
+    """A message whose entries are not consecutive is a protocol violation, since only a bug can produce it."""
     cluster = Cluster()
     with pytest.raises(ProtocolViolation, match="entry 4 arrived instead of 3"):
         cluster.inject("B", "A", append(2, (1, 1), (2, 2), (4, 2)))
 
 
 def test_a_follower_commits_only_entries_known_to_match() -> None:
-    """Paper, figure 2, AppendEntries 5: entries after the last new entry may come from another leader."""
+    """A follower commits no further than the last entry that the leader sent (Raft paper, figure 2).
+
+    Any later entries in the follower's log may come from another leader.
+    """
     cluster = Cluster(logs={"B": [2, 2, 2]})
     cluster.inject("B", "A", append(3, (1, 1), commit=4))
     assert cluster["B"].log.commit == 1
@@ -80,7 +83,7 @@ def test_a_follower_commits_only_entries_known_to_match() -> None:
 
 
 def test_a_follower_acknowledges_only_entries_known_to_match() -> None:
-    """Paper 5.3: entries from an old leader may differ from the current leader's, even if they are durable."""
+    """Raft paper 5.3: a follower's durable entries from an old leader may differ from the new leader's entries."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
     cluster.inject("B", "A", append(3, (1, 1)))
     cluster.inject("B", "A", append(3, (1, 1), (2, 2)))
@@ -120,7 +123,7 @@ def test_duplicated_and_reordered_messages_do_no_harm() -> None:
 
 
 def test_entries_before_the_start_of_the_log_count_as_committed() -> None:
-    """Paper 7: the entries that a snapshot covers match the log of every leader."""
+    """Raft paper, section 7: entries in a snapshot are committed, so they match every leader's log."""
     cluster = Cluster(logs={"B": [1, 1, 2, 2]})
     cluster.inject("B", "A", append(2, (5, 2), commit=5))
     cluster.take()
@@ -135,7 +138,7 @@ def test_entries_before_the_start_of_the_log_count_as_committed() -> None:
 
 
 def test_a_new_leader_begins_with_an_entry_of_its_term() -> None:
-    """Paper 8 and thesis 6.4: the leader sends a no-op without waiting for a heartbeat response."""
+    """Raft paper, section 8, and thesis 6.4: a new leader sends a no-op before any heartbeat is answered."""
     cluster = Cluster(logs={"A": [1, 1], "B": [1, 1], "C": [1, 1]})
     cluster.due("A")
     cluster.deliver(rounds=4)
@@ -144,7 +147,10 @@ def test_a_new_leader_begins_with_an_entry_of_its_term() -> None:
 
 
 def test_figure_8_entries_of_an_old_term_are_not_committed_by_counting() -> None:
-    """Paper 5.4.2, figure 8: a majority holds entry 2 of term 2, but the leader of term 3 could still replace it."""
+    """Raft paper 5.4.2, figure 8: an entry of an old term is not committed just because a majority holds it.
+
+    Here a majority holds an entry of term 2, but the leader of term 3 could still replace that entry.
+    """
     cluster = Cluster("ABCDE", logs={"A": [2], "B": [2], "E": [3]}, terms=dict.fromkeys("ABCDE", 3))
     cluster.cut("E")
     cluster.due("A")
@@ -160,7 +166,7 @@ def test_figure_8_entries_of_an_old_term_are_not_committed_by_counting() -> None
 
 
 def test_a_quorum_commits_and_less_does_not() -> None:
-    """Raft paper 5.3, tested with an odd and an even number of voters."""
+    """An entry is committed once a majority has it (Raft paper, 5.3). Tested with five voters and with four."""
     for names, needed in (("ABCDE", 2), ("ABCD", 2)):
         cluster = led_by_a(names)
         index = cluster.propose("A")
@@ -185,7 +191,7 @@ def test_a_learner_does_not_count() -> None:
 
 
 def test_a_stale_acknowledgement_of_another_term_does_not_count() -> None:
-    """An entry that matched in term 1 may have been replaced since (tests/evidence, S3)."""
+    """An acknowledgement from term 1 may refer to an entry that has since been replaced (tests/evidence, S3)."""
     cluster = led_by_a()
     index = cluster.propose("A")
     cluster.take()
@@ -219,7 +225,7 @@ def test_a_stale_rejection_does_not_move_a_probe() -> None:
     cluster.due("A")
     cluster.deliver(rounds=4)
     cluster.take()
-    cluster.inject("A", "B", ack("B", 3, 0, 3, 1, 1))  # The probe was for index 7.
+    cluster.inject("A", "B", ack("B", 3, 0, 3, 1, 1))  # B rejects index 3, but A is now probing index 7.
     assert cluster.waiting(Append, to="B") == []
     cluster.inject("A", "B", ack("B", 3, 0, 7, 5, 1))
     assert [m.prev_index for m in cluster.waiting(Append, to="B")] == [5]
@@ -326,7 +332,10 @@ def test_a_conflict_is_skipped_by_terms_not_entry_by_entry(theirs: int) -> None:
 
 
 def test_a_heartbeat_that_overtakes_entries_causes_no_retransmission() -> None:
-    """A heartbeat can overtake entries on its own connection, so it cites only an index that the follower has."""
+    """Heartbeats use a separate connection from log entries, and so can arrive first.
+
+    A heartbeat therefore refers only to a log index that the follower is known to have.
+    """
     cluster = led_by_a()
     late = [cluster.propose("A"), *cluster.take(Append, to="B")][1:]
     cluster.due("A")
@@ -352,7 +361,7 @@ def test_lost_entries_are_sent_again_when_the_driver_reports_the_loss() -> None:
 
 
 def test_a_lost_probe_is_sent_again_as_it_was() -> None:
-    """Probing does not restart at the beginning of the log, which may be gigabytes earlier."""
+    """The leader resends the lost Append, rather than going back to the start of a possibly huge log."""
     cluster = Cluster(logs={name: [1] * 20 for name in "ABC"})
     cluster.due("A")
     cluster.deliver(rounds=4)
@@ -392,9 +401,9 @@ def test_a_member_behind_the_log_is_notified_and_gets_no_entries() -> None:
 
 
 def test_a_long_log_that_diverged_before_the_leaders_first_entry_is_behind() -> None:
-    """The old leader needs a snapshot, because the last entry that both logs share was compacted.
+    """The old leader needs a snapshot, because the new leader has compacted the last entry that they share.
 
-    See section 7 of the Raft paper, and R1 and R2 in tests/evidence.
+    See section 7 of the Raft paper, and the cases R1 and R2 in tests/evidence.
     """
     cluster = led_by_a()
     cluster.cut("A")
@@ -412,7 +421,7 @@ def test_a_long_log_that_diverged_before_the_leaders_first_entry_is_behind() -> 
 
 
 def test_a_member_with_the_entry_before_the_leaders_log_needs_no_snapshot() -> None:
-    """Paper 5.3: if two logs share an entry, they match up to that entry, even if it is not committed yet."""
+    """Raft paper, 5.3: two logs that share an entry match up to that entry, even if it is uncommitted."""
     cluster = Cluster(logs={"B": [2, 2, 2]}, terms={"B": 3})
     cluster.inject("B", "A", Behind(3, 4, 0, 1_000, 2))
     assert [(a.rejected, a.hint_index, a.hint_term) for a in acks(cluster, "B")] == [(4, 3, 2)]

@@ -1,4 +1,7 @@
-"""Members without a state machine keep the log and vote, but lead only until they can transfer leadership."""
+"""Tests for members without a state machine, such as witnesses.
+
+These members keep the log and vote. If one is elected, it transfers leadership as soon as it can.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ def test_a_rebuilding_member_votes_and_transfers_leadership_if_elected() -> None
 
 
 def test_a_leader_serves_only_after_all_earlier_entries_are_delivered() -> None:
-    """New commands must wait while a new leader with a slow disk has committed its no-op but not applied it."""
+    """A new leader accepts no commands until it has applied its no-op entry, which a slow disk delays."""
     cluster = led_by_a("ABC")
     cluster["A"].transfer("B", cluster.now_ms)
     cluster.work("A")

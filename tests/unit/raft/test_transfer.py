@@ -1,4 +1,4 @@
-"""Leadership transfer, on request (thesis 3.10) or because a witness was elected. Each test covers one rule."""
+"""Tests each rule of leadership transfer (Raft thesis, 3.10), whether requested or started by an elected witness."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def transfer(cluster: Cluster, name: str, target: str | None) -> str:
 
 
 def test_the_target_takes_over_at_once_although_the_leader_is_active() -> None:
-    """Thesis 3.10 and 4.2.3: the target skips the pre-vote, and leader stickiness does not apply."""
+    """Thesis 3.10, 4.2.3: the successor skips the pre-vote, and gets votes although the old leader is alive."""
     cluster = led_by_a()
     assert transfer(cluster, "A", "B") == "B"
     cluster.deliver()
@@ -85,7 +85,7 @@ def test_timeout_now_is_sent_once() -> None:
 
 
 def test_the_default_target_is_the_most_up_to_date_live_voter() -> None:
-    """Thesis 3.10: that voter needs the fewest entries to catch up."""
+    """Raft thesis, 3.10: leadership goes to the voter that needs the fewest entries to catch up."""
     cluster = led_by_a("ABCDE", members=configuration("ABCD", "E"))
     cluster.propose("A")
     cluster.take(Append, to="B")
@@ -103,7 +103,7 @@ def test_the_default_target_is_the_most_up_to_date_live_voter() -> None:
 
 
 def test_a_member_that_cannot_lead_is_refused_as_the_target() -> None:
-    """Learners, witnesses, non-members and the leader are refused, as is a transfer with no live voter."""
+    """Leadership can only be transferred to another voter that is alive and is not a witness."""
     cluster = led_by_a("ABLW", members=configuration("AB", "L", "W"))
     for target in ("L", "W", "X", "A"):
         with pytest.raises(ChangeRefused, match="cannot become the leader"):
@@ -123,14 +123,14 @@ def test_timeout_now_of_an_old_term_is_ignored() -> None:
 
 
 def test_a_leader_does_not_take_over_from_itself() -> None:
-    """The leader ignores a late TimeoutNow of its own term."""
+    """A leader ignores a late TimeoutNow (Raft's request to start an election) from its own term."""
     cluster = led_by_a()
     cluster.inject("A", "B", TimeoutNow(2))
     assert (cluster["A"].role, cluster["A"].term) == ("leader", 2)
 
 
 def test_only_a_campaign_requested_by_the_leader_has_the_transfer_flag() -> None:
-    """Thesis 4.2.3: the flag overrides leader stickiness, so the next campaign must not carry it."""
+    """The transfer flag lets a candidate depose a live leader (Raft thesis, 4.2.3). Later elections must not set it."""
     cluster = led_by_a()
     cluster.cut("B")
     cluster.inject("B", "A", TimeoutNow(2))
@@ -145,7 +145,10 @@ def test_only_a_campaign_requested_by_the_leader_has_the_transfer_flag() -> None
 
 
 def test_an_elected_witness_updates_a_full_member_and_transfers_leadership() -> None:
-    """A and the witness commit an entry while B is down. Then A crashes and B returns."""
+    """Node A and the witness commit an entry while node B is down. Then A crashes and B restarts.
+
+    Only the witness has the entry, so it must win the election, send the entry to B, and make B the leader.
+    """
     cluster = led_by_a("ABW", members=configuration("AB", witnesses="W"))
     cluster.crash("B")
     index = cluster.propose("A")

@@ -111,7 +111,7 @@ class TestOnDisk:
 
 
 class TestRotation:
-    """The rotation steps: begin, switch and finish."""
+    """Tests for the three steps that replace a certificate authority: begin, switch and finish."""
 
     def test_each_step_trusts_and_signs_with_the_right_authorities(self, tmp_path: Path) -> None:
         old = create_authority(tmp_path, "reef").signing

@@ -1,4 +1,4 @@
-"""The token file: what it stores, and what happens when another process writes it."""
+"""Tests for the token file's contents, and for changes that another process makes to the file."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_removing_an_unknown_token_raises_not_found(tmp_path: Path) -> None:
 def test_an_unusable_file_is_an_error_and_does_not_disable_authentication(
     tmp_path: Path, content: bytes
 ) -> None:
-    """Otherwise a torn file would read as "no tokens", which lets everybody in."""
+    """If a damaged token file were read as "no tokens", the node would accept every request."""
     file = TokenFile(tmp_path)
     file.add("read")
     file.path.write_bytes(content)

@@ -157,7 +157,7 @@ async def test_an_entry_no_release_can_read_is_refused_not_skipped(tmp_path):
 
 @pytest.mark.parametrize("steps", range(1, 60, 3))
 async def test_a_start_that_fails_at_any_file_call_can_be_repeated(tmp_path, steps):
-    """Whichever call fails during the first start, the second start finds no lost data and no held lock."""
+    """Whichever file operation fails during the first start, the second start must succeed."""
     files = FailingFiles(at=steps, code=5)
     try:
         async with opened(small(tmp_path), inline_dependencies(files)) as node:
@@ -200,7 +200,10 @@ async def test_a_start_reports_an_interrupted_confirmation_of_a_feature_level(tm
 async def test_databases_rebuilt_from_the_journal_are_refused_by_earlier_releases_at_once(
     tmp_path, monkeypatch
 ):
-    """Otherwise an earlier release could open them, and apply entries of a later feature level by its old rules."""
+    """The rebuilt databases get the current schema version before the journal is replayed.
+
+    Otherwise, after an interrupted rebuild, an earlier release could open them and apply newer log entries incorrectly.
+    """
     await filled(tmp_path)
     shutil.rmtree(tmp_path / "db")
 

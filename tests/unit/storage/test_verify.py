@@ -54,7 +54,7 @@ def segment_files(tmp_path):
 
 
 async def killed_with_segments(tmp_path):
-    """Returns the directory of a killed node: it has several segments, and SQLite lacks the last entries."""
+    """Returns a killed node's directory, with several journal segments and entries not yet committed to SQLite."""
     live, killed = tmp_path / "live", tmp_path / "killed"
     async with opened(small(live)) as node:
         store = node.store("main")
@@ -79,7 +79,8 @@ async def test_verification_and_startup_agree_about_a_missing_segment(tmp_path, 
             pass
     except (StorageError, JournalCorrupt):
         refused = True
-    assert refused is (gone != "last")  # A lost last segment looks like one that was never created.
+    # Startup cannot detect the loss of the last segment: the journal looks as if that segment was never created.
+    assert refused is (gone != "last")
     assert found.ok is not refused
 
 

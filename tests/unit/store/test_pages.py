@@ -1,4 +1,4 @@
-"""`follow` fetches pages until it has the requested number of items or reaches the end, even if pages are short."""
+"""Tests that `follow` fetches pages until it has enough items or reaches the end, even if pages are short."""
 
 from __future__ import annotations
 

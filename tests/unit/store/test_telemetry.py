@@ -22,7 +22,7 @@ async def streams(tmp_path):
 
 @pytest.fixture
 def seen(streams):
-    """The emitted events, each with its measurements and metadata merged, without times and the store id."""
+    """Collect the emitted telemetry events as (name, fields). The fields omit timings and the store id."""
     found = []
 
     def note(event, measurements, metadata, _config):

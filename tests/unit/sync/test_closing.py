@@ -37,7 +37,7 @@ def store(tmp_path: Path) -> Iterator[sync.Store]:
 def on_its_journal_thread(store: sync.Store) -> Iterator[Callable[[Callable[[], None]], None]]:
     """Returns a function that runs a callback on the store's journal thread, from inside a telemetry handler.
 
-    Closing the store waits for that thread.
+    That thread matters because `store.close` waits for it to end.
     """
 
     def run(work: Callable[[], None]) -> None:

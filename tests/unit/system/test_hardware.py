@@ -1,4 +1,4 @@
-"""A machine is identified by hardware serial numbers, which do not move with the card. A container has none."""
+"""Tests that a machine is identified by its hardware serial numbers, and that a container has none."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ print(resident_mb() - before)
 
 
 def left_mb(size: int, how: str) -> int:
-    """The megabytes that stay resident after 100 MB in blocks of this size have been freed."""
+    """Allocate and free 100 MB in blocks of `size` bytes, and return how many megabytes stay resident."""
     run = subprocess.run([sys.executable, "-c", BURST, str(size), how], capture_output=True, check=True)
     return int(run.stdout)
 

@@ -1,4 +1,4 @@
-"""The log reports changes, and suppresses lines that keep repeating."""
+"""Tests that the log prints new lines, and suppresses lines that keep repeating."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_other_lines_are_still_printed_and_a_quiet_period_resets_the_limit() -> 
 
 
 def test_the_last_suppressed_line_is_printed_after_a_quiet_period() -> None:
-    """The log's last line on a subject must show the current state, even if that line was suppressed at first."""
+    """The last of several repeated messages shows the current state, so rate limiting must not drop it."""
     log = Log()
     for second in range(20):
         log.now_s += 1

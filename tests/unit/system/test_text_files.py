@@ -1,4 +1,7 @@
-"""Text files in common encodings are read correctly, or refused with the line, the cause and the remedy."""
+"""Tests for reading text files in common encodings.
+
+If a file is refused, the error must give the line, the cause and the remedy.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each checker is given a minimal history with one violation, and must find it. Valid histories must pass."""
+"""Tests that each checker finds the one violation in a minimal history, and accepts valid histories."""
 
 from __future__ import annotations
 
@@ -219,7 +219,7 @@ def test_reads_are_monotonic() -> None:
 
 
 def test_reads_of_two_streams_agree_on_one_order() -> None:
-    """Positions are global: once a read has seen position 2 in stream `t`, a later read of `s` must see position 1."""
+    """A read that sees position 2 in one stream implies that later reads see position 1 in another stream."""
     unknown = [
         append(1, 0, None, ("a",), outcome="unknown", stream_id="s"),
         append(2, 0, None, ("b",), outcome="unknown", stream_id="t"),

@@ -72,7 +72,7 @@ def reordered_acks(history, rng):
 
 
 def stale_read(history, rng):
-    """A linearizable read of all streams misses an append that was acknowledged before it began."""
+    """Corrupts the history so that a linearizable read misses an append that was acknowledged before the read."""
     seen = rng.choice([op for op in history.operations if op.kind == "read_all"])
     later = [op for op in history.appends if op.applied and op.position > seen.position]
     assume(later)

@@ -1,4 +1,7 @@
-"""The power-cut disk: synced data survives, and anything else may be lost, torn or reordered."""
+"""Tests the simulated disk that is used for power cut tests.
+
+Synced data must survive a power cut. Unsynced writes may be lost, torn or reordered.
+"""
 
 from __future__ import annotations
 
@@ -350,7 +353,7 @@ OPS = st.lists(
 def test_every_sector_found_is_one_that_was_there_since_the_last_sync(
     ops: list[tuple[str, int, int]], scratch: Path
 ) -> None:
-    """Checks the simulated disk after a power cut against a list of every file version since the last sync."""
+    """After a simulated power cut, each sector must match some version of the file since the last sync."""
     shutil.rmtree(scratch / "live", ignore_errors=True)
     disk = PowerCutDisk(scratch / "live")
     fd = settled_file(disk, "f", b"")
@@ -383,9 +386,10 @@ def test_every_sector_found_is_one_that_was_there_since_the_last_sync(
 
 
 def check_against(history: list[bytes], found: bytes, *, bytewise: bool) -> None:
-    """Check that the size and each sector of `found` match some earlier version of the file in `history`.
+    """Check that `found` is a plausible result of a power cut, given the file's earlier contents in `history`.
 
-    With `bytewise`, compare single bytes instead of sectors.
+    Its size must be one of the earlier sizes. Each sector must match an earlier version, or be all zeros. With
+    `bytewise`, compare single bytes instead of sectors.
     """
     assert len(found) in {len(past) for past in history}
     step = 1 if bytewise else SECTOR
@@ -399,7 +403,7 @@ def check_against(history: list[bytes], found: bytes, *, bytewise: bool) -> None
 def test_no_single_fate_shows_every_fault(
     fate: fates.Fate, monkeypatch: pytest.MonkeyPatch, disk: PowerCutDisk
 ) -> None:
-    """A fate is one way in which a power cut treats unsynced writes. No single fate produces every possible result."""
+    """Each `fate`, a way in which a power cut treats unsynced writes, produces only some of the possible results."""
     monkeypatch.setattr("shoal.testing.power_cut_images.FATES", (fate,))
     fd = settled_file(disk, "f", A * 2)
     disk.files.write(fd, B * 2, 0)

@@ -25,7 +25,7 @@ def scratch() -> Iterator[Path]:
 
 
 def run_sqlite(root: Path, synchronous: str) -> PowerCutDisk:
-    """Runs sixty transactions of two rows each, with checkpoints of all kinds. The disk's log marks each commit."""
+    """Runs sixty two-row transactions, with several kinds of WAL checkpoint. Marks each commit in the write log."""
     disk = PowerCutDisk(root)
     rng = random.Random(5)
     database = apsw.Connection(str(root / "test.db"), vfs=disk.vfs_name)
@@ -55,7 +55,7 @@ def run_sqlite(root: Path, synchronous: str) -> PowerCutDisk:
 
 
 def classify(image: Image) -> str:
-    """Reopen with SQLite's own VFS: "ok", "lost", "partial" or "corrupt"."""
+    """Open the disk image's database with plain SQLite, and classify it as "ok", "lost", "partial" or "corrupt"."""
     acknowledged = max((mark for mark in image.marks if isinstance(mark, int)), default=0)
     database = apsw.Connection(str(image.path / "test.db"))
     try:

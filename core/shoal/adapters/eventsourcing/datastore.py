@@ -1,4 +1,4 @@
-"""An application's access to its store: the settings, the library's exceptions, and reads across streams."""
+"""Connects an `eventsourcing` application to a shoal store, and translates shoal's errors for that library."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _SHARED: Final = SharedStores()
 
 
 class SettingsError(persistence.InfrastructureFactoryError, OSError):
-    """A setting is missing or wrong. This is an OSError to match the eventsourcing library's own modules."""
+    """A setting is missing or wrong. It subclasses OSError, which `eventsourcing` itself raises for bad settings."""
 
 
 @contextmanager
@@ -49,7 +49,8 @@ def _library_errors() -> Iterator[None]:
 def _alternatives(env: Environment, *names: str) -> dict[str, str]:
     """Return the value of each setting in `names` that is set.
 
-    If any setting is given with the application's name as a prefix, the settings without that prefix are ignored.
+    A setting's name may be prefixed with the application's name. If any of these settings is given in that form, only
+    the prefixed settings are used.
     """
     for keys in zip(*map(env.create_keys, names), strict=True):
         values = [dict.get(env, key) for key in keys]
@@ -77,9 +78,10 @@ def _location(env: Environment) -> tuple[Hashable, Callable[[], sync.Store]]:
 
 
 def _split(selection: EventFilter) -> tuple[EventFilter, Callable[[Event], bool]]:
-    """Return the part of `selection` that a node always accepts, and a predicate for the rest.
+    """Split `selection` into a filter to send to the node, and a predicate to apply locally.
 
-    A node limits the number of types, and refuses a stream pattern together with a query.
+    The node might refuse the whole selection: it limits the number of event types, and does not accept a stream pattern
+    together with a query.
     """
     types = selection.types if len(selection.types) <= Limits().query_items else ()
     rest = compile_filter(EventFilter(selection.types, stream_pattern=selection.stream_pattern))
@@ -94,7 +96,7 @@ class Datastore:
         with _library_errors():
             self._store = _SHARED.acquire(*_location(env))
         self._tails: dict[sync.Tail, Callable[[Event], bool]] = {}
-        # A finalizer is needed because the library's ProjectionRunner never closes the factory of its view.
+        # Release the store on garbage collection too. The library's ProjectionRunner never closes its view's datastore.
         self._release = weakref.finalize(self, _SHARED.release, self._store)
 
     @contextmanager
@@ -136,8 +138,8 @@ class Datastore:
     def subscribe(self, selection: EventFilter, after: int | None) -> sync.Tail:
         """Start to follow the selected events after position `after`. Pass the result to `receive`."""
         sent, selects = _split(selection)
-        # Restore the stream pattern that `_split` may have removed: unlike a read, `tail` always accepts one. The node
-        # then sends only this application's events.
+        # `_split` may remove the stream pattern, because some reads do not accept one. `tail` always does, so put the
+        # pattern back. The node then sends only this application's events.
         sent = replace(sent, stream_pattern=selection.stream_pattern)
         with self.use() as store:
             tail = store.streams.tail(sent, max(after or 0, 0))

@@ -24,7 +24,7 @@ from shoal.types import ANY_VERSION, Condition, Event, EventFilter, NewEvent, Qu
 
 
 class ShoalDCBRecorder(DCBRecorder):
-    """Stores an application's events in one stream, and adds the application's tag as each event's last tag."""
+    """Stores an application's events in one stream. A tag that identifies the application is added to each event."""
 
     def __init__(self, datastore: Datastore, application: str) -> None:
         self.datastore = datastore
@@ -50,8 +50,8 @@ class ShoalDCBRecorder(DCBRecorder):
         if limit is not None:
             events = list(self.datastore.read(self._selection(query), after or 0, None, limit))
             return _ReadResponse(iter(events), events[-1].position if events else None)
-        # Read only up to `head`. An append condition that the caller bases on `head` then checks every event that was
-        # appended too late for this read.
+        # Read only up to `head`, which is returned to the caller. If the caller then appends on condition that nothing
+        # matched after `head`, the condition covers every event that this read missed.
         head = self.datastore.last_position(self._layout.selection())
         return _ReadResponse(self.datastore.read(self._selection(query), after or 0, head or 0, None), head)
 

@@ -61,7 +61,7 @@ class Factory(InfrastructureFactory[ShoalTrackingRecorder], DCBInfrastructureFac
     def _recorder(
         self, base: type[_Recorder], setting: str, given: type[_Recorder] | None = None
     ) -> _Recorder:
-        """Construct the `given` class, or else the class that `setting` names, or else `base`."""
+        """Create a recorder of the class `given`. If that is None, use the class named by `setting`, or else `base`."""
         topic = self.env.get(setting)
         chosen = given or (resolve_topic(topic) if topic else base)
         if not issubclass(chosen, base):

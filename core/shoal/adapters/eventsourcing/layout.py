@@ -24,7 +24,8 @@ class Layout:
     """Maps one application's records to streams. Each `purpose`, such as "events", gets separate streams."""
 
     def __init__(self, application: str, purpose: str = "events") -> None:
-        # Quoting removes wildcards and separators, so that no application can match the streams of another.
+        # URL-quoting escapes wildcards and separators, so that one application's pattern cannot match another's
+        # streams.
         self.name = quote(application or "unnamed", safe="")
         if purpose != "events":
             self.name += "@" + quote(purpose, safe="")
@@ -44,7 +45,7 @@ class Layout:
         return NewEvent(stored.topic, payload(stored.state), metadata(stored), [self.tag])
 
     def stored_event(self, event: Event) -> StoredEvent:
-        """Convert an event back to what the library stored."""
+        """Convert a shoal event back to the `StoredEvent` of the eventsourcing library."""
         return StoredEvent(*self._originator(event), event.event_type, event.data_raw)
 
     def notification(self, event: Event) -> Notification:

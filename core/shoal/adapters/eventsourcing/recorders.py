@@ -69,9 +69,10 @@ class ShoalRecorder:
     def _events_write(
         self, store: Store, stream: str, events: list[StoredEvent], *, assume_new: bool
     ) -> StreamWrite:
-        """Return the write that appends `events` to an aggregate's stream.
+        """Return the `StreamWrite` that appends `events` to an aggregate's stream.
 
-        With `assume_new`, events that begin at version 0 or 1 are assumed to start the stream, which avoids a read.
+        If `assume_new` is set and the first event has version 0 or 1, the stream is assumed not to exist yet. This
+        saves a read.
         """
         first = events[0].originator_version
         last = None if assume_new and first <= 1 else _last_event(store, stream)
@@ -122,7 +123,10 @@ class ShoalAggregateRecorder(ShoalRecorder, AggregateRecorder):
 
 
 class ShoalApplicationRecorder(ShoalAggregateRecorder, ApplicationRecorder):
-    """Also provides the application's events in order. A notification id is a position in the store."""
+    """A recorder that can also list all events of the application in order.
+
+    An event's notification id is its position in the store.
+    """
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int]:
         return self._insert(stored_events, None)
@@ -179,7 +183,7 @@ class ShoalTrackingRecorder(ShoalRecorder, TrackingRecorder):
 
 
 class ShoalProcessRecorder(ShoalTrackingRecorder, ShoalApplicationRecorder, ProcessRecorder):
-    """Stores new events in the same atomic write as the record of which notification has been processed."""
+    """Atomically stores new events together with the id of the notification that was just processed."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int]:
         return self._insert(stored_events, kwargs.get("tracking"))
@@ -277,5 +281,6 @@ def _read(
         begins_at = store.streams.read_page(stream, None, 1).begins_at
         if begins_at is not None:
             raise BeginningRemoved(stream, begins_at)
-    # A stream that was deleted and written again starts above version 0. So the read may have gone past `lte`.
+    # Filter by `lte` again. If the stream was deleted and recreated, its versions do not start at 0, so the read may
+    # have returned events beyond `lte`.
     return [event for event in events if lte is None or version_of(event) <= lte]

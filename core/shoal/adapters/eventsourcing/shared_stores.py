@@ -1,7 +1,7 @@
 """Shares open stores among the applications of a process, because a data directory can be opened only once.
 
-The `eventsourcing` library closes an application from a finalizer, which can run on any thread, even a store's event
-loop. `release` therefore never waits for the lock. If another call holds the lock, that call completes the release.
+`SharedStores.release` never waits for the lock. The `eventsourcing` library may call it from a finalizer on any thread,
+even on a store's event loop. If the lock is busy, its holder finishes releasing the store.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ class SharedStores:
         try:
             with self._lock:
                 for unused in [known for known, store in self._stores.items() if not self._users[store]]:
-                    self._stores.pop(unused).close()  # waits, in case the store is still closing
+                    # If the store is already closing, this waits until it has closed.
+                    self._stores.pop(unused).close()
                 if key not in self._stores:
                     self._stores[key] = open_store()
                 self._users[self._stores[key]] += 1

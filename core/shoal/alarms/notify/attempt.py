@@ -1,4 +1,4 @@
-"""The parts of a delivery attempt that all protocols share: limits, its thread, the outcome and the TLS context."""
+"""Shared code for sending a notification over any protocol: limits, threading, results and TLS."""
 
 from __future__ import annotations
 
@@ -61,10 +61,10 @@ class Attempt:
         self._deadline_s = time.monotonic() + timeout_s
 
     async def run_in_thread(self, exchange: Callable[[], T], discard: Callable[[T], None] | None = None) -> T:
-        """Run the blocking `exchange` on a new daemon thread, and return its result or raise its error.
+        """Run the blocking call `exchange` on a new daemon thread, and return its result or raise its error.
 
-        If the caller is cancelled, the exchange times out at its next network operation. Should it succeed anyway, its
-        result is passed to `discard`.
+        If the calling task is cancelled, `exchange` times out at its next network operation. If `exchange` still
+        succeeds, its result is passed to `discard`.
         """
         future: Future[T | Exception] = Future()
         future.set_running_or_notify_cancel()
@@ -85,7 +85,8 @@ class Attempt:
         try:
             outcome = await asyncio.wrap_future(future)
         except asyncio.CancelledError:
-            self._end_s = 0.0  # Expire the deadline, or the thread might still send minutes later.
+            # Make the thread time out now. Otherwise it could send its request long after the cancellation.
+            self._end_s = 0.0
             future.add_done_callback(discard_unused)
             raise
         if isinstance(outcome, Exception):

@@ -1,7 +1,7 @@
-"""Builds webhook requests. A chat service is recognised by its URL, and is sent a body that it can display.
+"""Builds webhook requests. If the URL belongs to a chat service, the body uses that service's format.
 
-Some services are recognised by the URL's path alone, which may be a false match. Their bodies therefore also contain
-the fields of a generic webhook.
+Some chat services are recognised by the URL's path alone, so an ordinary webhook could be mistaken for one. In these
+cases, the body also contains the fields of an ordinary webhook.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ import msgspec
 from shoal.alarms.views import Notification
 
 MAX_CHARACTERS: Final = 990
-"""The maximum length of a chat message. Escaping or UTF-16 can double the length, and Discord's limit is 2,000."""
+"""The maximum length of a chat message before escaping.
+
+Discord allows 2,000 characters, but escaping or counting in UTF-16 units can double a message's length.
+"""
 
 _DISCORD_HOST: Final = re.compile(r"(\w+\.)?discord(app)?\.com")
 _DISCORD_PATH: Final = re.compile(r"(/api(/v\d+)?/webhooks/\d+/[\w.-]+)(/slack)?/?")
@@ -53,7 +56,8 @@ def compose(url: str, notification: Notification) -> Post:
     if _TELEGRAM_PATH.fullmatch(parts.path):
         fields |= {"text": text, "entities": _code_entities(text), "disable_web_page_preview": True}
         return Post(url, fields, hint="check ?chat_id=, and send the bot a message first")
-    if host == "chat.googleapis.com":  # Google Chat refuses unknown fields, and has no escape for mentions
+    # Google Chat refuses unknown fields. It cannot escape mentions, so a zero-width space breaks them up.
+    if host == "chat.googleapis.com":
         return Post(url, {"text": text.replace("<", "<\N{ZERO WIDTH SPACE}")})
     query = parse_qs(parts.query)
     if host.startswith("ntfy.") and not _NTFY_OWN_FORMAT & query.keys():
@@ -78,7 +82,10 @@ def _with_confirmation(parts: SplitResult) -> str:
 
 
 def _code_entities(text: str) -> list[dict[str, Any]]:
-    """Return Telegram entities that format possible mentions, commands and links as code, to disable them."""
+    """Return Telegram formatting ("entities") that marks words as code if they look like mentions, commands or links.
+
+    Telegram then shows those words without making them active.
+    """
     return [
         {"type": "code", "offset": _utf16_units(text[: word.start()]), "length": _utf16_units(word[0])}
         for word in re.finditer(r"\S+", text)

@@ -42,9 +42,10 @@ _CAUSES: Final = {
     rb"gr[ea]ylist": "the server delays mail from new senders",
     rb"quota|mailbox (is )?full": "the mailbox is full",
 }
-"""Maps patterns in the text of an SMTP error to explanations. The text itself may be secret, and is never shown.
+"""Maps patterns in the text of an SMTP error to explanations for the user.
 
-Many servers delay all rejections until the RCPT command, so only the text reveals the cause.
+The server's text is never shown, because it may contain secrets. The failed command does not reveal the cause, because
+many servers postpone all rejections until RCPT.
 """
 
 
@@ -63,7 +64,7 @@ class _Responses(io.RawIOBase):
 
 
 class _LimitedSmtp(smtplib.SMTP):
-    """An SMTP client that enforces the time and size limits of an `Attempt`."""
+    """An SMTP client that limits the duration and the response size of one attempt to send an e-mail."""
 
     def __init__(self, server: Server, attempt: Attempt, **options: Any) -> None:
         self._attempt = attempt
@@ -80,7 +81,7 @@ class _LimitedSmtp(smtplib.SMTP):
         try:
             return super().getreply()
         except NotDelivered:
-            self.close()  # the caller cannot close the socket if the constructor fails to read the greeting
+            self.close()  # if this call came from the constructor, the caller has no object to close
             raise
 
 
@@ -191,7 +192,8 @@ def _transfer(smtp: _LimitedSmtp, target: Mailbox, mail: bytes, reached: frozens
 def _refusal(what: str, code: int, text: bytes | str) -> str:
     if code < 0:
         return "the server's response is not valid SMTP: check the scheme and the port"
-    # Ignore e-mail addresses in the response, so that relay@example.org does not match the cause "relay".
+    # Drop e-mail addresses before searching the response for keywords. Otherwise relay@example.org would match the
+    # keyword "relay".
     words = b" ".join(
         word for word in (text.encode() if isinstance(text, str) else text).split() if b"@" not in word
     )

@@ -21,9 +21,9 @@ from shoal.alarms.notify.targets import Server, Topic
 from shoal.alarms.views import Notification
 
 RECEIVE_MAXIMUM: Final = 1_000
-"""How many unacknowledged messages a broker may send.
+"""How many unacknowledged messages the MQTT broker may send to this client.
 
-Most brokers default to a lower limit, which would let too few messages share one disk sync.
+A high limit lets many messages be stored with one disk sync. The default of most brokers is too low for that.
 """
 
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
@@ -52,12 +52,15 @@ class Session(NamedTuple):
 
 
 def new_client_id() -> str:
-    """Return a random client id of 23 letters and digits, which is the most that every broker must accept."""
+    """Return a random MQTT client id of 23 letters and digits. A broker may refuse longer ids."""
     return f"shoal{secrets.token_hex(9)}"
 
 
 class Connection(Client):
-    """An MQTT client that enforces the limits of an `Attempt`. Plain paho accepts packets of up to 256 MB."""
+    """An MQTT client that limits what a broker may send it, according to the given `Attempt`.
+
+    Without this, the paho library would accept packets of up to 256 MB.
+    """
 
     def __init__(self, version: MQTTProtocolVersion, attempt: Attempt, session: Session) -> None:
         super().__init__(
@@ -82,7 +85,10 @@ class Connection(Client):
         )
 
     def read_until(self, done: Callable[[], bool], hint: str) -> None:
-        """Read packets until `done()`. Raises NotDelivered, with `hint` if the broker disconnects without a reason."""
+        """Read packets until `done()` returns true. Raises NotDelivered if the connection ends first.
+
+        `hint` is added to the error message if the broker gave no reason.
+        """
         while not done():
             try:
                 connected = self.loop_read() == MQTTErrorCode.MQTT_ERR_SUCCESS
@@ -102,7 +108,8 @@ class Connection(Client):
     def handle(self, packet: bytes, hint: str) -> None:
         """Process one complete MQTT packet that the caller has read. Raises NotDelivered.
 
-        A caller that does its own I/O must set `outgoing` first. The paho library then writes the bytes to send there.
+        A caller that does its own socket I/O must first set `outgoing`, which collects the bytes that paho wants to
+        send.
         """
         self._incoming[:] = packet
         self.read_until(lambda: not self._incoming, hint)

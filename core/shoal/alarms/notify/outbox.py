@@ -25,7 +25,10 @@ _log = logging.getLogger("shoal.alarms")
 
 
 class Source(NamedTuple):
-    """The alarm whose notices are delivered. `changed` marks the alarm's state as dirty, and `save` persists it."""
+    """The alarm whose notifications an `Outbox` delivers.
+
+    Call `changed` after modifying `state`, and `save` to persist it.
+    """
 
     name: str
     state: AlarmState
@@ -59,7 +62,7 @@ class Outbox:
                 tasks.create_task(queue.run())
 
     async def test(self, notice: Notice) -> AlarmTest:
-        """Send a notice to all targets once, without storing it."""
+        """Send a test notification once to each of the alarm's destinations, without storing it."""
         notification = self._source.notification(notice)
         async with self._testing:  # one test at a time, to limit the number of sender threads
             errors = await asyncio.gather(*(send(queue.url, notification) for queue in self._queues))
@@ -69,10 +72,10 @@ class Outbox:
 
 
 class _TargetQueue:
-    """The queue of undelivered notices for one target.
+    """The queue of undelivered notifications for one recipient URL.
 
-    A refusal such as HTTP 400 may mean a bad notice or a wrong URL. A refused notice is therefore dropped only after
-    the target has accepted a later notice, which shows that the URL is right.
+    A refusal such as HTTP 400 may mean a bad notification or a wrong URL. So a refused notification is dropped only
+    after a later one is accepted, which proves that the URL is right.
     """
 
     def __init__(self, source: Source, index: int) -> None:
@@ -109,19 +112,19 @@ class _TargetQueue:
         pause_s = backoff(self._failures, RETRY_FIRST_S, RETRY_MAX_S)
         if outcome.status == "failed":
             await sleep(max(pause_s, outcome.retry_after_s))
-        else:  # The receiver is reachable, so a new notification may end the pause early.
+        else:  # The recipient's server is reachable, so retry early if a new notification is queued.
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.woken.wait(), pause_s)
 
     async def _deliver_waiting(self) -> Outcome:
-        """Send the oldest queued notice, and every notice that has never been sent before.
+        """Send the oldest queued notification, and any others that have not been attempted yet.
 
-        Return the outcome that the alarm shows as this target's delivery status.
+        Return the delivery status to show for this recipient.
         """
         notices = self._waiting()
         self._outcomes = {each.id: self._outcomes[each.id] for each in notices if each.id in self._outcomes}
         try:
-            # Save before sending. Otherwise the next leader could send the same notice again with a new id.
+            # Save the notices before sending them. Otherwise the next leader could send one again with a new id.
             await self._source.save()
         except Unavailable as error:
             return Outcome("failed", f"the notification cannot be stored: {error}")
@@ -144,7 +147,7 @@ class _TargetQueue:
         return next(unfinished, Outcome("delivered", loss))
 
     async def _deliver(self, notice: Notice, reached: frozenset[str]) -> Outcome:
-        def report_delay() -> None:  # show an error during a slow attempt, which can take minutes
+        def report_delay() -> None:  # an attempt can take minutes, so tell the user before it ends
             self.error = self.error or "the server is slow to respond, and the attempt continues"
 
         timer = asyncio.get_running_loop().call_later(SLOW_S, report_delay)
@@ -154,9 +157,10 @@ class _TargetQueue:
             timer.cancel()
 
     def _remove_finished(self) -> str | None:
-        """Remove the notices that need no retry from the head of the queue.
+        """Remove notifications from the front of the queue, until one is found that must still be sent.
 
-        Return an error message if a notice was dropped undelivered, or if the mail server refused a recipient.
+        Return an error message if a notification was dropped without being delivered, or if the mail server refused a
+        recipient.
         """
         loss = None
         for notice in self._waiting():

@@ -24,7 +24,7 @@ _CERTIFICATE_HINTS: Final = {
 
 
 async def send(url: str, notification: Notification) -> str | None:
-    """Try to deliver once, with a short timeout for a waiting user. Return the error message, or None on success."""
+    """Send a notification once, and return the error message or None. The timeout is short, as a user is waiting."""
     return (await _try(url, notification, frozenset(), Attempt(limit_s=2 * attempt.TIMEOUT_S))).error
 
 
@@ -38,7 +38,7 @@ async def _try(url: str, notification: Notification, reached: frozenset[str], li
         return Outcome("failed", NOT_RESTORED)
     try:
         return await limits.run_in_thread(lambda: _send_blocking(url, notification, reached, limits))
-    except Exception as error:  # noqa: BLE001 - reported; a server's response must not stop other alarms
+    except Exception as error:  # noqa: BLE001 - one failed send must not stop the other alarms
         return Outcome("failed", reason_for(error))
 
 

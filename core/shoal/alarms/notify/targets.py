@@ -96,7 +96,10 @@ def _mailbox(server: Server, parts: SplitResult) -> Mailbox:
 
 
 def hide_secrets(url: str) -> str:
-    """Return a valid target URL with `***` in place of its credentials, and of a webhook's path and query."""
+    """Return the valid notification URL `url` with its credentials replaced by `***`.
+
+    A webhook's path and query are replaced too.
+    """
     parts = urlsplit(url)
     _, at, host = parts.netloc.rpartition("@")
     if at:

@@ -27,7 +27,10 @@ from shoal.errors import InvalidRequest
 
 BATCH_BYTES: Final = 1 << 20
 STABLE_MS: Final = 10_000
-"""A connection that lasts this long counts as stable. Denied subscriptions are also retried at this interval."""
+"""A connection to the broker counts as stable once it has lasted this long.
+
+MQTT subscriptions that the broker denied are also retried at this interval.
+"""
 
 _MESSAGE_OVERHEAD: Final = 200
 _TAKEOVER_CONNECTIONS: Final = 3
@@ -37,7 +40,7 @@ _HINT: Final = "check that the broker is running"
 
 
 class MqttInput:
-    """Implements `Connector` for a broker, with a persistent session at QoS 1."""
+    """A `Connector` that stores the messages of an MQTT broker. It uses a persistent session and QoS 1."""
 
     def __init__(self, definition: InputDefinition, context: ConnectorContext) -> None:
         self._server = server_of(definition.url, "input")
@@ -120,7 +123,7 @@ class MqttInput:
                         await queue.join()
                 if responses:
                     self._denied = _denied(requested, responses.pop())
-                    # Report only the first denial, not the retries.
+                    # Report a denied subscription only on the first attempt, not on retries.
                     if self._denied and requested is self._filters:
                         activity.failed(_describe(self._denied))
                     elif not self._denied and self._short_connections < _TAKEOVER_CONNECTIONS:
@@ -160,7 +163,10 @@ class MqttInput:
                 queue.task_done()
 
     async def test(self) -> None:
-        """Connect and subscribe with another client id, so that the input keeps its session."""
+        """Test connecting and subscribing.
+
+        A separate MQTT client id is used, so the running input is not disconnected.
+        """
         with _as_connector_error(), closing(await open_link(self._server)) as link:
             responses = _subscribe(link, self._filters)
             while not responses:
@@ -169,7 +175,7 @@ class MqttInput:
                 raise ConnectorError(_describe(denied))
 
     async def status(self) -> Counts:
-        """Return the counts. Subscriptions that the broker denies are listed among the refusals."""
+        """Return the input's message counts. Topic filters that the broker denied are added to `refusals`."""
         counts = self._recorder.counts
         denied = [Refusal(text, _describe({text: why})) for text, why in self._denied.items()]
         return msgspec.structs.replace(counts, refusals=[*counts.refusals, *denied])
@@ -183,7 +189,7 @@ class MqttInput:
 
 
 def _subscribe(link: Link, filters: Sequence[str]) -> list[list[ReasonCode]]:
-    """Subscribe at QoS 1. Returns an empty list, which receives the broker's response when it arrives."""
+    """Subscribe at QoS 1. Returns an empty list, to which the broker's response is appended when it arrives."""
     responses: list[list[ReasonCode]] = []
     link.client.on_subscribe = lambda _client, _data, _id, reasons, _properties: responses.append(reasons)
     link.client.subscribe([(text, 1) for text in filters])

@@ -43,9 +43,10 @@ class Link:
         return getattr(self.client.broker_limits, name, None) or default
 
     async def receive(self, hint: str) -> list[Message]:
-        """Wait for bytes from the broker, and return the messages. Other packets go to the client's callbacks.
+        """Wait for data from the MQTT broker, and return the published messages in it.
 
-        Raises NotDelivered and OSError. If the broker disconnects without a reason, the error includes `hint`.
+        Other packets, such as acknowledgements, are passed to `self.client`. Raises NotDelivered and OSError. If the
+        broker disconnects without giving a reason, the error message includes `hint`.
         """
         await asyncio.sleep(0)  # a fast broker must not keep other tasks from running
         while (received := self._read()) is None:
@@ -87,7 +88,8 @@ class Link:
             self._loop.add_writer(self._socket.fileno(), self.flush)
             return
         except OSError:
-            # Leave the error to `receive`, which first reads any reason that the broker sent for closing.
+            # Do not raise here. `receive` will report the failure, after reading any disconnect reason that the broker
+            # sent.
             self._outgoing.clear()
         self._stop_writing()
 
@@ -95,7 +97,7 @@ class Link:
         self._loop.remove_writer(self._socket.fileno())
 
     def _ping(self) -> None:
-        """Ping regularly, so that the broker keeps the connection open even while a slow store holds up reading."""
+        """Ping the broker regularly, so that it keeps the connection open while this client waits for a slow store."""
         if not self._outgoing:
             self._outgoing += _PING
             self.flush()

@@ -25,7 +25,7 @@ _NOTIFICATION: Final = re.compile(rb'\{"id":"([0-9a-f-]{36})","state":')
 
 
 class Mapped(NamedTuple):
-    """A message as an event. `warning` says why the message's own time was not used."""
+    """The event made from an MQTT message. If the message's timestamp was not used, `warning` says why."""
 
     stream_id: str
     event: TimedEvent
@@ -33,13 +33,14 @@ class Mapped(NamedTuple):
 
 
 def origin_of(store: str, history: str) -> str:
-    """Return the hash that identifies a store in the `origin` field of the messages that its outputs publish."""
+    """Return a hash that identifies a store. Output connectors put it in the `origin` field of their MQTT messages."""
     return blake2b(f"{store} {history}".encode(), digest_size=8).hexdigest()
 
 
 def is_own(payload: bytes, store: str, history: str, origin: bytes) -> bool:
-    """Return whether this store published the payload. `origin` is the store's hash from `origin_of`."""
-    # Search the whole payload, because `origin` is nested deeper if another store has republished the message.
+    """Return whether this store itself published the MQTT payload. `origin` is the store's hash from `origin_of`."""
+    # Search the whole payload. If another store has republished the message, our `origin` field is inside a nested
+    # object.
     if b'"origin":"%s"' % origin in payload:
         return True
     found = _NOTIFICATION.match(payload)

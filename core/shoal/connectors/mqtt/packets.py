@@ -1,7 +1,7 @@
-"""Splits the bytes from a broker into packets, and decodes the messages among them.
+"""Splits the bytes from an MQTT broker into packets, and decodes the PUBLISH packets.
 
-paho cannot do this for an input. It holds a message of any size in memory, and it disconnects if a publisher has set a
-property that it cannot decode. The broker would then send the same message again after every reconnect.
+The paho library is not used for this, for two reasons. It buffers a whole message, however large. It also disconnects
+on a property that it cannot decode, and the broker then resends that message after every reconnect.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class PacketReader:
     def _message(self, flags: int, body: bytes, length: int) -> Message:
         at = 2 + int.from_bytes(body[:2])
         topic, packet_id = body[2:at], 0
-        if flags & 0b110:  # QoS 1. A broker never exceeds the QoS of the subscription.
+        if flags & 0b110:  # The QoS is above 0, so it must be 1, the highest that we subscribe with.
             packet_id = int.from_bytes(body[at : at + 2])
             at += 2
         if self._has_properties:

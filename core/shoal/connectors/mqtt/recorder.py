@@ -32,8 +32,8 @@ _SEARCHED_EVENTS: Final = 200
 class SavedSession(msgspec.Struct):
     """The saved state of an MQTT session. `filters` lists the current and former topic filters.
 
-    `retained` has the digest of each topic's last retained message. `client_id` is left out of backups. Otherwise a
-    restored copy of the store could take over the original's session at the broker.
+    `retained` maps each topic to the digest of its last retained message. `client_id` is left out of backups, so that a
+    restored store cannot take over the MQTT session of the store that was backed up.
     """
 
     input_id: str = ""
@@ -43,9 +43,9 @@ class SavedSession(msgspec.Struct):
 
 
 class _LastBatch(msgspec.Struct):
-    """A record that is saved atomically with each batch of events.
+    """Identifies the most recent batch of events, and is saved atomically with that batch.
 
-    After a write with an unknown outcome, the stored `id` shows whether that batch was saved.
+    If the outcome of a write is unknown, the stored `id` shows whether its batch was saved.
     """
 
     id: bytes = b""
@@ -80,14 +80,17 @@ class Recorder:
         return Counts(skipped=self._skipped, lost=self._lost, refusals=self._refusals)
 
     async def session(self) -> Revision[SavedSession]:
-        """Load the saved MQTT session state, which an earlier input with the same name may have left.
+        """Load the MQTT session state that is saved under this input connector's name. Raises Unavailable.
 
-        Raises Unavailable.
+        The state may come from an earlier connector with the same name.
         """
         return await self._store.documents.load(f"inputs/{self._context.name}/session", _decode_session)
 
     async def prepare(self, filters: Sequence[str]) -> SavedSession:
-        """Save the client id and the topic filters. Call this before sending them to the broker. Raises Unavailable."""
+        """Save the client id and the topic filters in the store. Call this before the MQTT broker is told of them.
+
+        Raises Unavailable.
+        """
         await self._store.read_barrier(None)
         base = await self.session()
         old = base.value if base.value.input_id == self._context.id else SavedSession()
@@ -102,7 +105,10 @@ class Recorder:
             await self._store.documents.save(base, content, msgspec.json.encode(session.client_id))
 
     async def connected(self, *, resumed: bool) -> None:
-        """Begin a connection. `resumed` says whether the broker still had the session. Raises Unavailable."""
+        """Prepare for a new connection to the broker. Raises Unavailable.
+
+        `resumed` is true if the broker has resumed the previous MQTT session.
+        """
         self._resumed = resumed
         base = await self._last_batch()
         self._redeliveries = Redeliveries(base.value.recent if resumed else {})
@@ -113,7 +119,10 @@ class Recorder:
         return await self._store.documents.load(f"inputs/{self._context.name}/batch", _decode_batch)
 
     async def record(self, messages: Sequence[Message]) -> int:
-        """Make the messages durable, and return how many events they became. Waits while the store takes no writes."""
+        """Store the MQTT messages durably as events, and return the number of events.
+
+        While the store is unavailable, this method keeps retrying.
+        """
         batch_id, *event_ids = self._ids.take(len(messages) + 1)
         events = self._map(messages, event_ids)
         self._redeliveries.end_batch()
@@ -170,7 +179,10 @@ class Recorder:
     async def _without_known_retained(
         self, events: list[tuple[Message, Mapped]]
     ) -> tuple[list[tuple[Message, Mapped]], dict[str, str]]:
-        """Return `events` without the retained messages that are already stored, and each retained message's digest."""
+        """Drop from `events` the retained MQTT messages that are already stored.
+
+        Returns the remaining events, and a map from topic digest to payload digest for all retained messages.
+        """
         if not any(message.retained for message, _ in events):
             return events, {}
         saved = (await self.session()).value.retained
@@ -189,10 +201,10 @@ class Recorder:
         return kept, retained
 
     async def _is_known(self, mapped: Mapped, earlier: list[bytes], *, seen: bool) -> bool:
-        """Return whether a retained message is already stored.
+        """Return whether a retained MQTT message is already stored as an event.
 
-        `earlier` has the data of the preceding messages on the same topic in this batch, newest first. `seen` is true
-        if the topic's previous retained message had the same payload.
+        `earlier` holds the data of this batch's earlier messages on the same topic, newest first. `seen` is true if the
+        topic's previous retained message had the same payload as this message.
         """
         data = mapped.event.data
         if self._resumed and seen:
@@ -207,8 +219,8 @@ class Recorder:
         history = earlier + stored
         if self._resumed:
             return data in history
-        # The broker lost the session, so messages may have been missed. Compare only with the newest value, because a
-        # repeat of an older value can be a real change (ON, OFF, then ON again).
+        # The broker has lost this client's session, so messages may have been missed. Only a repeat of the newest value
+        # counts as a duplicate. A repeat of an older value can be a real change (ON, OFF, ON).
         return history[0] == data if history else seen
 
     async def _append(

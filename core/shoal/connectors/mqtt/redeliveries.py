@@ -18,11 +18,11 @@ def digest(*parts: bytes) -> str:
 
 
 class Redeliveries:
-    """Detects redelivered messages on one connection, from the packet ids and contents of recent batches.
+    """Detects the MQTT messages that a broker delivers again after a reconnect.
 
     The DUP flag alone does not prove that a message was stored, and brokers reuse packet ids. A message therefore
-    counts as a repeat only if it has the flag and matches a recent message in both id and content. All earlier messages
-    on the connection must also have been repeats.
+    counts as a repeat only if it has the DUP flag, and both its id and content match a recent message. After the first
+    new message on a connection, no later message counts as a repeat.
     """
 
     def __init__(self, stored: Mapping[int, str]) -> None:
@@ -41,7 +41,7 @@ class Redeliveries:
         # message.
         if self._only_repeats and message.dup and packet_id != 1 and self.recent.get(packet_id) == content:
             return True
-        if packet_id <= self._last_id:  # the broker has begun to reuse ids
+        if packet_id <= self._last_id:  # the broker has begun to reuse packet ids
             self.recent.clear()
         self._only_repeats, self._last_id = False, packet_id
         self.recent[packet_id] = content
@@ -49,7 +49,10 @@ class Redeliveries:
         return False
 
     def end_batch(self) -> None:
-        """End the current batch. Forget all but the most recent batches, as older ones were acknowledged long ago."""
+        """End the current batch of messages, and forget the messages of old batches.
+
+        Those messages were acknowledged long ago, so the broker will not send them again.
+        """
         if self._batch_sizes[-1]:
             self.recent = dict([*self.recent.items()][-sum(self._batch_sizes) :])
             self._batch_sizes.append(0)

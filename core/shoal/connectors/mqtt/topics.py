@@ -1,4 +1,4 @@
-"""MQTT topic filters, and the templates that turn topics into names."""
+"""Validates and matches MQTT topic filters. Also validates the templates for stream ids and event types."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ def without_overlaps(filters: Iterable[str]) -> list[str]:
 
 
 def _cover(first: str, second: str) -> str | None:
-    """Return the narrowest filter that covers both filters, or None if no topic matches both."""
+    """Merge two overlapping MQTT topic filters into the narrowest filter that covers both.
+
+    Returns None if the filters do not overlap.
+    """
     if first.startswith("$") != second.startswith("$"):
         return None
     levels: list[str] = []

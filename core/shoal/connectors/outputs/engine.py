@@ -53,8 +53,8 @@ _log = logging.getLogger("shoal.connectors")
 class _Saved(msgspec.Struct, frozen=True):
     """The replicated state of an output, which sends events to an external system.
 
-    The output sends the events after position `after`. `created` is the store's last position when the output was
-    created. `target_id` identifies the system that received the events.
+    `after` is the output's progress: it sends the events that follow this position. `created` is the position of the
+    store's last event when the output was created. `target_id` identifies the external system.
     """
 
     after: int
@@ -112,8 +112,8 @@ class Output:
         """Count the events that are unsent, parked (refused by the target) or lost (removed before being sent)."""
         subscriptions, name = self._store.subscriptions, OUTPUT_PREFIX + self._context.name
         if self._saved is None or not await subscriptions.exists(name):
-            # Wait until the output's subscription exists, because it stops retention from removing unsent events. The
-            # request that creates the output therefore waits here too.
+            # The request that creates an output calls this method, and must not return until the output's subscription
+            # exists. Without that subscription, retention could remove events that have not been sent.
             await self._prepared.wait()
         stats = await subscriptions.stats(name)
         parked = await subscriptions.parked(name, count=REFUSALS_SHOWN) if stats.parked else []
@@ -130,7 +130,8 @@ class Output:
     async def _prepare(self, target_id: str | None = None) -> None:
         """Create the subscription that tracks the output's progress, if it is missing.
 
-        If `target_id` shows that the destination system was replaced or restored, start over and send all events again.
+        `target_id` identifies the destination system. If it has changed, that system was replaced or restored, so all
+        events are sent again.
         """
         context, definition, progress = self._context, self._definition, self._store.output_progress
         saved = self._saved or self._initial
@@ -180,7 +181,7 @@ class Output:
             try:
                 refused = await self._deliver(target, events, timeout_s)
             except (Outage, WrongSetup, OSError) as error:
-                # A slow link may be the cause, so the next batch is smaller.
+                # Halve the batch size, in case the batch was too large for a slow connection.
                 self._batch_events = max(1, len(events) // 2)
                 if isinstance(error, TimeoutError):
                     self._timeout_factor = min(MAX_TIMEOUT_FACTOR, 2 * self._timeout_factor)
@@ -192,9 +193,9 @@ class Output:
             self._log_refusals(refused)
 
     async def _deliver(self, target: Target, events: Sequence[Event], timeout_s: float) -> Mapping[int, str]:
-        """Send the events, and return the reason for each refused event by position.
+        """Send the events. Return a map from the position of each refused event to the reason.
 
-        If the target refuses the whole batch, send each half separately to find the events at fault.
+        If the destination refuses the whole batch, bisect the batch to find the offending events.
         """
         try:
             async with asyncio.timeout(timeout_s):
@@ -217,7 +218,10 @@ class Output:
             )
 
     async def _count_lost(self, subscription: str) -> int:
-        """Return how many events were removed before this output sent them. Reads only the new records in `LOSSES`."""
+        """Return how many events were removed from the store before this output could send them.
+
+        The count comes from the `LOSSES` stream. Each call reads only the records added since the previous call.
+        """
         created = (self._saved or self._initial).created
         async with self._counting:
             with suppress(StreamNotFound):  # nothing was ever lost
@@ -232,7 +236,10 @@ class Output:
 
 
 def create_target(url: str, origin: Origin) -> Target:
-    """Return the target for a URL, not yet connected. Raises ValueError, whose message never quotes the URL."""
+    """Return an unconnected client for the external system at `url`.
+
+    Raises ValueError, whose message never quotes the URL.
+    """
     # Imported late, so that a node loads only the libraries of the targets that it uses.
     match url.partition("://")[0]:
         case "shoal+http" | "shoal+https":

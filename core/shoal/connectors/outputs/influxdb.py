@@ -30,9 +30,9 @@ _POINT_ERRORS: Final = re.compile(r"partial write|unable to parse|field type con
 _TOO_OLD: Final = re.compile(r"partial write: points beyond retention policy dropped=(\d+)$")
 _CONFLICT: Final = re.compile(r'input field "(.*?)" on measurement "(.*?)" is type (\w+), already exists')
 _MAX_CONFLICTS: Final = 16
-"""The limit on field type conflicts in one batch.
+"""The maximum number of field type conflicts that are resolved within one batch.
 
-Each conflict costs another request, so a batch with more conflicts is split in half to avoid a timeout.
+Each conflict costs another request. A batch with more conflicts is split in half to avoid a timeout.
 """
 _REMEDIES: Final = {
     401: "correct the user and the password, or the token, in the URL",
@@ -62,7 +62,7 @@ class Influxdb:
         if query.keys() == {"org", "bucket"}:
             route, authorization = "/api/v2/write", f"Token {server.password or server.user}"
         elif query.keys() - {"rp"} == {"db"}:
-            # The v1 API takes a token as the password. A URL with only a token has it in `server.user`.
+            # The v1 API expects a token as the password. In a URL such as TOKEN@HOST, the token is parsed as the user.
             login = f"{server.user}:{server.password or server.user}"
             route, authorization = "/write", f"Basic {b64encode(login.encode()).decode()}"
         else:
@@ -75,7 +75,7 @@ class Influxdb:
         self._url = URL.build(scheme=scheme, host=server.host, port=server.port, path=route, query=query)
 
     async def connect(self) -> str:
-        """Check the credentials and the database with an empty write. Return the URL, which identifies the target."""
+        """Check the credentials and the database name by sending an empty write. Return the database's URL."""
         tls = await asyncio.to_thread(verifying_context) if self._url.scheme == "https" else True
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls), headers=self._headers)
         status, message = await self._post(_compress(()))
@@ -102,8 +102,9 @@ class Influxdb:
             if found <= conflicts or (len(conflicts) >= _MAX_CONFLICTS and len(lines) > 1):
                 break
             conflicts |= found
-        # If every point is too old, which is common in a store's first batches, refuse them all here. Raising `Refused`
-        # would bisect the batch, at a cost of two requests per event.
+        # If InfluxDB rejects every point as too old, report all the events as refused. This is common when a store's
+        # old events are first sent. Raising `Refused` would make the caller split the batch repeatedly, at two requests
+        # per event.
         if (too_old := _TOO_OLD.search(message)) and too_old[1] == str(len(lines)):
             return refused | dict.fromkeys(
                 lines, "the event is older than InfluxDB's retention policy allows"
@@ -148,9 +149,10 @@ def _compress(lines: Iterable[str]) -> bytes:
 
 
 def failure_of(status: int, message: str) -> Outage | Refused | WrongSetup:
-    """Return the exception that corresponds to a response other than 204.
+    """Return the exception for an InfluxDB response whose status is not 204.
 
-    `Refused` makes the output park events, so it is returned only if their size or content is known to be the cause.
+    `Refused` causes the connector to park the events. It is therefore returned only if InfluxDB clearly rejected their
+    size or content.
     """
     reason = f"InfluxDB responded with {status}" + (f": {escape_controls(message[:300])}" if message else "")
     # Some releases of InfluxDB 2 report a partial write with the status 500.

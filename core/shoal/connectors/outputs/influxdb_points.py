@@ -12,11 +12,11 @@ from typing import Any, Final
 from shoal.types import Event
 
 SPREAD_NS: Final = 1_000_000
-"""A point's time is the event's time plus an offset of `version % SPREAD_NS` nanoseconds.
+"""Each InfluxDB point gets its event's time plus an offset of `version % SPREAD_NS` nanoseconds.
 
-The offset is needed because InfluxDB merges the points of a series that have equal times. It depends only on the event,
-so a resent point overwrites itself. It is below a millisecond, so events from different milliseconds never collide if
-their times are whole milliseconds.
+Without the offset, InfluxDB would merge a series' events that have the same time. The offset depends only on the event,
+so a resent point overwrites itself. The offset is below one millisecond, so it cannot cause a collision between times
+that are whole milliseconds.
 """
 MAX_NS: Final = 2**63 - 2
 MAX_FIELDS: Final = 10_000
@@ -28,7 +28,10 @@ Without them, flattening nested data could make a point thousands of times large
 
 _RESERVED: Final = frozenset({"time", "stream", "_field", "_measurement"})
 _UNWRITABLE: Final = re.compile(r'[\x00-\x1f]|\\(?![^\x00-\x1f\\,=" ])')
-"""Matches what a name cannot contain: control characters, and a backslash that would be read as an escape."""
+"""Matches the characters that an InfluxDB name cannot contain.
+
+These are control characters, and any backslash that InfluxDB would read as an escape.
+"""
 
 
 def to_lines(
@@ -36,9 +39,8 @@ def to_lines(
 ) -> tuple[dict[int, str], dict[int, str]]:
     """Convert events to InfluxDB line protocol.
 
-    Return two maps keyed by event position: the lines, and the reason for each event that cannot be converted.
-    `conflicts` holds the (field, measurement, type) combinations that InfluxDB has already refused, without backslash
-    escapes.
+    Return two maps keyed by event position. The first holds the lines. The second says why an event could not be
+    converted. `conflicts` holds the unescaped (field, measurement, type) triples that InfluxDB has already refused.
     """
     lines, refused = {}, {}
     for event in events:
@@ -70,7 +72,7 @@ def _line(event: Event, conflicts: set[tuple[str, ...]]) -> str:
 
 
 def _rename_conflicting(fields: dict[str, str], measurement: str, conflicts: set[tuple[str, ...]]) -> None:
-    """Rename each field whose type InfluxDB has refused, by appending `_<type>` until the name is usable."""
+    """Rename each field that InfluxDB refused because of its type. Append `_<type>` until the name has no conflict."""
     for plain, field in list(fields.items()):
         name, value = plain, field[len(plain) + 1 :]
         kind = "string" if value[0] == '"' else "boolean" if value in {"true", "false"} else "float"
@@ -83,9 +85,10 @@ def _rename_conflicting(fields: dict[str, str], measurement: str, conflicts: set
 
 
 def _series_tags(event: Event) -> str:
-    """Return the InfluxDB tags that an event had when it was received in line protocol.
+    """Return the original tags of an event that arrived in InfluxDB's line protocol.
 
-    A metadata entry counts as a tag if the stream id also contains it as `,name=value`.
+    Such tags are stored both in the metadata and, as `,name=value`, in the stream id. Only entries found in both places
+    are returned.
     """
     if event.metadata_raw is None or "," not in event.stream_id:
         return ""
@@ -119,7 +122,8 @@ def _value(value: str | bytes | float | Decimal) -> str:
         return "true" if value else "false"
     if isinstance(value, (str, bytes)):
         return _quote(value if isinstance(value, str) else b64encode(value).decode())
-    # A field keeps its first type, and sensors send both 19 and 19.5. So every number is a float.
+    # Write every number as a float. InfluxDB fixes a field's type at the first write, but a sensor may send 19 and then
+    # 19.5.
     return repr(float(value))
 
 

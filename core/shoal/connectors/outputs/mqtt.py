@@ -1,4 +1,4 @@
-"""The MQTT target, which publishes each event as JSON at QoS 1."""
+"""The output connector for MQTT, which publishes each event to a broker as JSON at QoS 1."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ class MqttBroker:
 
 
 def _problem(topic: str, payload: bytes, link: Link) -> str | None:
-    """Return why the broker would disconnect if it received this message, or None."""
+    """Return why the MQTT broker would refuse this message and disconnect, or None if the message is acceptable."""
     topic_bytes = len(topic.encode())
     size, limit = topic_bytes + len(payload) + 10, link.limit("MaximumPacketSize", 1 << 28)
     if size > limit:
@@ -111,9 +111,9 @@ def _problem(topic: str, payload: bytes, link: Link) -> str | None:
 
 
 def _refusal(reason: ReasonCode, topic: str) -> str:
-    """Describe the broker's refusal, if the message itself caused it.
+    """Return an error text if the broker refused a message because of that message's content or topic name.
 
-    For any other refusal, raise Outage or WrongSetup.
+    If the broker refused it for any other reason, raise Outage or WrongSetup.
     """
     text = f"the broker refused a message for the topic {topic}: {str(reason).lower()}"
     if str(reason) == "Not authorized":

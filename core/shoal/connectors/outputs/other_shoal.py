@@ -77,7 +77,7 @@ class OtherShoal:
             raise WrongSetup("ca= must name a PEM certificate that every member can read") from None
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
-        """Deliver the events, and return those that the other store refuses."""
+        """Send the events to the other store. Return the reason for each refused event, keyed by its position."""
         refused, _ = await self._post(events)
         return {event.position: refused[place] for place, event in enumerate(events) if place in refused}
 
@@ -121,7 +121,7 @@ class OtherShoal:
 def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
     """Return the exception for an error response.
 
-    Only an error about the batch's content may cause events to be parked (set aside instead of retried).
+    `Refused` makes the output park events, so it is returned only if the error is about the batch's content.
     """
     error = error_of(status, body)
     detail = error.detail if from_shoal else f"a server or proxy responded with {status}"
@@ -141,6 +141,7 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
         return WrongSetup(f"{_NOT_SHOAL} (status {status})")
     if isinstance(error, NotFound) and "store" not in error.facts:
         return WrongSetup(
-            "the target's release cannot receive outputs: update it, and run `shoal cluster confirm` there"
+            "the receiving node's release of shoal cannot accept forwarded events: "
+            "update it, and run `shoal cluster confirm` there"
         )
     return WrongSetup(f"the receiving shoal node must be reconfigured: {detail}")

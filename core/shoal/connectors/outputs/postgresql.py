@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 SSL_MODES: Final = ("disable", "prefer", "require", "verify-ca", "verify-full")
 
-# Every statement runs in a transaction and changes only that transaction's settings, as PgBouncer requires.
+# To work with PgBouncer, every statement runs in a transaction, and settings are changed only with SET LOCAL.
 _BEGIN: Final = (
     "BEGIN ISOLATION LEVEL READ COMMITTED; "
     # If the leader loses power during a transaction, PostgreSQL must soon release the row locks, because the next
@@ -41,10 +41,10 @@ _BEGIN: Final = (
     "SET LOCAL tcp_keepalives_interval = 10; SET LOCAL tcp_keepalives_count = 6; "
     # Limit lock waits, so that an abandoned attempt does not occupy a server connection indefinitely.
     "SET LOCAL lock_timeout = '15s'; "
-    # An asynchronous commit could lose events that count as delivered.
+    # Force synchronous commits. Otherwise a PostgreSQL crash could lose events that shoal has marked as delivered.
     "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"
 )
-# Outputs that start at the same moment take turns to create the table.
+# This lock stops two output connectors from creating the table at the same time.
 _LOCK_CREATION: Final = "SELECT pg_advisory_xact_lock(hashtext('shoal creates a table'))"
 
 _OTHER_TABLE: Final = "change the table, or name another one with --table"
@@ -111,7 +111,7 @@ class Postgresql:
                 await connection.execute(self._table.insert, *[[]] * len(COLUMNS))
                 table_id: str = await connection.fetchval(FIND_ID, self._table.name)
                 await connection.execute("COMMIT")
-        except Refused as error:  # No event was sent yet, so the setup must be at fault.
+        except Refused as error:  # The refusal cannot be about an event, because none was sent yet.
             raise WrongSetup(f"{error}; check the database and the table") from None
         return table_id
 
@@ -131,7 +131,8 @@ class Postgresql:
                 context.load_verify_locations(self._ca_file)
             except OSError:
                 raise WrongSetup("sslrootcert must name a readable PEM file on every node") from None
-        # This mode ignores the host name, so with public CAs an attacker's own certificate would pass.
+        # `verify-ca` does not check the host name. With public CAs, it would accept an attacker's certificate for any
+        # other name.
         elif self._ssl_mode == "verify-ca":
             raise WrongSetup("sslmode=verify-ca needs sslrootcert: add it, or use sslmode=verify-full")
         else:
@@ -228,8 +229,9 @@ def failure_of(error: Mapping[str, Any]) -> Outage | Refused | WrongSetup:
         return Outage(f"{message}; if this repeats, check the user, the password and the database")
     if state.startswith(_TEMPORARY):
         return Outage(message)
-    # SQLSTATE class 23 (integrity violations) also includes a missing partition, and a NOT NULL column that the user
-    # added. Those would fail every event, so they count as WrongSetup instead of Refused.
+    # Besides bad event data, SQLSTATE class 23 (integrity violations) covers two setup errors: a missing partition, and
+    # a NOT NULL column that the user added. These would fail every event, so they count as WrongSetup and not as
+    # Refused.
     violates_constraint = error.get("constraint_name") or error.get("column_name") in COLUMNS
     if state.startswith(("22", "54")) or (state.startswith("23") and violates_constraint):
         return Refused(message)

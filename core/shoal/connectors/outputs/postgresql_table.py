@@ -1,4 +1,4 @@
-"""The table that an output writes to in PostgreSQL: its SQL, and the row for each event."""
+"""The PostgreSQL table that an output connector writes to: its SQL statements, and each event's row."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from shoal.types import CBOR, JSON, Event, decode_payload
 
 DEFAULT_TABLE: Final = "shoal_events"
 NAME_BYTES: Final = 63
-"""PostgreSQL truncates longer names without an error."""
+"""The maximum length of a PostgreSQL identifier. PostgreSQL truncates longer names without an error."""
 
 KEY: Final = "recorded_at, fingerprint"
-"""The primary key. It omits `time`, because a clock correction can change that between two sends of an event."""
+"""The primary key. It excludes `time`, because a clock correction may change an event's time before a resend."""
 
 _TIME: Final = "timestamp with time zone"
 COLUMNS: Final = {
@@ -56,7 +56,7 @@ _encode = msgspec.json.Encoder(decimal_format="number").encode
 
 
 class Table:
-    """The statements for the table `name`, which may begin with a schema and a dot. Raises ValueError."""
+    """Builds the SQL statements for one table. `name` is NAME or SCHEMA.NAME. Raises ValueError if it is invalid."""
 
     def __init__(self, name: str) -> None:
         parts = name.split(".")
@@ -68,7 +68,7 @@ class Table:
     @property
     def create(self) -> str:
         """Return the SQL that creates the table, with an index on stream id and time."""
-        # With the collation C, the index also serves `LIKE 'prefix%'`.
+        # With the "C" collation, PostgreSQL can also use the index for `LIKE 'prefix%'`.
         types = COLUMNS | {"stream_id": 'text COLLATE "C"'}
         columns = ", ".join(f'"{name}" {kind}' for name, kind in types.items())
         return (
@@ -87,12 +87,15 @@ class Table:
 
 
 def missing_columns(found: Mapping[str, str]) -> list[str]:
-    """Return the name and the type of each column that a table lacks or has with another type."""
+    """Return the name and type of each required column that is missing from `found` or has the wrong type."""
     return [f"{name} {kind}" for name, kind in COLUMNS.items() if found.get(name) != kind]
 
 
 def to_rows(events: Sequence[Event]) -> tuple[list[Row], dict[int, str]]:
-    """Convert events to table rows. Also return, by position, why PostgreSQL cannot store the remaining events."""
+    """Convert events to table rows.
+
+    Also return a map from position to reason for events that PostgreSQL cannot store.
+    """
     rows, refused = [], {}
     for event in events:
         try:
@@ -104,7 +107,8 @@ def to_rows(events: Sequence[Event]) -> tuple[list[Row], dict[int, str]]:
 
 def _row(event: Event) -> Row:
     event_id, data, content_type = unpack(event.id_raw), event.data_raw, event.content_type or JSON
-    # Ids and positions repeat between stores and after a restore, so the fingerprint covers the content too.
+    # Two stores can use the same event id and position, and so can one store before and after a restore. The row's
+    # fingerprint therefore includes the event's data too.
     identity = f"{event.stream_id}\0{event_id}\0{event.position}\0{event.event_type}\0".encode()
     return (
         event.clock_us,

@@ -21,17 +21,17 @@ class WrongSetup(Exception):
 
 
 class Refused(Exception):
-    """The destination refused a batch because of its size, or because of an unidentified event in it.
+    """The destination refused a batch as too large, or refused an event in it without saying which.
 
-    The output splits the batch in half and sends each half again. If a single event is refused, it is parked with this
-    message.
+    The output connector splits the batch in half, and sends each half again. If a batch of one event is refused, that
+    event is parked, with this exception's message as the reason.
     """
 
 
 class Origin(NamedTuple):
-    """The source of the events: the output's name, the store's name, and the id of the store's event log.
+    """Identifies where sent events come from: the output connector's name, the store's name, and `history`.
 
-    That id is `Store.history`. It changes when the store is restored from a backup, for example.
+    `history` is the id of the store's event log. It changes when the store is restored from a backup, for example.
     """
 
     output: str
@@ -40,23 +40,24 @@ class Origin(NamedTuple):
 
 
 class Target(Protocol):
-    """A connection to a target. Only one call runs at a time, and any call may be cancelled.
+    """An output's connection to an external system. Calls never overlap, and any call may be cancelled.
 
-    `OSError` and `TimeoutError` count as `Outage`. A target that has failed is closed and never used again.
+    The caller treats `OSError` and `TimeoutError` like `Outage`. After a failure, the caller closes this object and
+    never uses it again.
     """
 
     async def connect(self) -> str | None:
         """Connect to the external system, and check the credentials and setup without storing an event.
 
-        May return an id that changes whenever that system may have lost events. When the id changes, the output sends
-        all events again. Raises Outage, WrongSetup.
+        The result is None, or an id that changes whenever the external system may have lost events. When this id
+        changes, the output connector sends all events again. Raises Outage, WrongSetup.
         """
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
-        """Deliver events in position order. Some may be repeats. Raises Outage, WrongSetup, Refused.
+        """Send `events` to the external system in position order. Some of them may have been sent before.
 
-        Return a map from position to reason for the events whose content the external system refused. All other events
-        were delivered.
+        Return the events that the system refused because of their content, as a map from position to reason. All other
+        events were delivered. Raises Outage, WrongSetup, Refused.
         """
 
     async def close(self) -> None:

@@ -21,11 +21,11 @@ PRECISIONS: Final = {
     "m": 60 * 10**9,
     "h": 3600 * 10**9,
 }
-"""The nanoseconds in each unit of timestamps, in the spellings of InfluxDB 1 and 2."""
+"""Maps each timestamp unit, as InfluxDB 1 or 2 spells it, to its length in nanoseconds."""
 MAX_FIELDS: Final = 10_000
 
 Point = tuple[str, dict[str, Any], int | None]
-"""The series key as it was sent, the fields, and the timestamp in nanoseconds."""
+"""A parsed line: the measurement and tags as they were sent, the fields, and the timestamp in nanoseconds."""
 
 _INT64: Final = 1 << 63
 # `surrogateescape` turns bytes that are not UTF-8 into these surrogates.
@@ -56,12 +56,15 @@ _CONTROLS: Final = {"n": "\n", "r": "\r", "t": "\t"}
 
 
 def decode(raw: bytes) -> str:
-    """Return the text of a body. Bytes that are not UTF-8 are kept, so that only their line is refused."""
+    """Decode a request body as UTF-8. Invalid bytes are escaped, so that only the lines with such bytes are refused."""
     return raw.decode("utf-8-sig", "surrogateescape")
 
 
 def parse(text: str, unit_ns: int) -> Iterator[tuple[int, Point | str]]:
-    """Yield the offset of each line with its point, or with the reason why it is invalid. Comments are skipped."""
+    """Parse InfluxDB line protocol. Yield (offset, point) for each line, or (offset, reason) if it is invalid.
+
+    Comment lines are skipped.
+    """
     at = 0
     while (start := _start(text, at)) and (key := start[1]):
         found: Point | str
@@ -69,7 +72,8 @@ def parse(text: str, unit_ns: int) -> Iterator[tuple[int, Point | str]]:
             fields, time_ns, at = _fields(text, start.end(), unit_ns)
             found = key, fields, time_ns
         except ValueError as error:
-            # Strings are skipped whole, so that a line within a string is never taken for a point.
+            # Skip the rest of the invalid line. A quoted string may contain line breaks, so skip each string whole, or
+            # its text could be parsed as a point.
             rest = _rest(text, start.end())
             at = len(text) if rest is None else rest.end()
             found = "the line is not valid UTF-8" if _not_utf_8(text, start.start(1), at) else str(error)
@@ -77,7 +81,10 @@ def parse(text: str, unit_ns: int) -> Iterator[tuple[int, Point | str]]:
 
 
 def parse_series(key: str) -> tuple[str, str, dict[str, str]]:
-    """Return the series key with its tags sorted, the measurement, and the tags. Raises InvalidRequest."""
+    """Parse a series key, and return (the key with sorted tags, the measurement, the tags).
+
+    Raises InvalidRequest.
+    """
     name, *pairs = _split_at_commas(key)
     if not _measurement(name):
         raise InvalidRequest(f"the measurement {name!r:.60} is empty, or is not printable UTF-8")

@@ -33,7 +33,8 @@ async def read(
 ) -> web.StreamResponse:
     """Send up to `limit` events page by page, followed by `{"end":true,"version":n}`.
 
-    If the memory budget for responses is exhausted, the first page raises TooBusy, and later pages wait.
+    Raises TooBusy if the server's memory budget for responses has no room for the first page. Later pages wait for room
+    instead.
     """
     budget = call.context.response_budget
     read_page = partial(_read, call, direction, since, until)
@@ -60,7 +61,10 @@ async def read(
 
 
 class _Page(NamedTuple):
-    """The encoded lines of a page, how many there are, the stream's version, and where the next page begins."""
+    """One page of a stream, encoded as NDJSON.
+
+    `size` is the number of lines, `version` is the stream's version, and `next` is where the next page begins.
+    """
 
     lines: bytes
     size: int

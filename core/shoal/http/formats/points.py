@@ -18,7 +18,7 @@ from shoal.model.machine.commands import TimedEvent
 from shoal.types import Limits
 
 Lines = dict[bytes | str, tuple[int, TimedEvent]]
-"""The events of one stream by their ids, each with the offset of its line."""
+"""The events of one stream. Maps each event id to the offset of its line in the request, and the event."""
 
 _YEAR_NS: Final = 365 * 86_400 * 10**9
 _SHOWN: Final = 10
@@ -38,16 +38,17 @@ class _Series(NamedTuple):
 
 
 def point_id(series: bytes, time_ns: int, data: bytes) -> bytes:
-    """Return a UUIDv8 that depends only on the point. It must never change, or a retry would be stored twice.
+    """Return a deterministic UUIDv8 for an InfluxDB data point, so that a retried write is deduplicated.
 
-    The id begins with the time, like a UUIDv7, so that new ids share the last pages of the index.
+    Never change this derivation. Like a UUIDv7, the id starts with the time, so new ids are inserted at the end of the
+    index.
     """
     digest = xxh3_128_intdigest(b"%b %d %b" % (series, time_ns, data))
     return ((time_ns // 1_000_000 & _MILLISECONDS) << 80 | _UUID_8 | digest & _HASH_BITS).to_bytes(16)
 
 
 class Points:
-    """The line protocol points of one request.
+    """The data points of one request in InfluxDB's line protocol.
 
     The text is parsed in parts, because parsed events take far more memory than the text.
     """
@@ -61,7 +62,7 @@ class Points:
         self._shown: list[tuple[int, str]] = []
         self._lines = self._forbidden = self._refused = 0
         self.dated_1970: str | None = None
-        """The stream of a point whose time is in 1970. Such a time usually means a wrong `precision`."""
+        """The stream id of a point dated 1970, if any. Such a date usually means that `precision` is wrong."""
 
     def parts(self) -> Iterator[dict[str, Lines]]:
         """Yield the valid points in batches, grouped by stream id. Each batch fits the limits of one append."""
@@ -126,8 +127,8 @@ class Points:
     def refusal(self) -> InvalidRequest | Forbidden | None:
         """Return an error that lists the first few refused lines, or None if no line was refused.
 
-        The error is Forbidden only if the token forbids every line, because some clients resend the whole batch after a
-        403.
+        The error is Forbidden if the token forbids every line, and InvalidRequest otherwise. Some clients resend the
+        whole batch after a 403, which would repeat the lines that were stored.
         """
         if not self._refused:
             return None

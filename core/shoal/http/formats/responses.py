@@ -86,10 +86,10 @@ class AppendedToStream(msgspec.Struct, frozen=True):
 
 
 class AppendedToMany(msgspec.Struct, frozen=True):
-    """The result of an append to several streams. `position` is that of the last event.
+    """The result of an append to several streams. `position` is the position of the last event.
 
-    `duplicate` is true if nothing was stored because an earlier request had stored the same events. With `skip_known`,
-    `skipped` is the number of events that the streams already had.
+    `duplicate` is true if nothing was stored because an earlier request had stored the same events. If the request set
+    `skip_known`, `skipped` counts the events that were already stored.
     """
 
     position: int

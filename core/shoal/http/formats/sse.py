@@ -1,7 +1,7 @@
-"""Live responses as server-sent events: tails, which follow streams like `tail -f`, and subscription pushes.
+"""Sends server-sent events, for tails (which follow streams like `tail -f`) and for push subscriptions.
 
-A tail sends the stored events, then `event: caught-up`, and then new events as they are stored. The next page is read
-only after the socket has accepted the previous one. See `live_writer` for clients that stop reading.
+A tail sends the stored events, then `event: caught-up`, and then new events as they arrive. For backpressure, a page of
+events is read only after the previous page was written to the socket. `live_writer` handles clients that stop reading.
 """
 
 from __future__ import annotations
@@ -28,14 +28,17 @@ from shoal.types import JSON, MAX_VERSION, Delivered, Event, EventFilter
 
 _MEDIA: Final = f"{negotiation.SSE}; charset=utf-8"
 _COMMENT: Final = b": still here\n"
-"""A keep-alive comment. No empty line follows it, because some clients would treat that as an empty message."""
+"""An SSE comment line that keeps the connection alive.
+
+It has no blank line after it, because some clients would read that as an empty message.
+"""
 _FIRST_S: Final = 0.1
 """How long to wait for the first event before sending the headers, so that an early error can set the HTTP status."""
 _encode: Final = msgspec.json.Encoder().encode
 
 
 def check_live(direction: str, limit: int | None) -> None:
-    """Refuse parameters that have no meaning for a live response. Raises InvalidRequest."""
+    """Raise InvalidRequest if a request to follow new events sets a limit or reads backward."""
     if direction != "forward":
         raise InvalidRequest("a live tail only goes forward", pointer="direction")
     if limit is not None:
@@ -67,7 +70,10 @@ async def push(call: Call, batches: AsyncGenerator[list[Delivered], None]) -> we
 
 
 async def last_event_id(call: Call) -> int | None:
-    """Return the position in `Last-Event-ID`, or None. Raises InvalidRequest, and the errors of `require_reached`."""
+    """Return the event position in the `Last-Event-ID` header, or None if the header is absent.
+
+    Raises InvalidRequest, and the errors of `Store.require_reached`.
+    """
     last = call.header("Last-Event-ID")
     if last is None:
         return None
@@ -79,7 +85,7 @@ async def last_event_id(call: Call) -> int | None:
 
 
 async def _position_before(call: Call, start: int) -> int:
-    """Return the global position just before the stream's version `start`, for use as a read cursor."""
+    """Return the global position just before the stream's event with version `start`. Reads continue from there."""
     head = call.store.head
     if start == 0:
         return 0
@@ -199,9 +205,9 @@ class _Tail:
                 await writer.send([b'event: caught-up\nid: %d\ndata: {"position":%d}\n\n' % (head, head)])
 
     def _encoded(self, events: list[Event]) -> tuple[list[int], list[bytes]]:
-        """Return the positions and encoded server-sent events for the events that this client should get.
+        """Encode the events that this client should get. Return their positions and their SSE messages.
 
-        Also empties `events`. The store keeps a reference to the list, which would keep the events in memory.
+        Also clears `events` to free memory, because the store keeps a reference to that list.
         """
         allows = self._call.access.allows
         own = [event for event in events if event.version >= self._start and allows(event.stream_id)]
@@ -212,14 +218,14 @@ class _Tail:
 async def _push(call: Call, batches: AsyncGenerator[list[Delivered], None], writer: LiveWriter) -> None:
     """Send each batch of leased events.
 
-    If the client is slow, `writer` discards unsent events to save memory. Those events stay leased, and are read again
-    one by one.
+    If the client is slow, `writer` frees the unsent events to save memory. They stay leased, and this function reads
+    them from the store again, one at a time, to send them.
     """
     async with aclosing(batches):
         async for batch in batches:
             leased = [(event.stream_id, event.version, event.lease, event.attempt) for event in batch]
             blocks = [_block(event.position, delivered(event, JSON)) for event in batch]
-            batch.clear()  # Free the events, since the generator keeps this list alive.
+            batch.clear()  # Free the events now. The generator still holds a reference to this list.
             sent = await writer.send(blocks)
             while sent < len(leased):
                 blocks = await _read_again(call, *leased[sent])

@@ -25,7 +25,7 @@ WATCH_S: Final = 1.0
 FRESH_S: Final = 0.25
 """How long the tokens are cached. A revoked token may be accepted for this long."""
 NEW_S: Final = 0.02
-"""If a request's token is not in the cache, reload a cache older than this. The token may be newly created."""
+"""An unknown token may have just been created, so it causes a reload if the cache is older than this."""
 
 
 class Tokens(Protocol):
@@ -35,7 +35,7 @@ class Tokens(Protocol):
         """Read all tokens."""
 
     def requires_token(self) -> bool:
-        """Whether requests need a token. This stays true when the last token is revoked."""
+        """Whether requests need a token. This stays true even after all tokens have been revoked."""
 
 
 class Access:
@@ -75,14 +75,14 @@ class Access:
         return not self.patterns or any(_within(pattern, own) for own in self.patterns)
 
     def confine(self, pattern: str | None, parameter: str = "stream_pattern") -> str | None:
-        """Return a stream pattern that restricts a read of all streams to the streams that the token grants.
+        """Return the stream pattern that limits a read of all streams to those that the token grants.
 
-        If the client sent a `pattern`, return it unchanged. Raise Forbidden if it exceeds the token's rights; the
-        message calls the pattern `parameter`.
+        If the client sent a `pattern` that the token covers, return it unchanged. If the token does not cover it, raise
+        Forbidden. `parameter` is the name of the request parameter, for the error message.
 
-        Otherwise return the token's widest pattern, or None if no single pattern includes all the others. After None,
-        the caller must pass `self.patterns` to the query. Filtering the results afterwards would leak information about
-        other streams through the page cursor.
+        If the client sent no pattern, return the token's pattern that includes all its others. If there is no such
+        pattern, return None, and the caller must pass `self.patterns` to the query. Filtering after the query would
+        leak information about other streams through the page cursor.
         """
         if not self.patterns:
             return pattern
@@ -144,7 +144,7 @@ class Authenticator:
         return self._refusal is None and not self._requires_token
 
     async def authorize(self, role: Role, authorization: str | None) -> Access:
-        """Like `authorize_cached`, but reloads the tokens first if necessary."""
+        """Authorise a request as `authorize_cached` does, but reload the tokens if they may be out of date."""
         if self.stale:
             await self.refresh()
         try:
@@ -156,9 +156,9 @@ class Authenticator:
         return self.authorize_cached(role, authorization)
 
     def authorize_cached(self, role: Role, authorization: str | None) -> Access:
-        """Returns the streams that a request may use, according to the cached tokens.
+        """Return the streams that a request may use, according to the cached tokens.
 
-        Raises Unauthorized or Forbidden, and ConfigError if the token file is invalid.
+        Raises Unauthorized or Forbidden. Raises ConfigError if the token file is invalid.
         """
         if self._refusal is not None:
             raise self._refusal
@@ -188,7 +188,7 @@ class Authenticator:
     async def refresh(self) -> None:
         """Reload the tokens. Concurrent callers share a single read."""
         if (obstacle := self.why_unavailable()) is not None:
-            self._refusal = obstacle  # the cached tokens stay expired, so the next request retries
+            self._refusal = obstacle  # the token cache is still marked stale, so the next request retries
             return
         if self._loading is None:
             self._loading = asyncio.ensure_future(self._load())
@@ -209,10 +209,10 @@ class Authenticator:
         self._loaded, self._loaded_at = True, began_at
 
     def _read(self) -> tuple[Sequence[Token], bool]:
-        """Return the tokens, and whether requests need a token.
+        """Return the access tokens, and whether authentication is required.
 
-        The tokens must be read first. If the first token is created between the two reads, requests are then refused
-        rather than wrongly allowed.
+        The two values must be read in this order. If the very first token is created between the reads, this order
+        refuses a request instead of wrongly allowing it.
         """
         return self._source.tokens(), self._source.requires_token()
 
@@ -224,7 +224,7 @@ class Authenticator:
     async def still_valid(self, access: Access) -> bool:
         """Return whether `access` is still valid.
 
-        Always true for a forwarded request, because the node that forwarded it checks whether the token is revoked.
+        Always true for a request that another node forwarded, because that node checks the token for revocation.
         """
         if access.forwarded:
             return True
@@ -238,10 +238,10 @@ class Authenticator:
 
 
 def _within(pattern: str, own: str) -> bool:
-    """Return True if the token's pattern `own` certainly matches every stream that `pattern` matches.
+    """Return True if the token's stream pattern `own` is sure to match every stream that `pattern` matches.
 
-    The check matches `own` against the text of `pattern`. That is unsound if `own` has a `?` and `pattern` has a `*`,
-    because `*` stands for many characters. In that case the two patterns must be equal.
+    The check treats `pattern` as a stream id, and matches `own` against it. A `?` in `own` could then wrongly match a
+    `*` in `pattern`. If both characters occur, the two patterns must therefore be equal.
     """
     if "?" in own and "*" in pattern:
         return pattern == own
@@ -268,6 +268,6 @@ def decode_access(text: str) -> Access:
         sent = msgspec.json.decode(base64.b64decode(text, validate=True), type=_ForwardedAccess)
     except ValueError as error:
         raise InvalidRequest(
-            f"{ACCESS} is not a valid header of a forwarded request", pointer=ACCESS
+            f"the {ACCESS} header of a forwarded request is not valid", pointer=ACCESS
         ) from error
     return Access(sent.patterns, forwarded=True)

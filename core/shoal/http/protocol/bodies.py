@@ -39,7 +39,10 @@ LARGE_BYTES: Final = 256 * 1024
 """Bodies above this size are decoded in a thread, because they would block the event loop for milliseconds."""
 
 _BUDGET_BODIES: Final = 4
-"""How many bodies of the largest size may be in memory at once, including those still arriving."""
+"""The memory budget for all request bodies, as a multiple of the maximum body size.
+
+Bodies that are still arriving count too.
+"""
 _NULL: Final = b"null"
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
@@ -68,7 +71,7 @@ class BodyReader:
 
     @contextmanager
     def reserved(self, size: int) -> Iterator[None]:
-        """Count `size` bytes against the budget during the block. Raises TooBusy."""
+        """Reserve `size` bytes of the memory budget for request bodies during the `with` block. Raises TooBusy."""
         if size > self._budget:
             raise TooBusy("too many large bodies are being read at once: try again")
         self._budget -= size

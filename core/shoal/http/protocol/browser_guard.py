@@ -26,7 +26,7 @@ _EXPOSED: Final = "ETag, Link, Location, Retry-After, Shoal-History, Shoal-Node,
 _PREFLIGHT_S: Final = 600
 
 RequestHead = web.BaseRequest | RawRequestMessage
-"""A request, of which only the method and the headers are used."""
+"""Either kind of aiohttp request object. This module reads only the method and the headers."""
 
 
 class BrowserGuard:
@@ -46,7 +46,7 @@ class BrowserGuard:
                 )
 
     def check(self, request: RequestHead) -> None:
-        """Check a request to a node without tokens. Raises Forbidden if a page of another site may have sent it."""
+        """Raise Forbidden if the request may come from a web page of another site. For nodes without access tokens."""
         self.check_host(request)
         headers = request.headers
         origin, site = headers.get("Origin"), headers.get("Sec-Fetch-Site")

@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 @asynccontextmanager
 async def stop_signals(call: Call) -> AsyncIterator[set[asyncio.Task[Any]]]:
-    """Yield a set of tasks, one of which finishes on client disconnect, token revocation or server shutdown."""
+    """Yield tasks that finish when the client disconnects, its token is revoked, or the server shuts down."""
     context = call.context
     signals: set[asyncio.Task[Any]] = {asyncio.create_task(context.closing.wait())}
     protocol = call.request.protocol
@@ -53,7 +53,7 @@ async def run(call: Call, work: Coroutine[Any, Any, T], default: T) -> T:
             task.cancel()
             # Await the task, or asyncio would log its exception as never retrieved.
             await asyncio.gather(task, return_exceptions=True)
-    # The task may have finished before the cancellation, and then its result must not be lost.
+    # If the task finished before it could be cancelled, return its result.
     if not task.cancelled():
         return task.result()
     if call.disconnected:

@@ -30,9 +30,9 @@ _LINGER_S: Final = 1.0
 _STALL_S: Final = 30.0
 _HEAD_BYTES: Final = 64 * 1024
 _LIVE_BUFFER_BYTES: Final = 16 * 1024
-"""Writing a live response pauses when this many bytes are unsent.
+"""A streaming response, such as a live tail, pauses when this many bytes are waiting to be sent.
 
-The transport's default is 64 KiB, or 512 KiB with TLS.
+asyncio's default is 64 KiB, or 512 KiB with TLS.
 """
 _LIVE_UNSENT_BYTES: Final = 256 * 1024
 """Caps the kernel's send queue for a live response. Otherwise the queue could hold megabytes per stalled client."""
@@ -62,8 +62,8 @@ _log = logging.getLogger(__name__)
 class Connections(web.Server):
     """aiohttp's server with a connection limit. Connections beyond the limit get a 503 response and are closed.
 
-    After each request, `served` is called with a byte count: the request body's size or the bytes sent so far,
-    whichever is larger.
+    `served` is called after each request. Its argument is the larger of the request body's size and the number of bytes
+    sent so far.
     """
 
     def __init__(
@@ -207,8 +207,8 @@ class Connection(web.RequestHandler):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Accept the connection, or refuse it if the connection limit is reached.
 
-        The limit cannot be enforced in `Connections.__call__`, because asyncio may create many protocols before it
-        reports the first connection.
+        The limit cannot be checked earlier, in the protocol factory `Connections.__call__`. asyncio may call the
+        factory many times before the first of those connections is counted as open.
         """
         if self._server.open >= self._server.limit:
             _refuse(transport, self._server.limit)
@@ -217,7 +217,8 @@ class Connection(web.RequestHandler):
         self._await_head()
 
     def data_received(self, data: bytes) -> None:
-        if self._request_count != self._responses:  # the data is part of a body or a pipelined request
+        # A request is in progress, so this is its body or a pipelined request.
+        if self._request_count != self._responses:
             super().data_received(data)
             return
         if self._head_bytes > _HEAD_BYTES:
@@ -235,10 +236,10 @@ class Connection(web.RequestHandler):
     async def _handle_request(
         self, request: web.BaseRequest, start_time: float | None, request_handler: Handler
     ) -> tuple[web.StreamResponse, bool]:
-        """Handle `request`, and then each following request that arrives alone and complete, in the same task.
+        """Handle `request`, and then handle the connection's later simple requests in the same task.
 
-        aiohttp would start a task for each request, which is slow. All other requests are left in aiohttp's queue:
-        pipelined and invalid ones, upgrades, and those whose body is still arriving.
+        This is faster than aiohttp, which starts a task for each request. A request is left to aiohttp if it is
+        pipelined, invalid or an upgrade, or if its body is still arriving.
         """
         loop, messages, task, server = self._loop, self._messages, request.task, self._server
         message, body = request._message, request.content  # noqa: SLF001 - the public name is deprecated
@@ -280,7 +281,11 @@ class Connection(web.RequestHandler):
             self.force_close()
 
     def resume_reading(self, resume_parser: bool = True) -> None:  # noqa: FBT001, FBT002 - inherited signature
-        """Resume reading only if it was paused. aiohttp calls this after every body, and the base method is slow."""
+        """Resume reading if it is paused.
+
+        aiohttp calls this method after every request body. The check avoids the slow base method when reading is not
+        paused.
+        """
         if self._reading_paused:
             super().resume_reading(resume_parser)
 
@@ -297,9 +302,9 @@ class Connection(web.RequestHandler):
         super().connection_lost(exc)
 
     def cancel_if_lost(self) -> None:
-        """Arrange for the calling task to be cancelled if the client disconnects before the response.
+        """Arrange for the calling task to be cancelled if the client disconnects before the response is sent.
 
-        Only for requests that change nothing. Raises ConnectionResetError if the client has already disconnected.
+        Use this only for read-only requests. Raises ConnectionResetError if the client has already disconnected.
         """
         if self.transport is None:
             raise ConnectionResetError("the client disconnected before the response was sent")

@@ -121,7 +121,7 @@ class ServedNode(Protocol):
         """Check all stored data for damage."""
 
     async def archive_problems(self) -> list[str]:
-        """Returns why archive directories of this node cannot be written."""
+        """Returns a message for each archive directory of this node that cannot be written."""
 
     @property
     def leads(self) -> bool:
@@ -195,7 +195,7 @@ class ServedCluster(Protocol):
 class Diagnostics:
     """The sources of diagnostic data: recent log lines, disk wear and certificates.
 
-    `certificates` maps each use of a certificate to a function that returns the current PEM.
+    `certificates` maps each purpose for which the node needs a certificate to a function that returns the current PEM.
     """
 
     log: RecentLog = field(default_factory=RecentLog)
@@ -209,7 +209,7 @@ class Diagnostics:
             try:
                 found.append(summarize(use, current()))
             except ValueError as error:  # OpenSSL accepts encodings that `cryptography` refuses
-                _log.warning("the %s certificate is in use, but cannot be described: %s", use, error)
+                _log.warning("the %s certificate is in use, but its details cannot be read: %s", use, error)
         return found
 
 
@@ -302,12 +302,12 @@ class Call:
 
     @property
     def store(self) -> LocalStore:
-        """The store in the path. Raises NotFound."""
+        """The store that the request's URL path refers to. Raises NotFound."""
         return self.context.node.store(self.store_name)
 
     @property
     def stream_id(self) -> str:
-        """The id of the stream in the path."""
+        """The stream id from the request's URL path."""
         return self.ids["stream_id"]
 
     @property
@@ -344,8 +344,8 @@ class Call:
     async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
         """Raise InvalidRequest for timestamps that appear to be in seconds or milliseconds instead of microseconds.
 
-        Read as microseconds, such a number is a time in 1970. It is accepted only if the streams that the token may
-        read really have events from 1970.
+        Such a timestamp would fall in 1970. It is accepted only if the caller can read events that really date from
+        1970.
         """
         await check_bounds(self.store.streams, bounds, "local", self.access.patterns)
 
@@ -377,7 +377,10 @@ class Call:
         return self.request.method == "HEAD"
 
     def complete(self, response: web.StreamResponse) -> None:
-        """Add the `Shoal-History`, `Vary` and CORS headers where missing, unless the headers were already sent."""
+        """Add any missing `Shoal-History`, `Vary` and CORS headers.
+
+        Does nothing if the response has already started.
+        """
         if response.prepared:
             return
         headers, route = response.headers, self.route

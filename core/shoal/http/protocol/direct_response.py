@@ -1,6 +1,6 @@
 """Writes the response to an append directly to the socket, for speed.
 
-Sending it through aiohttp's writer would take a quarter of the time of the whole request.
+With aiohttp's writer, sending the response would account for a quarter of the request's total time.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Reply(web.StreamResponse):
 
 
 def encode(status: int, headers: Mapping[str, str], body: bytes) -> bytes:
-    """Encode a response. The rules of `Reply` apply to `headers`."""
+    """Encode an HTTP response as bytes. `headers` must meet the requirements documented on `Reply`."""
     lines = "\r\n".join(map(": ".join, headers.items()))
     head = f"{_STATUS_LINES[status]}{lines}\r\nContent-Length: {len(body)}\r\nDate: {_date.now()}\r\n\r\n"
     return head.encode("utf-8", "surrogateescape") + body

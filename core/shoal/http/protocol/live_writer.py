@@ -1,7 +1,7 @@
-"""Writes the events of a live response without keeping them in memory for a client that has stopped reading.
+"""Writes events to a streaming HTTP response, using little memory even if the client stops reading.
 
-While the socket is full, unsent events are kept briefly, within a shared memory budget, and then discarded. The caller
-rereads them from the store when the client resumes. A stalled client thus costs only its connection's buffer.
+While the socket's send buffer is full, unsent events are kept briefly, within a shared memory budget. After that they
+are discarded, and the caller rereads them from the store once the client resumes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from shoal.http.protocol.pacing import LARGE_BYTES, LiveBudget
 HOLD_S: Final = 1.0
 """How long unsent events stay in memory while the client's socket is full.
 
-After that they are dropped and read again later, so this also limits how often they are reread.
+After this time, the events are dropped from memory and later read from the store again. They are therefore reread at
+most once per this interval.
 """
 _JOINED_BYTES: Final = 32 * 1024
 
@@ -36,19 +37,19 @@ class LiveWriter:
         self._offset = 0
         """How many bytes of the current chunk of data have been sent, or 0 if no chunk is partly sent."""
         self._checksum: int | None = None
-        """The CRC of a block that was dropped from memory after being partly sent.
+        """The CRC of a partly sent chunk of data that was dropped from memory.
 
-        When the caller supplies the block again, the CRC shows whether the bytes are the same.
+        When the caller supplies the chunk again, the CRC verifies that the chunk has not changed.
         """
         self._is_reading = False
         """Whether the client is still reading: true if the socket became writable again during the latest wait."""
 
     async def send(self, blocks: list[bytes]) -> int:
-        """Write as many blocks as the client accepts, and return how many were written completely.
+        """Write as many of the byte strings in `blocks` as the client accepts. Return how many were fully written.
 
-        Clears `blocks`, and waits until the socket is writable before returning. The next call must begin with the
-        first block that was not written completely. Raises ConnectionError if the client has disconnected, or if a
-        partly written block has changed. The client then reconnects and resumes.
+        Clears `blocks`, and waits until the socket is writable before returning. In the next call, `blocks` must start
+        with the first block that was not fully written. Raises ConnectionError if a partly written block differs in
+        that call, or if the client has disconnected. The client then reconnects and resumes.
         """
         if self._checksum is not None and not (blocks and zlib.crc32(blocks[0]) == self._checksum):
             self.abort_if_partial()
@@ -67,9 +68,9 @@ class LiveWriter:
         return sent
 
     async def write_between_blocks(self, text: bytes) -> None:
-        """Write a short `text` between server-sent events.
+        """Write a short `text` between two server-sent events.
 
-        Does nothing if the socket is full, or if a block of events is only partly written.
+        Does nothing if the send buffer is full, or if a batch of events is only partly written.
         """
         if not (self._offset or self._connection.writing_paused):
             await self._write(text)
@@ -87,7 +88,8 @@ class LiveWriter:
     async def _hold(self, size: int) -> bool:
         """Wait up to `HOLD_S` for the socket to become writable, and return whether it is writable.
 
-        Waiting keeps `size` unsent bytes in memory, so it is skipped if the shared memory budget is exhausted.
+        While waiting, `size` unsent bytes stay in memory. If the memory budget that all connections share is used up,
+        return without waiting.
         """
         if self._budget.free > (0 if self._is_reading else self._budget.reserved):
             self._budget.free -= size
@@ -101,7 +103,10 @@ class LiveWriter:
         return self._is_reading
 
     async def _write_part(self, blocks: list[bytes], first: int) -> int:
-        """Write several small blocks or a slice of a large one. Returns the index of the next block to write."""
+        """Write several small server-sent events (`blocks`), or one slice of a large one.
+
+        Returns the index of the next block to write.
+        """
         size = len(blocks[first])
         if size > LARGE_BYTES:
             end = self._offset + LARGE_BYTES

@@ -39,7 +39,10 @@ def body_type(content_type: str | None, offers: tuple[str, ...] = PLAIN) -> str:
 
 @lru_cache(maxsize=256)
 def response_type(accept: str | None, offers: tuple[str, ...] = PLAIN) -> str:
-    """Return the offer that the Accept header ranks highest, or the earliest on a tie. Raises NotAcceptable."""
+    """Return the media type in `offers` that the Accept header ranks highest. Raises NotAcceptable.
+
+    On a tie, the type that comes first in `offers` wins.
+    """
     if accept is None or accept.strip() in {"", "*/*"}:
         return offers[0]
     ranges = [_media_range(part) for part in accept.split(",") if part.strip()]
@@ -68,7 +71,7 @@ def _number(text: str) -> float:
 
 
 def _quality(offer: str, ranges: list[tuple[str, float]]) -> float:
-    """The quality value that the most specific matching range gives to `offer`."""
+    """Return the q-value that the Accept header gives the media type `offer`. The most specific match counts."""
     kind = offer.partition("/")[0]
     for covering in (offer, f"{kind}/*", "*/*"):
         qualities = [quality for media, quality in ranges if media == covering]

@@ -13,7 +13,10 @@ from shoal.errors import TooBusy
 from shoal.types import Limits
 
 LARGE_BYTES: Final = 64 * 1024
-"""Responses up to this size are exempt from the memory budget, because a connection's buffers are just as large."""
+"""Responses up to this size do not count against the server's memory budget for responses.
+
+Each connection's buffers already use this much memory.
+"""
 _PART_BYTES: Final = 128 * 1024
 _BUDGET_PAGES: Final = 4
 """The memory budget for large responses, as a multiple of the largest page of events."""
@@ -39,7 +42,10 @@ class Reservation:
 
 
 class ByteBudget:
-    """The memory budget for a server's large responses. One response may exceed it if no other is in memory."""
+    """The memory budget for a server's large responses.
+
+    A response larger than the whole budget is allowed if no other large response is in memory.
+    """
 
     def __init__(self, limits: Limits) -> None:
         self._capacity = max(_BUDGET_PAGES * limits.page_bytes, 1)
@@ -90,7 +96,7 @@ class LiveBudget:
         self.free = _LIVE_BYTES
         """The bytes still available for buffering unsent events. See shoal.http.protocol.live_writer."""
         self.reserved = _LIVE_BYTES // 2
-        """The bytes that only actively reading clients may use, so that stalled clients cannot take them all."""
+        """The part of the buffer budget that stalled clients may not use, which keeps room for clients that read."""
         self.catching_up = asyncio.Semaphore(_CATCHING_UP)
         """Limits how many live event streams read old events at once, to keep reader threads free for other reads."""
 

@@ -32,7 +32,7 @@ PageLimit = Annotated[
     int, Meta(ge=1, le=MAX_VERSION, description="The largest number of items in the response.")
 ]
 WITHOUT_DEFAULT: Final = "x-without-default"
-"""A schema key for a `limit` parameter that has no default value. Omitting such a parameter means no limit."""
+"""A schema key that marks a `limit` parameter as having no default. If it is omitted, no limit applies."""
 ExpectedVersion = Annotated[
     int,
     Meta(
@@ -216,7 +216,7 @@ def _missing(name: str, inside: str, subject: str) -> str:
 
 
 def refusal(error: msgspec.ValidationError, shape: Any, subject: str = "") -> InvalidRequest:
-    """Like `invalid`, but if an enum field of `shape` has a wrong value, also list the allowed values."""
+    """Convert a validation error to an InvalidRequest. For a wrong enum value, list the allowed values."""
     refused = invalid(error, subject)
     info = inspect.type_info(shape)
     if "enum value" not in refused.detail or not isinstance(info, inspect.StructType):

@@ -27,7 +27,10 @@ _UNSUPPORTED: Final = {
     "Content-Range": "partial updates are not supported; send the whole body",
     "Idempotency-Key": "it is not a header that this release supports; give each event an id to make retries safe",
 }
-"""Maps headers to advice for the client. A write with such a header is refused unless its route supports it."""
+"""Request headers that cause a write to be refused, each with the advice to give to the client.
+
+A route can declare that it supports one of them.
+"""
 _CHECKED: Final = (MATCH, NONE_MATCH, *_UNSUPPORTED)
 
 
@@ -45,7 +48,7 @@ def refuse_unsupported(request: web.BaseRequest, honoured: tuple[str, ...]) -> N
         if name not in headers or name in honoured:
             continue
         if reads and name == NONE_MATCH and headers[name].strip() != "*":
-            continue  # Safe to ignore: the response has no ETag, so it cannot match the client's ETags.
+            continue  # `If-None-Match` can be ignored: a response without an ETag never matches it.
         raise InvalidRequest(
             f"{name} is refused because this resource has no ETag: leave it out, or see /openapi.json for alternatives",
             pointer=name,
@@ -72,7 +75,9 @@ def expected_by_header(call: Call) -> int | None:
     if MATCH in call.request.headers:
         raise InvalidRequest(f"{MATCH} and {NONE_MATCH} exclude each other", pointer=MATCH)
     if none_match != "*":
-        raise InvalidRequest(f"{NONE_MATCH} must be *, for a stream that must not exist", pointer=NONE_MATCH)
+        raise InvalidRequest(
+            f"{NONE_MATCH} must be *, which requires that the stream does not exist yet", pointer=NONE_MATCH
+        )
     return NO_STREAM
 
 
@@ -91,7 +96,8 @@ def _matched(call: Call) -> int | None:
 def page_headers(version: int) -> dict[str, str]:
     """Return the headers for a page of a stream: the stream's version as the ETag, and `Cache-Control: no-store`.
 
-    Removing old events or correcting their times changes a page but not its ETag, so a cache would serve stale pages.
+    Caching is forbidden because a page can change while its ETag stays the same. That happens when old events are
+    removed or their times are corrected.
     """
     return {"ETag": f'"{version}"', "Cache-Control": "no-store"}
 
@@ -131,7 +137,7 @@ def single_expected_version(*sources: int | UnsetType | None) -> int:
 
 
 def check_expected_version(version: int, pointer: str) -> int:
-    """Check an expected version and return it. Raises InvalidRequest for -3, which has no meaning."""
+    """Validate and return an expected version. Raises InvalidRequest for -3: only -1, -2 and -4 are special values."""
     if version == params.NO_EXACT_VERSION:
         raise InvalidRequest(
             "the expected version -3 is not valid; the special values are -1, -2 and -4", pointer=pointer

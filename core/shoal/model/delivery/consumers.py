@@ -76,7 +76,10 @@ class Consumers:
             consumer.seen_ms = now_ms
 
     def record_activity(self, grant: Grant, now_ms: int) -> None:
-        """Record that a consumer acked, nacked or extended an event from the call that `grant` tracks."""
+        """Record that a consumer acked, nacked or extended a leased event.
+
+        `grant` tracks the pull request or push connection that delivered the event.
+        """
         grant.last_seen_ms = now_ms
         consumer = self._known.get(grant.consumer)
         if consumer is not None:
@@ -84,22 +87,22 @@ class Consumers:
             consumer.last_activity = (grant.number, now_ms)
 
     def last_seen_ms(self, grant: Grant) -> int:
-        """Return when the consumer last acked, nacked or extended an event that was sent in `grant` or before it."""
+        """Return when the consumer last acked, nacked or extended an event of the batch `grant` or an older batch."""
         consumer = self._known.get(grant.consumer)
         number, last_seen_ms = (0, 0) if consumer is None else consumer.last_activity
         return max(grant.last_seen_ms, last_seen_ms) if number <= grant.number else grant.last_seen_ms
 
     def mark_late(self, grant: Grant, now_ms: int) -> None:
-        """Record that a lease of `grant` has expired.
+        """Record that a lease in the leased batch `grant` has expired.
 
-        The consumer may be hung, so the inactivity timeout now applies to it even while it is connected.
+        Its consumer may be hung. From now on that consumer can time out for inactivity, even while it is connected.
         """
         if not grant.late and self.is_latest_call(grant) and self._known[grant.consumer].busy:
             self._known[grant.consumer].seen_ms = now_ms
         grant.late = True
 
     def is_latest_call(self, grant: Grant) -> bool:
-        """Return whether `grant` comes from the consumer's latest pull request or push connection.
+        """Return whether the leases in `grant` were given to the consumer's latest pull or push request.
 
         Returns False if the consumer has left.
         """
@@ -125,13 +128,13 @@ class Consumers:
         return grant.pushed and grant.late
 
     def may_lease(self, name: str, options: SubscriptionOptions) -> bool:
-        """Return whether the consumer may receive events: it is active, and is not marked as late with its acks."""
+        """Return whether the consumer may receive events. It must be active, and must not be overdue with its acks."""
         return self.is_active(name, options) and not self.is_late(name)
 
     def unreported_active(self, name: str) -> str | None:
-        """Return the name of the active consumer, for which the standby consumer `name` is waiting.
+        """Return the active consumer's name, so that the standby consumer `name` can be told whom it waits for.
 
-        Return None if an earlier call has already reported that same active consumer to `name`.
+        Return None if `name` has already been told.
         """
         consumer, active = self._known.get(name), self.active()
         if consumer is None or active is None or consumer.waited_for == active:
@@ -142,7 +145,7 @@ class Consumers:
     # -- leases ----------------------------------------------------------------------------------
 
     def grant(self, name: str) -> Grant:
-        """Return the `Grant` that tracks the events sent in the consumer's latest pull or push connection."""
+        """Return the record of the events sent to a consumer in its latest pull or on its push connection."""
         return self._known[name].grant
 
     def leased(self, name: str) -> int:

@@ -231,9 +231,9 @@ def _check_payload(selector: Any, limits: Limits) -> Any:
 
 
 def _check_count(selector: Any, limits: Limits) -> None:
-    """Refuse a selector that has too many values to fit `limits.selector_bytes`, even at one byte per value.
+    """Refuse a selector that has more values than `limits.selector_bytes`, since each value needs at least a byte.
 
-    This also catches a selector that contains itself.
+    This also catches a selector with a circular reference.
     """
     left = limits.selector_bytes
     waiting = [selector]

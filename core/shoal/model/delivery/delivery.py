@@ -37,9 +37,9 @@ BEHIND_PARKED: Final = "behind an earlier parked event of the same stream"
 class Delivery:
     """The leader's record of which events of a subscription are ready, leased or waiting for a retry.
 
-    - `blocked` maps each stream of an ordered subscription to its number of parked events.
-    - Any event up to position `maybe_poison_through` may be a poison event that crashed the previous leader.
-    - `extended` maps positions to the deadlines of leases that were extended under an earlier leader.
+    For an ordered subscription, `blocked` maps each stream to its number of parked events. Events up to position
+    `maybe_poison_through` are possible poison events: one of them may have crashed the previous leader. `extended`
+    holds the deadlines of leases that were extended before this node became leader, by event position.
     """
 
     def __init__(
@@ -95,13 +95,13 @@ class Delivery:
         self._parked = ParkedStreams(blocked, self._window)
 
     def park_blocked(self) -> None:
-        """Park the already loaded events that await delivery in streams that `block` has since blocked."""
+        """Park the loaded events that still await delivery, if their stream is blocked by an earlier parked event."""
         for item in list(self._window):
             if item.state in (READY, WAITING) and not item.replay and self._parked.blocks(item.stream_id):
                 self._park(item, BEHIND_PARKED, joins=self._parked.joins(item.stream_id))
 
     def change(self, options: SubscriptionOptions) -> None:
-        """Switch to new options, keeping existing deadlines. If this turns `ordered` on, call `block` next."""
+        """Switch to new options, keeping existing deadlines. If they enable `ordered`, the caller must call `block`."""
         self._split_ranges()
         before, self.options = self.options, options
         if before.ordered != options.ordered:
@@ -118,7 +118,7 @@ class Delivery:
         return max(0, self.options.max_in_flight + AHEAD_ITEMS - known)
 
     def ready(self, consumer: str) -> int:
-        """Return how many events are ready for the consumer, including any queued behind a delayed retry."""
+        """Return how many events are ready for the consumer, including those that wait for another's retry."""
         return sum(self._ready_queues.ready(consumer))
 
     @property
@@ -128,17 +128,17 @@ class Delivery:
 
     @property
     def is_full(self) -> bool:
-        """Whether the window is full and contains an unacknowledged event, which holds back the checkpoint."""
+        """Whether no more events can be loaded for delivery until an earlier event is acknowledged."""
         return not self.capacity() and self._window.first_unsettled() is not None
 
     @property
     def waiting(self) -> int:
-        """How many events in the window are waiting to be delivered or redelivered."""
+        """How many of the events loaded into memory are waiting to be delivered or redelivered."""
         return len(self._window) + self._ranges.leased - self.in_flight - self._changes.settling
 
     @property
     def checkpoint(self) -> int:
-        """Every matching event up to this position is durably acknowledged, skipped or parked."""
+        """The position up to which every matching event is durably acknowledged, skipped or parked."""
         return self._changes.checkpoint
 
     @property
@@ -153,7 +153,7 @@ class Delivery:
         return len(self._changes) + self._ranges.unreplicated
 
     def find(self, events: Collection[tuple[str, int]]) -> dict[tuple[str, int], Item]:
-        """Map each (stream id, version) in `events` to its item. Events outside the window are omitted."""
+        """Map each (stream id, version) in `events` to its `Item`, omitting events that are not tracked in memory."""
         self._split_ranges()
         return self._window.find(events)
 
@@ -305,7 +305,7 @@ class Delivery:
         return tokens
 
     def _split_ranges(self) -> None:
-        """Expand the leased ranges into one `Item` per event. Call this before reading or changing a single event."""
+        """Expand the leased ranges into one `Item` per event. Call this before accessing any individual event."""
         if not self._ranges.size:
             return
         proposed, acked, leased = self._ranges.split()
@@ -321,7 +321,7 @@ class Delivery:
             self._window.set_deadline(first, LEASED, first.due_ms)
 
     def _needs_isolation(self, item: Item) -> bool:
-        """Whether to deliver a possible poison event alone, so that a crash is not blamed on other events."""
+        """Whether this possible poison event must be delivered alone, so that a consumer crash can be traced to it."""
         return item.maybe_poison and (item.failures > 0 or not self.options.max_retries)
 
     def _count_failure(self, item: Item) -> bool:
@@ -356,7 +356,7 @@ class Delivery:
             item.sent = True
 
     def must_record(self, items: Iterable[Item]) -> bool:
-        """Whether the attempt must be stored before sending, because one of `items` is a possible poison event."""
+        """Whether any of `items` is a possible poison event, so the delivery attempt must be stored before sending."""
         return any(item.maybe_poison for item in items)
 
     def lease_of(self, item: Item) -> Lease:
@@ -396,7 +396,7 @@ class Delivery:
             self._split_ranges()
         for item in self._window.overdue(now_ms):
             if item.due_ms > now_ms:
-                continue  # an earlier iteration of this loop has postponed the item's deadline
+                continue  # handling an earlier item postponed this item's deadline
             if item.state == WAITING:
                 self._ready_queues.add_redelivery(item)
             elif item.state == LEASED:
@@ -462,9 +462,9 @@ class Delivery:
         self._settle_all(items)
 
     def ack_range(self, tokens: Sequence[str], now_ms: int) -> bool:
-        """Fast path of `ack`, for `tokens` that cover the first events of the leased range.
+        """Fast path of `ack` for the first events of a batch that was leased as one range.
 
-        Returns False for any other tokens. The caller must then use `ack`.
+        If `tokens` refer to any other events, this returns False, and the caller must use `ack`.
         """
         acked = self._ranges.ack(tokens, now_ms + self.options.ack_timeout_ms)
         if acked is None:
@@ -483,10 +483,10 @@ class Delivery:
                 self._settle(item)
 
     def extend(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
-        """Restart `ack_timeout_ms` for leased events, all or none. Raises the same errors as `ack`.
+        """Restart the ack timeout of all the given leases, or of none on an error. Raises the same errors as `ack`.
 
-        If an earlier leader issued a lease and this leader has not redelivered the event yet, the redelivery is
-        postponed by `ack_timeout_ms`.
+        A lease may come from an earlier leader. If this leader has not yet redelivered that event, it postpones the
+        redelivery by `ack_timeout_ms`.
         """
         items, early = self._leased(leases, head)
         self._now_ms = now_ms
@@ -562,7 +562,7 @@ class Delivery:
     def _fail(self, item: Item, reason: str, pause_ms: int) -> None:
         item.failures += 1
         item.pending_failure = ""
-        item.taken = True  # may still be False if a previous leader issued the lease
+        item.taken = True  # needed if a previous leader issued the lease
         if item.failures > self.options.max_retries:
             self._park_stream_from(item, reason)
             return
@@ -602,7 +602,7 @@ class Delivery:
             self._start_next(grant)
 
     def _start_next(self, grant: Grant) -> None:
-        """Start the ack timeout of the next event in `grant`, because the consumer has finished the previous one."""
+        """Start the ack timeout of the next event in the leased batch `grant`, once the previous event is done."""
         if (item := grant.advance()) is not None:
             self._start_timeout(item)
 
@@ -643,7 +643,7 @@ class Delivery:
 
     def _release_later_events(self, item: Item) -> None:
         """End the leases of later events in the stream of `item`, so that they are redelivered after `item`."""
-        # Only an ordered subscription links an event to the next one in its stream.
+        # `item.after`, the next event of the same stream, is set only in an ordered subscription.
         if item.after is not None:
             self.release(item.later())
 
@@ -664,20 +664,20 @@ class Delivery:
             self._parked.settled(item)
 
     def _park_stream_from(self, item: Item, reason: str) -> None:
-        """Park the event. In an ordered subscription, also park the later events that were read from its stream."""
+        """Park the event. In an ordered subscription, also park its stream's later events that are already loaded."""
         self._park(item, reason)
         for behind in item.later():
             if behind.state != SETTLING:
                 self._park(behind, f"behind the parked event at position {item.position}")
 
     def _park(self, item: Item, reason: str, *, joins: bool = False) -> None:
-        """Park one event. If `joins` is true, add it to the parked events of its stream that are being replayed."""
+        """Park one event. With `joins`, the event also joins the ongoing replay of its stream's parked events."""
         self._withdraw(item)
         item.state = SETTLING
         self._ready_queues.drop(item, ready=False)
         self._changes.settle(item, READY, 0)
-        # A later replay of the parked event numbers its attempts from this count. Lease tokens contain the attempt
-        # number, so it must not repeat.
+        # Save the highest attempt number used, so that a replay continues after it. Reusing a number would reuse a
+        # lease token.
         attempts = max(item.failures, item.attempt)
         self._changes.park[item.position] = parked(item, reason, failures=attempts, replaying=joins)
         if self.options.ordered:
@@ -696,8 +696,8 @@ class Delivery:
     def _overtake_unsettled(self, through: int) -> None:
         """Let the checkpoint move past the unacknowledged events up to position `through`.
 
-        This bounds the number of acks that are tracked beyond the checkpoint. So that the unacknowledged events are not
-        lost, they are stored as parked and marked for redelivery. They keep their leases and retry delays.
+        This limits how many acks beyond the checkpoint must be tracked. The unacknowledged events are not lost: they
+        are stored as parked and marked for redelivery. They keep their leases and retry delays.
         """
         for item in list(self._window.through(through)):
             if item.state == READY and item.attempt == item.failures:
@@ -726,7 +726,7 @@ class Delivery:
                 self._parked.skipped(stream_id)
 
     def unblock(self, stream_id: str) -> None:
-        """Forget the parked events of a stream, because the stream was deleted."""
+        """Forget a deleted stream's parked events, so that they no longer block delivery for that stream id."""
         if self._parked.blocks(stream_id):
             for item in self._window:
                 if item.replay and item.stream_id == stream_id:
@@ -760,10 +760,10 @@ class Delivery:
             self.replays_wanted = True
 
     def revert(self, now_ms: int) -> None:
-        """Undo the batch from `take_settlement`, because its command failed or has an unknown outcome.
+        """Undo the acks and nacks from `take_settlement`, because replicating them failed or may have failed.
 
-        An event whose lease has not expired is leased again, even if that exceeds `max_in_flight`. The other events of
-        the batch become ready for delivery.
+        An event whose lease has not expired is leased again, even if that exceeds `max_in_flight`. The other events
+        become ready for delivery.
         """
         self._split_ranges()
         settlement = self._end_settlement(decided=False)
@@ -774,7 +774,7 @@ class Delivery:
                 was_parked = park.pop(position, None) is not None
                 if self.options.ordered:
                     self._parked.revert(item, was_parked=was_parked)
-                item.stored |= was_parked  # the failed command may still have parked the event
+                item.stored |= was_parked  # the command may have parked the event despite the error
                 self._restore(item, was_leased=state == LEASED, lease_valid=due_ms > now_ms)
         self._changes.requeue(
             [each for each in settlement.attempts if not self.is_settled(each[0])],

@@ -11,7 +11,7 @@ from shoal.model.delivery.window import NO_GRANT, SETTLING, Item, Window
 
 
 class LeaseChecks:
-    """Validates consumers' leases against the events that the leader of `term` is delivering. Read-only."""
+    """Checks whether a consumer's leases are still valid on the leader of `term`. The checks change no state."""
 
     def __init__(self, term: int, generation: int, window: Window, changes: UnreplicatedChanges) -> None:
         self._term = term
@@ -31,10 +31,11 @@ class LeaseChecks:
     def look_up(
         self, leases: Sequence[Lease], head: int, scanned: int, capacity: int
     ) -> tuple[list[Item], set[int]]:
-        """Look up the events of `leases`, and return (items, positions).
+        """Look up the leased events, and return (items, positions).
 
-        The positions belong to events that an earlier leader leased and that this node has not read yet. A lease on an
-        acknowledged event is ignored, because the consumer may be retrying its request.
+        `items` are the events that are in memory. `positions` are the events that an earlier leader leased and that
+        this node has not read yet. A lease on an acknowledged event is ignored, because the consumer may be retrying
+        its request.
 
         Raises LeaseExpired if a lease is no longer valid, InvalidRequest if it was never issued, and NoLeader if a
         newer leader issued it.
@@ -61,9 +62,9 @@ class LeaseChecks:
         return list(held.values()), early
 
     def _is_valid(self, lease: Lease, item: Item) -> bool:
-        """Return whether the lease is still valid, which means that no other consumer has leased the event since.
+        """Return whether `lease` is still valid, which means that no other consumer has since leased its event.
 
-        A lease from an earlier leader is valid as long as this leader has not delivered the event.
+        A lease from an earlier leader stays valid until the current leader delivers the event.
         """
         if lease.generation != self._generation:
             return False

@@ -1,7 +1,8 @@
 """Lease tokens, each of which identifies one delivery of one event.
 
-A token is four hexadecimal numbers: the leader's term, `generation` (which changes when the subscription is reset), the
-position and the attempt. It is not a secret: anyone with access to the subscription may acknowledge its events.
+A token is four hexadecimal numbers: the leader's term, the subscription's `generation`, the event's position and the
+attempt number. The generation changes when the subscription is reset. Tokens are not secret: anyone with access to the
+subscription may acknowledge its events.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class Lease(NamedTuple):
 
 
 def first_tokens(term: int, generation: int, rows: Iterable[Row]) -> list[str]:
-    """Return `Lease.token` for the first delivery of each row's event."""
+    """Return a lease token for each row, as issued on the event's first delivery attempt."""
     start = f"{term:x}-{generation:x}-"
     return [f"{start}{hex(row[POSITION])[2:]}-1" for row in rows]  # noqa: FURB116 - `hex` is faster than a format
 

@@ -1,7 +1,7 @@
-"""Leases a whole range of events at once. This fast path avoids creating an `Item` for each event.
+"""A fast path that leases a whole range of events at once, without creating an `Item` for each event.
 
-It applies only while the delivery window holds no items, and the consumer acknowledges each batch in order before it
-gets the next. In any other case, `split` first converts the ranges to items.
+It is used only while the subscription has no `Item` in memory, and the consumer acknowledges each batch in order before
+it gets the next. In any other case, `split` first converts the ranges to items.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ class _Range(NamedTuple):
 
 
 class LeasedRanges:
-    """Tracks the ranges of events that were delivered to one consumer.
+    """Tracks the events delivered to one consumer, as ranges of consecutive events.
 
-    The oldest ranges have acks that are being replicated. The next have acks that are not proposed yet. The newest
-    range is still leased.
+    A range passes through three states: leased, acked, and proposed to the Raft log. Only the newest range can be
+    leased.
     """
 
     def __init__(self) -> None:
@@ -53,13 +53,13 @@ class LeasedRanges:
         self._tokens: list[str] = []
         self._consumer = ""
         self.size = 0
-        """The total number of events in the leased, acked and proposed ranges."""
+        """The number of events tracked here: those that are leased, and those whose ack is not yet committed."""
         self.unreplicated = 0
         """The number of acks that have not yet been proposed to the log."""
 
     @property
     def leased(self) -> int:
-        """The number of events that are not acknowledged."""
+        """The number of leased events in these ranges that are not yet acknowledged."""
         return len(self._tokens)
 
     @property
@@ -68,7 +68,7 @@ class LeasedRanges:
         return None if self._leased is None else self._leased.due_ms
 
     def first(self) -> int | None:
-        """The position of the first event in any range."""
+        """The position of the first event in the leased ranges, including acked events, or None if there is none."""
         ranges = self._proposed or self._acked
         return ranges[0].positions[0] if ranges else self.first_unsettled()
 
@@ -77,11 +77,17 @@ class LeasedRanges:
         return None if self._leased is None else self._leased.positions[0]
 
     def is_open_to(self, consumer: str) -> bool:
-        """Whether `consumer` may lease a new range. No range may be leased now, or belong to another consumer."""
+        """Whether `consumer` may lease a new range of events.
+
+        It may not while a range is leased, or while the stored ranges belong to another consumer.
+        """
         return self._leased is None and (not self.size or consumer == self._consumer)
 
     def lease(self, rows: Sequence[Row], tokens: list[str], grant: Grant, due_ms: int) -> list[int]:
-        """Lease the events of `rows` under `tokens`, and return their positions. Check `is_open_to` first."""
+        """Lease the events in `rows`, with one lease token each from `tokens`, and return their positions.
+
+        The caller must first check with `is_open_to` that the consumer may lease a range.
+        """
         positions = [row[POSITION] for row in rows]
         stream_ids, versions = [row[STREAM_ID] for row in rows], [row[VERSION] for row in rows]
         self._leased = _Range(positions, stream_ids, versions, grant, due_ms)
@@ -100,8 +106,8 @@ class LeasedRanges:
             return None
         del self._tokens[:count]
         positions = leased.positions[:count]
-        # Keep the lease deadlines, in case the acks cannot be stored. The first event keeps its running deadline, and
-        # the others get `due_ms`.
+        # Remember when each lease expires, because the events stay leased if storing the acks fails. The first event
+        # keeps its current deadline. The other events expire at `due_ms`.
         self._acked.append(leased.cut(1, leased.due_ms))
         if count > 1:
             self._acked.append(leased.cut(count - 1, due_ms))
@@ -110,19 +116,22 @@ class LeasedRanges:
         return leased.grant, positions
 
     def propose(self) -> None:
-        """Mark all acknowledged ranges as proposed: a new `Settle` command moves the checkpoint past them."""
+        """Mark all acknowledged ranges as proposed.
+
+        Call this when building the `Settle` command that replicates them.
+        """
         self._proposed, self._acked, self.unreplicated = self._acked, [], 0
 
     def confirm(self) -> None:
-        """Forget the ranges in the proposed `Settle` command, once that command has been applied."""
+        """Forget the ranges that the proposed `Settle` command covers. Call this once the command has been applied."""
         self.size -= sum(len(each.positions) for each in self._proposed)
         self._proposed = []
 
     def split(self) -> tuple[list[Item], list[Item], list[Item]]:
-        """Remove all ranges, and return their events as individual items, in three lists.
+        """Remove all leased ranges, and return their events as individual items, in three lists.
 
-        The lists hold the events whose acks are being replicated, those whose acks are not proposed yet, and those
-        still leased.
+        The first list has the events whose acks are being replicated. The second has those whose acks are not yet
+        proposed. The third has those that are still leased.
         """
         proposed, acked = (
             [item for each in ranges for item in each.items(SETTLING)]

@@ -38,15 +38,15 @@ class ParkedStreams:
         self._stopped.clear()
 
     def joins(self, stream_id: str) -> bool:
-        """Return whether a new event of this stream must join the replay of parked events.
+        """Return whether a new event of this stream must be queued behind the stream's replayed events.
 
-        This is the case while all of the stream's parked events are being replayed.
+        That is the case while all of the stream's parked events are being replayed.
         """
         total, replaying = self._counts.get(stream_id, (0, 0))
         return 0 < total == replaying
 
     def parked(self, item: Item, *, joins: bool) -> None:
-        """Record that an event was parked. If the event was being replayed, stop the replay of its stream."""
+        """Record that an event was parked. If that event was being replayed, stop the replay for its whole stream."""
         if item.replay:
             self._stopped.add(item.stream_id)
             self._count(item.stream_id, 0, -1)
@@ -56,7 +56,7 @@ class ParkedStreams:
                 self._joined.add(item.position)
 
     def revert(self, item: Item, *, was_parked: bool) -> None:
-        """Undo a call of `parked` or `settled` whose change could not be replicated."""
+        """Undo the bookkeeping for parking or settling an event, after that change failed to replicate."""
         if not was_parked:
             if item.replay:
                 self._count(item.stream_id, 1, 1)
@@ -74,7 +74,7 @@ class ParkedStreams:
         self._joined.discard(item.position)
 
     def settled(self, item: Item) -> None:
-        """Remove a replayed event from the counts, because it was acknowledged or skipped."""
+        """Stop counting a parked event, because it was replayed and then acknowledged or skipped."""
         self._count(item.stream_id, -1, -1)
 
     def skipped(self, stream_id: str) -> None:
@@ -94,5 +94,6 @@ class ParkedStreams:
         total += more
         if total > 0:
             self._counts[stream_id] = (total, replaying + more_replaying)
-        else:  # can be negative if `ordered` was just enabled and the counts are not loaded yet
+        else:
+            # `total` can be negative if the `ordered` option was just enabled and the counts are not loaded yet.
             self._counts.pop(stream_id, None)

@@ -1,7 +1,8 @@
 """The queues that determine which event a consumer gets next: redeliveries first, then by position.
 
-Events wait in *lanes*: one per stream with `by_stream` or `ordered`, and otherwise a single lane. While a consumer has
-leased events of a stream, that lane is in the consumer's private queue. Other lanes are in a shared queue.
+Events wait in *lanes*. With the option `by_stream` or `ordered`, each stream has its own lane. Otherwise all streams
+share one lane. While a consumer holds leases on a stream's events, only that consumer can take from the stream's lane.
+Any consumer can take from the other lanes.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ The priority is 0 for a redelivery and 1 otherwise.
 
 
 class _Lane:
-    """A queue of ready items: either those of one stream, or those of all streams.
+    """A queue of events that are ready for delivery, for one stream or for all streams.
 
-    `ready` is the number of ready items. `size` also counts the lane's items in other states, such as leased ones.
+    `ready` counts the ready events. `size` also counts the events in other states, such as leased events.
     """
 
     __slots__ = ("holders", "new", "queue_name", "ready", "redeliveries", "size", "sort_key")
@@ -67,9 +68,9 @@ class _Lane:
         return None
 
     def owner(self) -> str | None:
-        """Return the only consumer that may lease this lane's events.
+        """Return which consumer may lease the events of this delivery queue.
 
-        Return ANY_CONSUMER if every consumer may, and None if no consumer may.
+        The result is a consumer's name, ANY_CONSUMER if every consumer may, or None if no consumer may.
         """
         if not self.holders:
             return ANY_CONSUMER
@@ -92,11 +93,15 @@ class ReadyQueues:
 
     @classmethod
     def of(cls, options: SubscriptionOptions, window: Window, held: set[int]) -> ReadyQueues:
-        """Build the queues for an existing window. Events at the positions in `held` still reserve their streams."""
+        """Build the queues from the events that are already in `window`.
+
+        An event whose position is in `held` keeps its stream reserved, just as a leased event does.
+        """
         queues = cls(options)
         for item in window:
             again, item.queued = item.queued or item.replay, False
-            item.call = 0  # clear the old batch number, because the new queues count from 1 again
+            # Reset the item's batch number, because the new queues number their batches from 1 again.
+            item.call = 0
             queues.add(item)
             if item.state == READY and again:
                 queues.add_redelivery(item)
@@ -119,12 +124,18 @@ class ReadyQueues:
         return self._ready.get(consumer, 0), self._ready.get(ANY_CONSUMER, 0)
 
     def share(self, consumer: str, consumers: int) -> int:
-        """Return how many items `consumer` may take: its own, plus an equal share of the unassigned ones."""
+        """Return how many ready events `consumer` may take.
+
+        These are the events assigned to it, plus an equal share of the events that any consumer may take.
+        """
         own, shared = self.ready(consumer)
         return own - (-shared // consumers)
 
     def begin_call(self) -> None:
-        """Start a new batch of leases. With `ordered`, all in-flight events of a stream must be from the same batch."""
+        """Start a new batch of event leases.
+
+        In an `ordered` subscription, all in-flight events of a stream must belong to the same batch.
+        """
         self._call += 1
 
     def first(self, consumer: str) -> Item | None:
@@ -144,7 +155,8 @@ class ReadyQueues:
             item = lane.first(in_order=self._ordered)
             if item is None or not self._ordered or self._follows(item):
                 return item
-            self._enqueue(lane, None, None)  # skip the lane while earlier events of its stream are in flight
+            # Skip this queue while earlier events of its stream are in flight.
+            self._enqueue(lane, None, None)
 
     def may_lease_again(self, item: Item) -> bool:
         """Whether `item` can be leased to its previous consumer again without breaking its stream's order."""
@@ -157,7 +169,7 @@ class ReadyQueues:
     # -- changes of items ------------------------------------------------------------------------
 
     def add(self, item: Item) -> None:
-        """Count an item that was added to the delivery window (the events held in memory)."""
+        """Count `item` in its queue's size. Call this when the item's event is loaded into memory for delivery."""
         self._lane(item).size += 1
 
     def remove(self, item: Item) -> None:
@@ -187,10 +199,13 @@ class ReadyQueues:
         self._reposition(item, lane)
 
     def lease(self, item: Item) -> None:
-        """Dequeue an item that has just been leased, and reserve its stream for its consumer."""
+        """Dequeue an item that has just been leased.
+
+        If delivery is by stream, reserve the stream for the item's consumer.
+        """
         self._count(self._lane(item), -1)
         item.call = self._call
-        if self._by_stream:  # checked here to avoid calling `hold` in the usual case
+        if self._by_stream:  # usually false, so testing it here saves a call to `hold`
             self.hold(item)
 
     def drop(self, item: Item, *, ready: bool) -> None:
@@ -201,14 +216,14 @@ class ReadyQueues:
         self._reposition(item, lane)
 
     def unblock_next(self, item: Item) -> None:
-        """Let the consumer that acknowledged `item` receive the stream's next event before the ack is replicated."""
+        """Make the event after `item` in its stream available to the same consumer, before the ack is replicated."""
         if self._ordered:
             self._reposition(item, self._lane(item))
 
     def hold(self, item: Item) -> None:
-        """Reserve the item's stream for the item's consumer, so that other consumers get none of its events.
+        """Reserve the stream of `item` for the consumer that has `item`, so that no other consumer gets its events.
 
-        The reservation lasts until `free` has been called once for each call of `hold`.
+        Reservations are counted: each call of `hold` needs a matching call of `free`.
         """
         if self._by_stream:
             lane = self._lane(item)
@@ -216,7 +231,7 @@ class ReadyQueues:
             self._reposition(item, lane)
 
     def free(self, item: Item) -> None:
-        """Undo one call of `hold`. After the last one, the item's stream is no longer reserved for its consumer."""
+        """Undo one `hold` of the item's stream. The stream is reserved for its consumer until every hold is undone."""
         if self._by_stream:
             lane = self._lane(item)
             lane.holders[item.consumer] -= 1
@@ -239,7 +254,10 @@ class ReadyQueues:
             self._ready[lane.queue_name] = self._ready.get(lane.queue_name, 0) + more
 
     def _reposition(self, item: Item, lane: _Lane) -> None:
-        """Requeue a stream's pending events (`lane`) for the consumer that may take them, sorted by the first event."""
+        """Put `lane`, the pending events of one stream, in the queue of the consumer that may take them.
+
+        The lane's place in that queue depends on its first event.
+        """
         if not self._by_stream:
             return
         first = lane.first(in_order=self._ordered)
@@ -294,13 +312,13 @@ class ReadyQueues:
     def _is_next(self, item: Item) -> bool:
         """Whether the event may be delivered without breaking the order of its stream.
 
-        The previous event of the stream, if any, must be settled or leased in the current batch.
+        That requires the stream's previous event, if any, to be either settled or part of the batch being leased.
         """
         before = item.before
         return before is None or before.state == SETTLING or self._is_leased_in_this_call(before)
 
     def _follows(self, item: Item) -> bool:
-        """Return whether all earlier items of the stream are done or were leased in the current batch."""
+        """Whether every earlier event in the stream of `item` is settled, or leased in the batch being built."""
         before = item.unsettled_before()
         return before is None or self._is_leased_in_this_call(before)
 

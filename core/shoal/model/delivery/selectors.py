@@ -40,7 +40,7 @@ _COMPARISONS: dict[str, Callable[[Any, Any], bool]] = dict(
 
 
 class _Missing:
-    """The value of a missing key. It equals nothing and has no order."""
+    """A placeholder for a missing key. It is not equal to, less than or greater than any payload value."""
 
 
 _MISSING: Final = _Missing()
@@ -95,7 +95,8 @@ def _tagged(wanted: Any) -> Selector:
     if isinstance(wanted, list):
         return _filtered(EventFilter(tags=tuple(wanted)), tuple(("tag", tag) for tag in wanted))
     tags = tuple(wanted["all"])
-    # A matching event has all the tags, so one tag suffices as a prefilter. The longest is probably the rarest.
+    # A matching event has all the tags, so it is enough to prefilter on one of them. Choose the longest tag, which is
+    # probably the rarest.
     return _filtered(EventFilter(tags=tags, tags_match="all"), (("tag", max(tags, key=len)),))
 
 
@@ -123,7 +124,7 @@ def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selecto
             data = decode(row[DATA], row[CONTENT_TYPE])
         except MemoryError:  # running out of memory must not be treated as "no match"
             raise
-        except Exception:  # noqa: BLE001 - a payload that cannot be decoded is not an object that matches
+        except Exception:  # noqa: BLE001 - an undecodable payload never matches
             return False
         return test(data)
 
@@ -141,7 +142,7 @@ def _all_members(wanted: dict[str, Any]) -> _Test:
         if type(value) is not dict:
             return False
         get = value.get
-        for key, passes in tests:  # noqa: SIM110 - a generator would double the time
+        for key, passes in tests:  # noqa: SIM110 - all() with a generator takes twice as long
             if not passes(get(key, _MISSING)):
                 return False
         return True
@@ -150,7 +151,10 @@ def _all_members(wanted: dict[str, Any]) -> _Test:
 
 
 def _member_tests(key: str, wanted: Any) -> list[tuple[str, _Test]]:
-    """Return the tests for the member `key`: one test for a literal value, or one test per operator."""
+    """Return the tests that a payload filter applies to the JSON field `key`.
+
+    A literal value gives one test. An object of operators, such as `$gt`, gives one test per operator.
+    """
     if type(wanted) is not dict:
         return [(key, _equal(wanted))]
     if wanted and all(name.startswith(OPERATOR_PREFIX) for name in wanted):
@@ -176,7 +180,10 @@ def _ordered(holds: Callable[[Any, Any], bool], operand: Any) -> _Test:
 
 
 def _compared(holds: Callable[[Any, Any], bool], wanted: float | Decimal) -> _Test:
-    """Return a test that compares a number with `wanted`: exactly if `wanted` is a Decimal, else as doubles."""
+    """Return a function that compares a number with `wanted`, using the operator `holds`.
+
+    If `wanted` is a Decimal, the comparison is exact. Otherwise it uses floating point.
+    """
 
     def exactly(value: Any) -> bool:
         if type(value) is float:

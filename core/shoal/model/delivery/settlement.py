@@ -13,9 +13,10 @@ from shoal.model.machine.commands import Parked
 
 REASON_CHARS: Final = 1_000
 SETTLED_AHEAD: Final = 2_048
-"""The maximum number of acks tracked beyond the checkpoint.
+"""The maximum number of acknowledged events that are tracked after a subscription's checkpoint.
 
-If there are more, the oldest unacknowledged events are parked for redelivery, so that the checkpoint can advance.
+An unacknowledged event holds the checkpoint back. Above this limit, the oldest such events are parked and queued for
+redelivery, so that the checkpoint can advance.
 """
 
 # These reasons are stored with parked events.
@@ -24,7 +25,10 @@ OVERTAKEN: Final = "still unacknowledged after many later events were processed"
 
 
 class Settlement(msgspec.Struct, frozen=True):
-    """One batch of changes to replicate. `before` maps each position to its previous (state, deadline), for undo."""
+    """One batch of a subscription's acks and other delivery changes, to be replicated together.
+
+    `before` maps each event's position to its previous (state, deadline), so that the batch can be undone.
+    """
 
     checkpoint: int
     settled: list[int]
@@ -35,10 +39,12 @@ class Settlement(msgspec.Struct, frozen=True):
 
 
 class UnreplicatedChanges:
-    """A subscription's unreplicated changes, and the events that are acknowledged beyond its checkpoint.
+    """Tracks the acks and other changes of a subscription that are not replicated yet.
 
-    A consumer can acknowledge an event that this node has not read yet, using a lease from an earlier leader. `early`
-    contains the positions of such events.
+    `settled` contains the settled positions after the checkpoint.
+
+    `early` contains the positions that were acknowledged before this node read their events. That happens when a
+    consumer uses a lease from an earlier leader.
     """
 
     def __init__(self, checkpoint: int, settled: Iterable[int]) -> None:
@@ -53,7 +59,7 @@ class UnreplicatedChanges:
         self._in_flight: Settlement | None = None
 
     def __len__(self) -> int:
-        """Return the number of changes to replicate, including the acks of events that this node has not read yet."""
+        """Return the number of changes to replicate, including acks for events not yet loaded from the store."""
         return len(self._pending) + len(self.park) + len(self.attempts) + len(self.early)
 
     @property
@@ -72,7 +78,10 @@ class UnreplicatedChanges:
         }
 
     def settle(self, item: Item, state: int, due_ms: int) -> None:
-        """Record that the item is acknowledged, skipped or parked. The caller must also add a parked item to `park`."""
+        """Record that `item` was acknowledged, skipped or parked.
+
+        If it was parked, the caller must afterwards add it to `self.park`.
+        """
         self._pending[item.position] = (state, due_ms)
         self.attempts.pop(item.position, None)
         self.park.pop(item.position, None)
@@ -89,13 +98,14 @@ class UnreplicatedChanges:
         self._pending.update((item.position, (LEASED, item.due_ms)) for item in newer)
 
     def is_settled(self, position: int) -> bool:
-        """Whether an event that is not held for delivery is acknowledged, skipped or parked, even if not durably."""
+        """Whether the event is acked, skipped or parked, even if not durably. Only for events not held for delivery."""
         return position <= self.checkpoint or position in self.settled or position in self.early
 
     def overflow_position(self) -> int | None:
         """Return the position to which the checkpoint must jump, or None if no jump is needed.
 
-        A jump is needed when more than `SETTLED_AHEAD` settled events lie beyond the checkpoint.
+        At most `SETTLED_AHEAD` settled events are tracked beyond the checkpoint. If there are more, the checkpoint
+        jumps to their median position.
         """
         return sorted(self.settled)[len(self.settled) // 2] if len(self.settled) > SETTLED_AHEAD else None
 
@@ -117,9 +127,9 @@ class UnreplicatedChanges:
         return self._in_flight
 
     def end(self, *, decided: bool) -> Settlement:
-        """Finish and return the in-flight batch of settlements.
+        """Finish and return the batch of acks and other changes that was being replicated.
 
-        If it was applied (`decided`), advance the checkpoint.
+        `decided` says that the batch was applied, in which case the checkpoint advances.
         """
         settlement, self._in_flight = self._in_flight, None
         if settlement is None:

@@ -14,7 +14,7 @@ READY: Final = 0
 WAITING: Final = 1
 """The event can be delivered again at `due_ms`."""
 LEASED: Final = 2
-"""The event is leased. Its ack timeout starts when the consumer reaches the event, and ends at `due_ms`."""
+"""The event is leased. Its ack timeout starts when it is next in line at the consumer, and ends at `due_ms`."""
 SETTLING: Final = 3
 """The event was acknowledged, skipped or parked on this node, but that change is not replicated yet."""
 
@@ -23,12 +23,12 @@ SPARE_DEADLINES: Final = 256
 
 
 class Grant:
-    """The events sent to a consumer in one pull request or on one push connection (`pushed`).
+    """The events sent to a consumer in one pull request, or on one push connection if `pushed` is true.
 
-    - `number` is higher for later grants.
-    - `current` is the event that the consumer is presumably working on, and `ahead` lists those sent after it.
-    - `late` means that the lease of `current` has expired and the consumer has not responded since.
-    - `lapsed` lists the events whose leases ended at that timeout. Other consumers may take them.
+    - `number` increases with each new grant.
+    - `current` is the event that the consumer is presumably working on. `ahead` lists the events sent after it.
+    - `late` is true if the lease of `current` has expired and the consumer has not responded since.
+    - `lapsed` lists the events that the consumer lost when that lease expired. Other consumers may take them.
     """
 
     __slots__ = ("ahead", "consumer", "current", "lapsed", "last_seen_ms", "late", "number", "pushed")
@@ -131,14 +131,17 @@ class Item:
         return self.grant.consumer
 
     def unsettled_before(self) -> Item | None:
-        """The nearest earlier item in this item's stream that still needs an ack, if the subscription is ordered."""
+        """Return the nearest earlier item of the same stream that still needs an ack.
+
+        Returns None if there is no such item, or if the subscription is not ordered.
+        """
         item = self.before
         while item is not None and item.state == SETTLING:
             item = item.before
         return item
 
     def later(self) -> Iterator[Item]:
-        """The items after this one in its stream, if the subscription is ordered."""
+        """Yield the later items of the same stream. Yields nothing if the subscription is not ordered."""
         item = self.after
         while item is not None:
             yield item
@@ -146,7 +149,10 @@ class Item:
 
 
 class Window:
-    """Items by position, and the times at which their leases and retry delays end."""
+    """The events that a subscription is currently delivering, keyed by position.
+
+    The window also tracks when their leases and retry delays end.
+    """
 
     def __init__(self) -> None:
         self._items: dict[int, Item] = {}
@@ -234,7 +240,7 @@ class Window:
         return next((item.position for item in self._all_but_replays() if item.state != SETTLING), None)
 
     def first(self) -> int | None:
-        """The position of the first item, ignoring parked events that are being replayed."""
+        """The position of the oldest event in the window, ignoring parked events that are being replayed."""
         return next((item.position for item in self._all_but_replays()), None)
 
     def _all_but_replays(self) -> Iterator[Item]:
@@ -243,7 +249,7 @@ class Window:
         return (self._items[position] for position in self._order if not self._missing(position))
 
     def _missing(self, position: int) -> bool:
-        """Return whether the window has no item at `position`, or only a replayed parked event."""
+        """Return whether the window lacks a regular item at `position`. A replayed parked event does not count."""
         item = self._items.get(position)
         return item is None or item.replay
 
@@ -276,7 +282,7 @@ class Window:
         return None
 
     def _due_item(self, due_ms: int, position: int) -> Item | None:
-        """Return the item that a heap entry refers to, or None if the entry is outdated."""
+        """Return the item for an entry of the deadline heap, or None if that deadline no longer applies."""
         item = self._items.get(position)
         return item if item is not None and item.due_ms == due_ms and _is_timed(item) else None
 

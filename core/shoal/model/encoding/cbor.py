@@ -20,7 +20,8 @@ from shoal.types import Limits
 MAX_CONTAINERS: Final = 1_000_000
 """The maximum number of maps and arrays in a document.
 
-This bounds memory: decoding expands an empty container to 25 times its size in JSON, or 64 times its size in CBOR.
+This bounds memory. A decoded empty container takes 25 times as much space as its JSON, and 64 times as much as its
+CBOR.
 """
 
 MAX_DIGITS: Final = 4300
@@ -170,7 +171,7 @@ class _Reader:
         return items
 
     def _run(self, items: list[Any], size: int) -> None:
-        """Read consecutive small integers into `items` in bulk, doubling the look-ahead at each step."""
+        """Copy a run of one-byte integers into `items` in bulk. The input is scanned in chunks that double in size."""
         ahead = _MANY
         while True:
             part = self.raw[self.at : self.at + min(size - len(items), ahead)]

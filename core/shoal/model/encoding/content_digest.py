@@ -70,7 +70,8 @@ def _plain(value: Any, exact: bool) -> Any:  # noqa: FBT001 - an internal helper
     if type(value) is Decimal:
         if not exact:
             raise ValueError(
-                "the first release cannot read decimals, and every release must compute the same digest"
+                "decimals are refused: the first release of shoal cannot read them, "
+                "and every release must compute the same digest"
             )
         value = plain_number(value)
         if type(value) is Decimal:

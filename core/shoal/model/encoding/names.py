@@ -13,7 +13,10 @@ from shoal.types import Limits
 SYSTEM_PREFIX = "$"
 """Only the store itself writes to streams whose ids begin with this prefix."""
 PRIVATE_PREFIX = "$\0"
-"""The id prefix of the store's internal snapshots. Clients cannot use it, because all releases refuse NUL in ids."""
+"""The prefix of the stream ids under which the store saves internal data as snapshots.
+
+Clients cannot use such ids, because every release refuses a NUL character in a client's ids.
+"""
 
 
 def check_stream_id(value: Any, limits: Limits, pointer: str = "stream_id") -> None:
@@ -83,7 +86,7 @@ def is_ascii_name(value: Any, max_bytes: int) -> bool:
 
 
 def _utf8_bytes(value: str, max_bytes: int, pointer: str) -> int:
-    if len(value) > max_bytes:  # already too long, so do not encode a possibly huge string
+    if len(value) > max_bytes:  # too long in any case, so avoid encoding a possibly huge string
         return len(value)
     try:
         return len(value.encode())

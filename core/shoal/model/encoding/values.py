@@ -96,7 +96,7 @@ def encode_flat(values: list[Any], max_bytes: int) -> list[bytes] | None:
         return None
     try:
         lines = _encode_lines(values)
-    except ValueError:  # a lone surrogate or an int that is too long; `encode_value` reports which
+    except ValueError:  # a lone surrogate or an oversized int; the caller falls back to `encode_value`
         return None
     if _null(lines) and not _all_finite(members):
         return None
@@ -145,7 +145,10 @@ def _encode_json(value: Any, pointer: str) -> bytes:
 
 
 def _is_plain(value: Any, depth: int) -> bool:
-    """Return whether msgspec can encode the value as it is. NaN, for example, would wrongly become null."""
+    """Return whether msgspec encodes the value correctly without conversion.
+
+    It would turn NaN into null, for example.
+    """
     if type(value) in _EXACT:
         return True
     level: list[Any] = [[value]]

@@ -86,10 +86,10 @@ class Append(_Logged, frozen=True, tag=1):
 
 
 class AppendExtended(Append, frozen=True, tag=14):
-    """An append with sender-supplied timestamps or reused ids of deleted events. Requires feature level 2.
+    """An append that has timestamps from its sender, or reuses ids of deleted events. Requires feature level 2.
 
-    `reuse_ids` has one element per write. If the element equals the stream's last deleted version, the write may reuse
-    the ids of deleted events. None forbids reuse.
+    `reuse_ids` has one element per write. To allow a write to reuse ids, set its element to the version of the stream's
+    last deleted event. None forbids reuse.
     """
 
     writes: list[TimedWrite]  # type: ignore[assignment]
@@ -108,7 +108,10 @@ def append_command(
     *,
     skip_known: bool = False,
 ) -> Append:
-    """Return the simplest command that can express this append. `reuse_ids` is empty or has one value per write."""
+    """Return the simplest command type that supports this append's options.
+
+    `reuse_ids` is either empty or has one value for each write.
+    """
     reuses_ids = any(each is not None for each in reuse_ids)
     if skip_known or reuses_ids or has_own_times(writes):
         return (AppendSkipping if skip_known else AppendExtended)(
@@ -154,8 +157,9 @@ class SaveSnapshot(_Logged, frozen=True, tag=3):
 class AppendAndSave(AppendExtended, frozen=True, kw_only=True, tag=22):
     """Atomically append events and replace `document`, a snapshot for internal use. Requires feature level 2.
 
-    The only precondition is that `document.version` is one higher than the stored document's version. `writes` may be
-    empty, and may name a stream more than once. An `urgent` command is accepted even while the disk is full.
+    The command succeeds only if `document.version` is one higher than the stored document's version. `writes` may be
+    empty, and may name a stream more than once. If `urgent` is set, the command is accepted even while the disk is
+    full.
     """
 
     document: SaveSnapshot
@@ -183,7 +187,7 @@ class DropStore(_Logged, frozen=True, tag=6):
 
 
 class Definition(_Logged, frozen=True):
-    """The validated definition of a subscription. `selector` is JSON, and `start_from` is the caller's value."""
+    """The validated definition of a subscription. `selector` is JSON. `start_from` is kept as the caller gave it."""
 
     type: SubscriptionType
     selector: bytes
@@ -193,7 +197,7 @@ class Definition(_Logged, frozen=True):
 class CreateSubscription(_Logged, frozen=True, tag=7):
     """Create a subscription, or do nothing if it exists with the same definition and options.
 
-    `given` names the options that the caller set explicitly. Other options are not compared.
+    That comparison covers only the options named in `given`, which are those that the caller set explicitly.
     """
 
     store: str
@@ -204,10 +208,10 @@ class CreateSubscription(_Logged, frozen=True, tag=7):
 
 
 class ChangeSubscription(_Logged, frozen=True, tag=8):
-    """Replace the options of a subscription that are named in `given`, and keep the others.
+    """Replace the subscription options that `given` names, and keep the other options.
 
-    If `created_us` is set, the command applies only to the subscription that was created at that time. The other
-    subscription commands use `created_us` in the same way.
+    `created_us`, if set, must equal the subscription's creation time. This protects a newer subscription of the same
+    name. The same rule holds for every command that has this field.
     """
 
     store: str
@@ -274,7 +278,7 @@ class ResetSubscription(_Logged, frozen=True, tag=12):
 
 
 class ChangeTokens(_Logged, frozen=True, tag=13):
-    """Add access tokens on all nodes, and revoke others by id. From feature level 2 on."""
+    """Add the access tokens in `made` and revoke the ids in `revoked`, on all nodes. Needs feature level 2."""
 
     made: list[Token]
     revoked: list[str]
@@ -313,7 +317,7 @@ class CutStream(_Logged, frozen=True, tag=16):
 class CorrectTimes(_Logged, frozen=True, tag=17):
     """Add or remove a correction of event times. Requires feature level 2.
 
-    Either `new` is the correction to add, or `back` is the id of the correction to remove.
+    To add a correction, pass it as `new`. To remove a correction, pass its id as `back`.
     """
 
     store: str
@@ -322,7 +326,7 @@ class CorrectTimes(_Logged, frozen=True, tag=17):
 
 
 class SetRetention(_Logged, frozen=True, tag=20):
-    """Add a retention policy, or replace the one with its name. From feature level 2 on."""
+    """Add a retention policy, or replace the existing policy with the same name. Requires feature level 2."""
 
     store: str
     policy: RetentionPolicy
@@ -401,16 +405,17 @@ class StateDigest(_Logged, frozen=True):
     index: int
     digest: int
     form: int = 1
-    """The version of the digest's format. A node compares a digest only if its own release uses the same format."""
+    """The version of the digest's format. A node ignores a digest whose format differs from its own."""
 
 
 class Proposal(_Logged, frozen=True):
     """One log entry: a list of commands, and two timestamps from the leader (see shoal.model.time.event_time).
 
-    - `clock_us` is the time by which events are ordered.
-    - `reading_us` is the best estimate of the wall-clock time. In entries of the first release, it is the raw clock.
-    - `origins` identifies the commands that other nodes forwarded to the leader.
-    - `digest` lets nodes compare their state with the leader's. It does not affect how the commands are applied.
+    `clock_us` is the timestamp by which events are ordered. `reading_us` is the leader's best estimate of the
+    wall-clock time. In entries written by shoal's first release, `reading_us` is the uncorrected system clock.
+
+    `origins` identifies the commands that other nodes forwarded to the leader. `digest` lets nodes compare their state
+    with the leader's, and does not affect how the commands are applied.
     """
 
     clock_us: int

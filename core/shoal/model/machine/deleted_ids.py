@@ -1,7 +1,7 @@
-"""Decides how long the ids of removed events are retained, so that a late retry does not store the events again.
+"""Decides how long a store remembers the ids of removed events, so that late retries are still detected.
 
-All nodes must expire an id at the same log entry. Expiry therefore depends only on two replicated values that never
-decrease: the store's latest timestamp, and the store's count of all ids removed so far.
+All nodes must forget an id at the same log entry. Expiry therefore depends only on two replicated values that never
+decrease: the store's latest timestamp, and the number of ids removed so far.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ import msgspec
 
 KNOWN_US: Final = 30 * 24 * 3600 * 1_000_000
 KNOWN_IDS: Final = 500_000
-"""The maximum number of removed event ids that one store retains. Each takes about 30 bytes in the database."""
+"""How many ids of removed events a store keeps at most, to detect duplicates. Each takes about 30 bytes on disk."""
 
 
 class Deletion(msgspec.Struct, frozen=True, gc=False):
-    """A stream's latest removal of events, from which the expiry of the removed ids is computed.
+    """Describes a stream's latest removal of events. It determines how long the removed events' ids are remembered.
 
-    The removal is either a soft delete or a *cut*, which removes only the oldest events. Each store has a counter of
-    all ids removed so far.
+    The removal is either a soft delete or a *cut*, which removes only the oldest events. Each store counts all the ids
+    that it has removed so far.
 
-    - `total` is the value of that counter just after this removal.
-    - `known_from` is the first version whose id had not expired at the time of this removal.
-    - `recreated_from` is the first version after the stream's latest delete. It is set only for a cut.
-    - `uncounted` is the counter's value just before the oldest unexpired id was removed. It is set only for a cut.
+    - `total` is that count just after this removal.
+    - `known_from` is the first version whose id was still remembered at the time of this removal.
+    - `recreated_from` (cuts only) is the first version after the stream's latest delete.
+    - `uncounted` (cuts only) is the count just before the oldest remembered id was removed.
     """
 
     epoch_us: int
@@ -34,7 +34,7 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
     uncounted: int | None = None
 
     def first_known(self, visible_from: int, epoch_us: int, total: int) -> int:
-        """Return the first removed version whose event id has not expired, or `visible_from` if all have expired."""
+        """Return the oldest removed version whose event id is still remembered, or `visible_from` if there is none."""
         ids = visible_from - self.known_from
         if epoch_us >= self.epoch_us + KNOWN_US or ids <= 0:
             return visible_from
@@ -43,14 +43,18 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
         return min(visible_from, self.known_from + forgotten * ids // (self.total - before))
 
     def before_known(self, visible_from: int) -> int:
-        """Return how many event ids the whole store had deleted before this stream's oldest remembered id."""
+        """Return the store-wide count of event ids that were deleted earlier than this stream's remembered ones.
+
+        Deleted ids are remembered for a while, to detect late retries.
+        """
         return self.total - (visible_from - self.known_from) if self.uncounted is None else self.uncounted
 
 
 def delete(known_from: int, end: int, epoch_us: int, total: int) -> Deletion:
-    """Return the `Deletion` record for a soft delete of all versions before `end`.
+    """Return the `Deletion` record for a soft delete of a stream's events before version `end`.
 
-    The ids of versions before `known_from` have already expired.
+    The store remembers the ids of deleted events for a while. It has already forgotten those before version
+    `known_from`.
     """
     known_from = max(known_from, end - KNOWN_IDS)
     return Deletion(epoch_us, total + end - known_from, known_from)
@@ -61,8 +65,9 @@ def cut(
 ) -> Deletion:
     """Return the `Deletion` record for removing the versions in `range(visible_from, end)`.
 
-    `last` is the stream's previous record. Ids that `last` already counted are not added to the store's `total` again.
-    Otherwise a frequently trimmed stream would use up `KNOWN_IDS`, and the ids of other streams would expire early.
+    `last` is the stream's previous record. `total` counts the removed event ids of the whole store, which remembers
+    only the latest `KNOWN_IDS` of them. Ids that `last` already counted are not counted again. Otherwise one frequently
+    trimmed stream would make the ids of other streams expire early.
     """
     known_from = 0 if last is None else last.first_known(visible_from, epoch_us, total)
     if last is None or known_from == visible_from:

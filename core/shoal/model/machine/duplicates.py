@@ -50,7 +50,10 @@ def _empty_result(write: Write, actual: int, position: int) -> Appended:
 
 
 def _original_result(write: Write, found: StoredIds, level: int) -> Appended:
-    """Return the original result if the write repeats consecutive stored events exactly, or raise EventIdReused."""
+    """Return the result of the original append if `write` is an exact retry of stored events.
+
+    Raises EventIdReused if the events differ from the stored ones, or were not stored consecutively.
+    """
     first = found[0]
     exact = level >= DIGITS_COMPARED
     for offset, (event, stored) in enumerate(zip(write.events, found, strict=True)):
@@ -61,7 +64,7 @@ def _original_result(write: Write, found: StoredIds, level: int) -> Appended:
             or (stored.exact if exact else stored.rounded) != digest_of(event, exact=exact)
         ):
             there = event
-            # Report the id of an event that is actually stored.
+            # The error must name an id that is already stored. This event's id is not, so find one that is.
             if stored is None and level >= DELETED_IDS_REFUSED:
                 there = next(each for each, known in zip(write.events, found, strict=True) if known)
             raise EventIdReused(write.stream_id, unpack(there.event_id))
@@ -89,10 +92,10 @@ def without_known(writes: list[Write], stored: list[StoredIds]) -> list[Write]:
 
 
 def all_skipped(writes: list[Write], stored: list[StoredIds], versions: Sequence[int]) -> AppendedMany | None:
-    """Return the append's result if every event is already stored, otherwise None.
+    """If every event of an append is already stored, return the append's result. Otherwise return None.
 
-    The result has the versions of the stored events, which may be lower than the streams' current `versions`. The
-    caller's next append then gets a conflict if another writer has appended in the meantime.
+    The result reports the versions of those stored events, not the streams' current `versions`. If another writer has
+    appended since, the caller's next append therefore gets a version conflict.
     """
     if not all(map(all, stored)):
         return None

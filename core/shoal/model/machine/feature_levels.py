@@ -68,10 +68,13 @@ OWN_TIMES: Final = 2
 """From this feature level on, the sender of an event can supply its time (`occurred_at`)."""
 
 EXTENSIONS_SHARED: Final = 2
-"""From this level on, the leader replicates lease extensions to the other nodes."""
+"""From this feature level on, the leader replicates lease extensions to the other nodes."""
 
 DELETED_IDS_REFUSED: Final = 2
-"""From this level on, an append with the id of a deleted event is refused. Lower levels treat it as a duplicate."""
+"""From this feature level on, appending an event with the id of a deleted event is refused.
+
+At lower levels, the new event counts as a duplicate.
+"""
 
 DIGITS_COMPARED: Final = 2
 """From this level on, duplicate detection compares numbers at full precision instead of as doubles."""
@@ -83,25 +86,26 @@ DEVICES: Final = 2
 """From this level on, the `AppendAndSave` command is available. Microcontroller support depends on it."""
 
 SKIP_KNOWN: Final = 3
-"""From this level on, an append can skip events whose ids are already stored in the stream."""
+"""From this feature level on, an append can skip events whose ids are already stored in the stream."""
 
 SEPARATE_ALARMS: Final = 3
-"""From this level on, each alarm is stored separately from the others, and may use fields that level 2 lacks."""
+"""From this feature level on, each alarm is stored separately, and may use the fields added after level 2."""
 
 ARCHIVES: Final = 3
 """From this level on, a retention policy can name an archive."""
 
 CONNECTORS: Final = 3
-"""From this level on, inputs and outputs can be defined."""
+"""From this feature level on, input and output connectors can be defined."""
 
 DASHBOARDS: Final = 3
 """From this level on, a store can have a dashboard."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):
-    """The feature level in force (`confirmed`), the latest level of this release, and the changes between them.
+    """The cluster's feature level (`confirmed`), and the highest level that this release supports (`latest`).
 
-    `waits_for` lists the reasons why the level cannot be raised yet, such as members with an older release.
+    `changes` describes what raising the level would change. `waits_for` lists the reasons why the level cannot be
+    raised yet, such as members with an older release.
     """
 
     confirmed: int

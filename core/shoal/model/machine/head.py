@@ -15,8 +15,8 @@ from shoal.types import NO_STREAM
 class Head(msgspec.Struct, frozen=True, gc=False):
     """The replicated state of a stream: its last version, its first readable version, and its tombstone flag.
 
-    The ids of removed events are remembered, so that a late retry of an append is detected. They expire as `deletion`
-    determines, or never if `deletion` is None.
+    The store remembers the ids of removed events, to detect a late retry of an append. `deletion` determines when it
+    forgets those ids. If `deletion` is None, it never does.
     """
 
     version: int
@@ -59,7 +59,7 @@ def require_live(stream_id: str, head: Head | None) -> Head:
 
 
 def successive_heads(writes: Iterable[Write], heads: Iterable[Head | None]) -> Iterator[Head]:
-    """For each write, yield the head (latest version) of its stream, counting the earlier writes in `writes`."""
+    """For each write, yield its stream's head (latest version) as it is just before that write."""
     moved: dict[str, Head] = {}
     for write, before in zip(writes, heads, strict=True):
         head = moved.get(write.stream_id) or before or Head(NO_STREAM)

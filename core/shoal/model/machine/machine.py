@@ -1,7 +1,7 @@
-"""The deterministic state machine of a store. `decide` refuses a command or computes its effect.
+"""The deterministic state machine of a store. `decide` either refuses a command or computes its effect.
 
-Nothing here reads a clock, a file or a random number. Stored state is read through a `View`, whose data the caller
-fetches in advance.
+Nothing here uses a clock, a file or randomness. The caller fetches the stored state in advance, and passes it in as a
+`View`.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ from shoal.types import (
 
 
 class View(Protocol):
-    """The stored state that a command can read, as of the previous command."""
+    """Read access to a store's state, as it was before the command that is being applied."""
 
     def head(self, stream_id: str) -> Head | None:
         """Return the head of the stream, or None if the stream never existed."""
@@ -86,9 +86,10 @@ class View(Protocol):
 
 
 class StoreState(msgspec.Struct):
-    """The replicated state of a store as a whole, as opposed to that of its streams.
+    """The replicated state that belongs to a store as a whole, rather than to one of its streams.
 
-    `position` and `epoch_us` are the latest position and timestamp. `deleted_ids` counts the ids of removed events.
+    `position` and `epoch_us` are the latest position and timestamp. `deleted_ids` is a running count of the ids of
+    removed events.
     """
 
     position: int = 0
@@ -99,10 +100,10 @@ class StoreState(msgspec.Struct):
 
 
 class RowsAppended(msgspec.Struct, frozen=True, gc=False):
-    """Rows to store, and the new `heads` of their streams.
+    """Event rows to store, and the new `heads` of their streams.
 
-    `own` has one flag per row, true if the caller supplied the event id. `freed` lists (stream id, event id) for
-    deleted events whose ids are being reused. The rows of those deleted events must be removed first.
+    `own` has one flag per row, true if the client supplied the event id. `freed` lists the deleted events whose ids the
+    new rows reuse, as (stream id, event id). Remove the rows of those deleted events first.
     """
 
     rows: list[Row]
@@ -145,7 +146,10 @@ class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
 
 
 class DocumentSaved(msgspec.Struct, frozen=True, gc=False):
-    """The effect of `AppendAndSave`: an internal snapshot and event rows, to be stored in one transaction."""
+    """The result of an `AppendAndSave` command: an internal document and any appended events.
+
+    Both must be stored in one transaction. The document is stored as a snapshot.
+    """
 
     saved: SnapshotSaved
     appended: RowsAppended | None
@@ -159,7 +163,7 @@ class SnapshotsDeleted(msgspec.Struct, frozen=True, gc=False):
 
 
 class TimesCorrected(msgspec.Struct, frozen=True, gc=False):
-    """A change of the time corrections. `before` lists the old corrections; the new ones are in `StoreState`."""
+    """A change to a store's event time corrections. `before` has the old ones, and `StoreState` the new ones."""
 
     before: Corrections
 
@@ -398,9 +402,11 @@ def _stored_ids(view: View, write: Write) -> StoredIds:
 def _free_deleted_ids(
     state: StoreState, command: Append, heads: list[Head | None], stored: list[StoredIds]
 ) -> list[tuple[str, bytes | str]]:
-    """Remove the reusable ids of deleted events from `stored`, and return those ids.
+    """Find the appended event ids that belong to deleted events but may be reused, and return them.
 
-    - An id is reusable if it has expired, or if the command's `reuse_ids` names the stream's latest deletion.
+    They are also cleared from `stored`, so that they do not count as duplicates.
+
+    - An id may be reused if it has expired, or if the command's `reuse_ids` names the stream's latest deletion.
     - Any other id from a deleted stream raises EventDeleted, so that a late retry cannot undo the delete.
     - Ids of events trimmed from the beginning of a stream stay in `stored`, and count as ordinary duplicates.
     """
@@ -430,7 +436,7 @@ def _actual(head: Head | None) -> int:
 
 
 def _known_from(state: StoreState, head: Head) -> int:
-    """Return the first version whose event id is still checked for duplicates. Earlier ids may be reused."""
+    """Return the stream's oldest version whose event id still counts in duplicate checks. Older ids may be reused."""
     if head.deletion is None:
         return 0
     return head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
@@ -481,10 +487,11 @@ def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> De
 
 
 def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_us: int) -> Decision:
-    """Return the change that stores a snapshot.
+    """Return the state change that stores a snapshot.
 
-    The stream or version need not exist yet, but must not be deleted. Events appended afterwards get a later timestamp
-    than the snapshot, so readers can tell whether a snapshot predates its event.
+    The stream or version need not exist yet, but must not have been deleted. Events appended afterwards get a later
+    timestamp than the snapshot. A reader can therefore tell whether a snapshot was saved before the event at its
+    version existed.
     """
     head = view.head(command.stream_id)
     if head is not None and command.version < require_live(command.stream_id, head).recreated_from:

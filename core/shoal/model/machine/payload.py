@@ -69,7 +69,10 @@ def prepare(event: NewEventLike, limits: Limits, event_id: bytes) -> ProposedEve
 def prepare_all(
     events: Sequence[NewEventLike], limits: Limits, ids: EventIds, pointer: str = "/events"
 ) -> list[ProposedEvent]:
-    """Check and encode all events for one stream. Pointers in errors begin with `pointer` and the event's index."""
+    """Check and encode all events for one stream.
+
+    An error locates the invalid field with a JSON pointer, which starts with `pointer` and the event's index.
+    """
     if not isinstance(events, (list, tuple)):
         raise InvalidRequest(f"events must be a list, not {type(events).__name__}", pointer=pointer)
     if len(events) > limits.events_per_append:
@@ -118,7 +121,8 @@ def _prepare_simple(
 ) -> list[ProposedEvent] | None:
     """A fast path for events that have only a type and flat dict data. Returns None if any event has more."""
     values: list[Any] = []
-    checked_type: object = values  # the last event type that was validated; `values` is only a sentinel
+    # The last event type that was validated. It starts as `values`, an object that no event type can be.
+    checked_type: object = values
     for event in events:
         if (
             type(event) is not NewEvent

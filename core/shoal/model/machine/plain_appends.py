@@ -1,7 +1,7 @@
-"""A fast path that evaluates consecutive plain appends in one loop, instead of calling `decide` for each.
+"""A fast path that applies consecutive plain appends in one loop.
 
 An append is *plain* if it adds new events to one stream, has no condition, and succeeds. The loop stops at the first
-command that is not a plain append, and leaves it to `shoal.model.machine.machine.decide`.
+other command, which must take the general path, `shoal.model.machine.machine.decide`.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ _NEW = Head(NO_STREAM)
 def decide_plain(
     state: StoreState, view: View, proposal: Proposal, start: int
 ) -> tuple[RowsAppended, Sequence[Placed]]:
-    """Run the consecutive plain appends to one store, starting at command `start`, and update `state`.
+    """Fast path that executes a run of plain appends to one store, from command `start` on, and updates `state`.
 
-    A plain append writes new events to one stream and has no append condition. Return one combined change, and one
-    result for each append. The caller must apply the change before it runs the next command.
+    A plain append writes new events to one stream and has no append condition. Return their combined storage change,
+    and a result for each append. The caller must apply that change before it executes the next command.
     """
     commands, reading_us = proposal.commands, proposal.reading_us
     store = commands[start].store
@@ -83,7 +83,7 @@ def decide_plain(
 
 
 def _all_new(view: View, write: Write, ids: set[bytes | str]) -> bool:
-    """Whether the write has events, and no client-supplied event id is already stored or in `ids`."""
+    """Whether `write` is non-empty and all its client-supplied event ids are new: neither stored nor in `ids`."""
     for event in write.events:
         if event.own_id and (event.event_id in ids or view.stored_id(write.stream_id, event.event_id)):
             return False

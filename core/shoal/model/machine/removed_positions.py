@@ -15,7 +15,10 @@ from shoal.types import Query
 
 Kind = Literal["any", "type", "tag"]
 LastOf = Callable[[Kind, str], int]
-"""Given (kind, name), returns the last removed position of that type or tag, or 0. Kind "any" takes an empty name."""
+"""Returns the position of the last removed event that has a given type or tag, or 0 if there is none.
+
+The arguments are (kind, name). To ask about all events, pass ("any", "").
+"""
 
 
 class Removed(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -39,7 +42,7 @@ NOTHING_REMOVED = Removed()
 
 
 def merge_removed(parts: Iterable[Removed]) -> Removed:
-    """Combine the removed positions of several removals."""
+    """Merge several `Removed` records, keeping the highest position overall and for each event type and tag."""
     position, types, tags = 0, dict[str, int](), dict[str, int]()
     for part in parts:
         position = max(position, part.position)

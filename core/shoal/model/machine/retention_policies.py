@@ -24,9 +24,9 @@ from shoal.types import (
 POLICIES_MAX: Final = 100
 """The maximum number of policies in one store."""
 KEPT_AFTER_SNAPSHOT: Final = 10_000
-"""Retention spares the events that follow a stream's latest snapshot, up to this many.
+"""Retention does not remove the events after a stream's latest snapshot, if there are at most this many.
 
-If there are more, the snapshot is ignored, so that an outdated snapshot cannot make the disk fill up.
+If there are more, retention ignores the snapshot. Otherwise an outdated snapshot could make the disk fill up.
 """
 
 _LIMITS: Final = ("max_age_ms", "max_count", "max_bytes")
@@ -57,7 +57,10 @@ def check_archive(name: object) -> None:
 
 
 def with_archive(policy: RetentionPolicy, archive: str | None) -> RetentionPolicy:
-    """Return `policy` with the given archive. If `archive` is None, earlier releases can still read the result."""
+    """Return a copy of `policy` that uses `archive`.
+
+    If `archive` is None, the result is a plain `RetentionPolicy`, which earlier releases can also read.
+    """
     fields = (policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes)
     return RetentionPolicy(*fields) if archive is None else ArchivingPolicy(*fields, archive)
 
@@ -89,16 +92,16 @@ def overrules(policy: RetentionPolicy, other: RetentionPolicy) -> bool:
 
 
 def _share_streams(one: str, other: str) -> bool:
-    """Return whether a stream id can match both patterns. A wildcard never matches a system stream's leading `$`."""
+    """Return whether some stream id matches both patterns. Wildcards never match a leading `$`."""
     system = one.startswith(SYSTEM_PREFIX)
     return system == other.startswith(SYSTEM_PREFIX) and overlap(one, other, "" if system else SYSTEM_PREFIX)
 
 
 def with_conflicts(plan: RetentionPlan, policies: Sequence[RetentionPolicy]) -> RetentionPlan:
-    """Return `plan` with the names of conflicting policies filled in.
+    """Return a copy of the retention `plan` that names the policies with which it conflicts.
 
-    `overrules` lists the policies whose events this plan may remove early. `overruled_by` lists the policies that may
-    remove events which this plan would keep.
+    `overrules` lists the policies that would keep events which this plan may remove. `overruled_by` lists the policies
+    that may remove events which this plan would keep.
     """
     return msgspec.structs.replace(
         plan,
@@ -108,10 +111,10 @@ def with_conflicts(plan: RetentionPlan, policies: Sequence[RetentionPolicy]) -> 
 
 
 def end_limited_by_snapshot(latest: Snapshot | None, first: int, end: int, last: int) -> int:
-    """Return the first version that retention must keep in a stream with the versions `first` to `last`.
+    """Return the first version that retention must keep, in a stream whose versions run from `first` to `last`.
 
-    This is normally `end`. It is lowered to keep the events after the snapshot `latest`, because aggregation needs
-    them. A snapshot is ignored if it is more than `KEPT_AFTER_SNAPSHOT` events behind `last`.
+    The policy alone would keep the events from version `end`. The events after the snapshot `latest` are kept too,
+    because aggregation needs them. A snapshot is ignored if more than `KEPT_AFTER_SNAPSHOT` events follow it.
     """
     if latest is None or latest.version + 1 < first or last - latest.version > KEPT_AFTER_SNAPSHOT:
         return end

@@ -25,9 +25,10 @@ encode_shared: Final = msgspec.msgpack.Encoder().encode
 
 
 class SharedTokens(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The shared tokens as of log entry `index`, which is 0 if the tokens have never changed.
+    """The cluster's replicated access tokens, as of log entry `index` (0 if they have never changed).
 
-    `revoked` lists revoked ids, oldest first, so that a node that was offline cannot bring those tokens back.
+    `revoked` lists the ids of revoked tokens, oldest first. The list stops a node that was offline from adding those
+    tokens again.
     """
 
     index: int = 0
@@ -39,12 +40,15 @@ _decode: Final = msgspec.msgpack.Decoder(SharedTokens).decode
 
 
 def decode_shared(stored: bytes | None) -> SharedTokens:
-    """Decode the shared tokens stored in the catalogue. None gives an empty state. Raises ValueError."""
+    """Decode the cluster's stored access tokens. None decodes as no tokens. Raises ValueError."""
     return SharedTokens() if stored is None else _decode(stored)
 
 
 def change(before: SharedTokens, command: ChangeTokens, index: int) -> SharedTokens:
-    """Apply the command of log entry `index`. New tokens are ignored if they were revoked or exceed the size limit."""
+    """Apply a change to the access tokens, from the log entry at `index`.
+
+    A new token is ignored if it was already revoked, or if the token list would become too large.
+    """
     revoked = dict.fromkeys((*before.revoked, *command.revoked))
     tokens = {token.id: token for token in before.tokens if token.id not in revoked}
     new = [token for token in command.made if token.id not in revoked and token.id not in tokens]
@@ -69,13 +73,13 @@ def merge(
 ) -> Shared:
     """Merge the tokens in a node's token file (`held`) with the tokens that the cluster shares.
 
-    A token that was removed from the file since the previous merge (`before`) is revoked. If the whole file is missing,
-    `held` is None. Then only the ids in `before.unshared` are revoked, so that losing the file does not revoke every
-    token.
+    `before` is the record of the previous merge. A token that has been removed from the file since then is revoked. If
+    the whole file is missing, `held` is None. In that case only the ids in `before.unshared` are revoked, so that
+    losing the file does not revoke every token.
 
     The cluster remembers a limited number of revoked ids. Once that list is full, a token that the cluster does not
-    know may have been revoked long ago. Such a token is kept only if this node created it after it began sharing
-    tokens.
+    know may have been revoked long ago. Such a token is kept only if this node created it after the node started to
+    share tokens.
     """
     here = {token.id for token in held or ()}
     known = {token.id for token in shared.tokens} | set(shared.revoked)

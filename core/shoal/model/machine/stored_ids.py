@@ -31,11 +31,13 @@ _encode_content = msgspec.msgpack.Encoder().encode
 
 
 class StoredId(msgspec.Struct, frozen=True, gc=False):
-    """The version and position of the stored event with a given id, and three digests of that event's content.
+    """What the store remembers about an event id, in order to detect duplicate appends.
 
-    The digest `rounded` treats numbers as doubles, `exact` uses all their digits, and `stored` covers the raw bytes.
-    For an event that retention or scavenging removed, only `stored` is set. For an event of a deleted stream, none is
-    set. `occurred_us` and `happened_us` are the sender's time and the time that users see.
+    `rounded`, `exact` and `stored` are digests of the event's content. `rounded` treats numbers as doubles, `exact`
+    uses all their digits, and `stored` covers the raw bytes. An event removed by retention or scavenging keeps only
+    `stored`. An event of a deleted stream keeps no digest.
+
+    `occurred_us` is the time that the sender supplied. `happened_us` is the time that users see.
     """
 
     version: int
@@ -48,7 +50,7 @@ class StoredId(msgspec.Struct, frozen=True, gc=False):
 
 
 StoredIds = list[StoredId | None]
-"""One element for each event of a write: the stored event with the same id, or None."""
+"""For each event being appended, the already stored event with the same id, or None if there is none."""
 
 
 def digest_of(event: ProposedEvent, *, exact: bool) -> bytes:
@@ -89,10 +91,11 @@ def stored_id_of(row: Sequence[Any]) -> StoredId:
 
 
 def removed_duplicate(event: ProposedEvent, removed: StoredId) -> StoredId:
-    """Return a copy of `removed` whose `exact` digest shows whether `event` is a duplicate of it.
+    """Return a copy of `removed` that lets the usual digest comparison tell whether `event` is a duplicate.
 
-    For a removed event, only a digest of its raw bytes is kept. If `event` has the same bytes, the copy gets the
-    `exact` digest of `event`. Otherwise the copy gets an empty digest, which matches nothing.
+    That comparison uses the `exact` digest, but a removed event keeps only a digest of its raw bytes. If `event` has
+    the same raw bytes, the copy gets the `exact` digest of `event`. Otherwise the copy gets an empty digest, which
+    matches nothing.
     """
     tags = encode_tags(event.tags) if event.tags else None
     payload = (event.data, event.content_type, event.metadata, event.metadata_type)
@@ -102,5 +105,5 @@ def removed_duplicate(event: ProposedEvent, removed: StoredId) -> StoredId:
 
 
 def stored_digest(content: Sequence[Any]) -> bytes:
-    """Hash an event's stored bytes, excluding its id and location. Ten times as fast as `digest_of`."""
+    """Hash an event's content as it is stored, without its id, version or position. 10x faster than `digest_of`."""
     return blake2b(_encode_content(content), digest_size=8).digest()

@@ -28,7 +28,10 @@ HOLD_MS: Final = 30 * 86_400_000
 OUTPUT_PREFIX: Final = "$output:"
 """An output connector stores its progress in a subscription, named with this prefix plus the output's name."""
 OUTPUT_OPTIONS: Final = SubscriptionOptions(max_in_flight=0)
-"""The options that mark a subscription as an output's. A name could not do that, since clients may use any name."""
+"""The options that identify a subscription as belonging to an output connector.
+
+The subscription's name is not enough for that, because clients may choose any name.
+"""
 
 
 class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -89,7 +92,7 @@ class SubscriptionChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class SubscriptionDeleted(msgspec.Struct, frozen=True, gc=False):
-    """The name of a subscription that is removed together with its parked events."""
+    """A change that deletes the subscription `name` and its parked events."""
 
     name: str
 
@@ -165,9 +168,9 @@ def _known(view: SubscriptionView, name: str, generation: int | None = None) -> 
 def _require_current(
     view: SubscriptionView, command: ChangeSubscription | DeleteSubscription | ResetSubscription
 ) -> SubscriptionState:
-    """Return the subscription that the command names.
+    """Return the subscription that the command names. Raises NotFound if it does not exist.
 
-    Raises NotFound if it does not exist, or if the command has a `created_us` that differs from the subscription's.
+    Also raises NotFound if the command's `created_us` shows that it was meant for an earlier subscription of that name.
     """
     found = _known(view, command.name)
     if command.created_us not in (None, found.created_us):
@@ -185,9 +188,9 @@ def _start(state: Clocked, start_from: Beginning | int, pointer: str) -> int:
 
 
 def _new_generation(state: Clocked, clock_us: int) -> int:
-    """Return a unique id for the creation or reset of a subscription.
+    """Return a new generation number, which identifies one creation or reset of a subscription.
 
-    The id is the store's latest timestamp, which this call advances.
+    The number is a timestamp. This call advances `state.epoch_us`, so no number is returned twice.
     """
     state.epoch_us = max(state.epoch_us + 1, clock_us)
     return state.epoch_us
@@ -279,8 +282,8 @@ def _settle(state: Clocked, known: SubscriptionState, command: Settle) -> Outcom
 def holds(state: SubscriptionState, epoch_us: int) -> bool:
     """Return whether, at time `epoch_us`, the subscription protects all its unacknowledged events from removal.
 
-    This is false once the subscription has made no progress for `retention_hold_max_ms`. Only events younger than that
-    limit are protected then.
+    Returns false once the subscription has made no progress for `retention_hold_max_ms`. From then on, it protects only
+    events that are younger than `retention_hold_max_ms`.
     """
     return epoch_us - state.advanced_us <= hold_ms(state) * 1_000
 

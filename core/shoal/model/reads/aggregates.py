@@ -1,7 +1,8 @@
 """Folds the data of events into a state, which is a plain dict.
 
-A field tagged as `Sum(1)` or `{"$sum": 1}` is added to the value in the state. An `Overwrite` or an untagged field
-replaces that value. Folding keeps the tags, so that it can be continued later; `finalize` removes them.
+A field wrapped as `Sum(1)` or `{"$sum": 1}` is added to the state's value for that field. A plain field, or one wrapped
+in `Overwrite`, replaces the state's value. The state keeps the wrappers, so that more events can be folded in later.
+`finalize` removes the wrappers.
 """
 
 from __future__ import annotations

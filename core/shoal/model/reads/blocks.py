@@ -1,7 +1,7 @@
-"""Precomputed summaries of blocks of values, which give an exact time series without reading the events.
+"""Precomputed summaries of blocks of consecutive values, for building time series without reading events.
 
-If a block lies within one interval of the series, its summary is enough. If a block spans several intervals, its
-individual values are needed.
+A series has one point for each time interval. A block that lies within one interval contributes just its summary. A
+block that spans several intervals contributes its individual values. The result is exact in both cases.
 """
 
 from __future__ import annotations
@@ -76,7 +76,10 @@ class Blocks(NamedTuple):
         return cls(*zip(*rows, strict=True))
 
     def summaries(self, intervals: Intervals, load: Callable[[int], Values]) -> Iterator[Summary]:
-        """Yield summaries of the values, none of which spans two intervals. `load(index)` returns a block's values."""
+        """Yield summaries of the series' values, such that each summary lies within one of `intervals`.
+
+        `load(index)` returns the individual values of a block. It is called for blocks that cross an interval boundary.
+        """
         since_us, until_us = intervals.span
         start = bisect_left(self.last_us, since_us)
         while start < len(self.first_us) and (first_us := self.first_us[start]) <= until_us:
@@ -103,7 +106,10 @@ def _end_of_interval(intervals: Intervals, time_us: int) -> int:
 
 
 def sorted_values(found: Values, *, states: bool) -> Values:
-    """Convert raw field values to numbers or states, and sort them by time. Events without a value are left out."""
+    """Convert raw field values to numbers, or to discrete states if `states` is true, and sort them by time.
+
+    Events without a value are left out.
+    """
     values = _converted(found.values, states=states)
     minima, maxima = (
         [value if bound is None else bound for bound, value in zip(_converted(each), values, strict=False)]
@@ -117,7 +123,7 @@ def sorted_values(found: Values, *, states: bool) -> Values:
 
 
 def _converted(found: Sequence[Any], *, states: bool = False) -> Sequence[Any]:
-    """Convert each item to a number, or to a discrete state if `states` is set. Invalid items become None."""
+    """Convert each item to a number, or with `states` to a state such as "on". Invalid items become None."""
     if not states and {*map(type, found)} == {float} and math.isfinite(sum(found)):
         return found  # fast path: all items are already finite floats
     convert = state_in if states else number_in

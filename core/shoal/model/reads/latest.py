@@ -16,7 +16,7 @@ from shoal.model.reads.series import FieldPath, field_name, field_path, is_index
 
 MAX_FIELDS: Final = 24
 LEAVES: Final = 256
-"""How many fields of each event are examined."""
+"""The maximum number of fields that are examined in each event."""
 
 _DAY_US: Final = 86_400_000_000
 _STATE_WORDS: Final = frozenset({"on", "off", "open", "closed", "online", "offline", "true", "false"})
@@ -24,7 +24,7 @@ _ID_OR_TIME: Final = re.compile(r"\d\d")
 
 
 class StreamSearch(NamedTuple):
-    """Selects the streams whose ids meet all conditions. `text` is a case-insensitive substring of the id."""
+    """Conditions on stream ids, all of which must hold. `text` is a case-insensitive substring of the id."""
 
     stream_id: str | None = None
     pattern: str | None = None
@@ -54,7 +54,8 @@ class LatestStream(msgspec.Struct, frozen=True):
     """A stream with its latest values.
 
     `time` and `epoch_us` say when its latest event happened, and `first_epoch_us` says when its first event happened.
-    `sampled` is true if too many events arrived late for all to be searched. The stream may then have newer values.
+    `sampled` is true if the search was incomplete, because too many events were stored out of time order. The stream
+    may then have newer values than those shown.
     """
 
     stream_id: str
@@ -75,7 +76,7 @@ def latest_fields(events: Iterable[tuple[int, str, Any]]) -> list[LatestField]:
     for clock_us, event_type, data in events:
         for steps, value in islice(leaves(data), LEAVES):
             values[event_type, steps].append((clock_us, value))
-    # The items of a long array must not displace the other fields.
+    # Sort array items last, so that a long array cannot push the other fields beyond `MAX_FIELDS`.
     keys = sorted(values, key=lambda key: any(map(is_index, key[1])))
     found = (_described(event_type, steps, values[event_type, steps]) for event_type, steps in keys)
     return [*islice(filter(None, found), MAX_FIELDS)]
@@ -86,7 +87,7 @@ def _described(event_type: str, steps: FieldPath, values: list[tuple[int, Any]])
     name = field_name(steps)
     try:
         field_path(name, "field")
-    except InvalidRequest:  # the name is not a valid field path for a series query
+    except InvalidRequest:  # skip a field whose name cannot be used in a time series query
         return None
     kind: Literal["number", "boolean", "text"]
     kept: list[tuple[int, Any]]
@@ -105,20 +106,23 @@ def _described(event_type: str, steps: FieldPath, values: list[tuple[int, Any]])
     distances = [later - earlier for (later, _), (earlier, _) in pairwise(kept) if later - earlier >= 1_000]
     interval_us = median_low(distances) if distances else None
     steady = sum(abs(each - interval_us) <= interval_us / 2 for each in distances) if interval_us else 0
-    # If a boolean or text value never repeats, assume that the sender reports only changes, even if the intervals look
-    # regular.
+    # If consecutive boolean or text values always differ, assume that the sender reports only changes. The field then
+    # does not count as regular, however even its intervals are.
     repeats = kind == "number" or any(one == other for (_, one), (_, other) in pairwise(kept))
     regular = repeats and steady >= max(2, len(distances) * 3 / 4)
     return LatestField(name, event_type, kind, kept[0][1], kept[0][0], interval_us, regular)
 
 
 def _is_own_time(clock_us: int, number: float) -> bool:
-    """Whether `number` looks like the event's own timestamp, in seconds, milliseconds, microseconds or nanoseconds."""
+    """Whether `number` looks like a Unix timestamp within a day of the event's time `clock_us`.
+
+    The unit may be seconds, milliseconds, microseconds or nanoseconds.
+    """
     return number > 1e9 and any(abs(number * unit_us - clock_us) < _DAY_US for unit_us in (1e6, 1e3, 1, 1e-3))
 
 
 def _are_states(values: list[str]) -> bool:
-    """Whether texts look like states, rather than like ids, times, messages or a constant label such as a unit."""
+    """Whether the strings look like states (such as "on" and "off"), and not like ids, times, messages or units."""
     if not values or any(map(_ID_OR_TIME.search, values)):
         return False
     distinct = len(set(values))

@@ -19,11 +19,14 @@ Matches = Callable[[str, str, Sequence[str]], bool]
 
 BOARD_STREAMS: Final = "board-*"
 BOARD_READINGS: Final = ("board_measured", "board_minute_summarised")
-"""The event types of the board agent's readings. They count as readings only in `BOARD_STREAMS`."""
+"""The event types with which a board's agent records readings, in streams that match `BOARD_STREAMS`."""
 
 
 class ScopedFilter(EventFilter, frozen=True):
-    """A filter with restrictions that only the HTTP layer sets. `patterns` come from an access token."""
+    """An event filter with extra restrictions, which only the HTTP layer sets.
+
+    `patterns` are the stream patterns to which the request's access token is limited.
+    """
 
     patterns: tuple[str, ...] = ()
     board_readings: bool = True
@@ -40,9 +43,9 @@ def scope_of(selection: EventFilter) -> tuple[str, ...]:
 
 
 def without_board_readings(selection: EventFilter) -> EventFilter:
-    """Leave the board agent's readings out of `selection`."""
-    # Always set a stream pattern, because reads with a pattern scan a limited number of rows per page. This matters if
-    # nearly all events are readings.
+    """Return a copy of `selection` that excludes the readings that the agent records about its board."""
+    # Always set a stream pattern, because that limits the number of rows scanned per page. Without the limit, filling
+    # one page could take very long if nearly all events are board readings.
     changes = {"board_readings": False, "stream_pattern": selection.stream_pattern or "*"}
     return ScopedFilter(**msgspec.structs.asdict(selection) | changes)
 
@@ -117,7 +120,7 @@ def items_of(selection: EventFilter) -> Sequence[QueryItem] | None:
 
 
 def _of_types(item: QueryItem, types: tuple[str, ...]) -> QueryItem | None:
-    """The item restricted to events of `types`, or None if it can match none of them."""
+    """Narrow the query item to the event types in `types`. Return None if it matches none of those types."""
     both = tuple(name for name in item.types if name in types) if item.types else types
     return QueryItem(both, item.tags) if both else None
 

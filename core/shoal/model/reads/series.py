@@ -17,9 +17,9 @@ from shoal.model.time.timestamps import Span
 
 FIELD_BYTES: Final = 1_024
 INDEX_STEPS: Final = 4
-"""The maximum number of numeric steps in a field path.
+"""The maximum number of numeric components in a field path.
 
-Each such step doubles the work, because SQLite must try the number both as a key and as an array index.
+Each one doubles the work, because SQLite must try the number both as an object key and as an array index.
 """
 NUMBER_CHARACTERS: Final = 64
 """A string longer than this is not parsed as a number. The limit bounds the work for each event."""
@@ -34,7 +34,7 @@ FieldPath = tuple[str, ...]
 
 
 class DottedPath(FieldPath):
-    """A field path written with dots. The text may instead be one key that contains dots, such as `Temp. C`."""
+    """A field path parsed from dotted text. The dots may separate keys, or be part of one key, as in `Temp. C`."""
 
     __slots__ = ()
 
@@ -72,9 +72,9 @@ class SeriesQuery(NamedTuple):
 
 
 class Value(NamedTuple):
-    """The value of one event. Values are ordered by time, then by position.
+    """One event's value in a time series. Instances sort by time, then by position.
 
-    `number` is a float, or a string in a series of states.
+    `number` is normally a float. In a series of text values, such as "ON" and "OFF", it is a string.
     """
 
     clock_us: int
@@ -83,10 +83,10 @@ class Value(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """The minimum, maximum, last value, count and sum of one or more events.
+    """The minimum, maximum, last value, count and sum of a field over one or more events.
 
-    Non-numeric values (states) are compared as text, so `minimum` differs from `maximum` if the state changed. For
-    states, `total` is 0.
+    A field may hold states, such as "on" and "off", instead of numbers. States are compared as text, so `minimum`
+    differs from `maximum` if the state changed. For states, `total` is 0.
     """
 
     minimum: Any
@@ -115,10 +115,13 @@ class Summary(NamedTuple):
 
 
 class Series(NamedTuple):
-    """A time series. `points` maps the start of each non-empty interval to its summary, in time order.
+    """A time series, summarised in intervals of equal length.
 
-    `sampled` means that only some of the events were read. If there are no points, `events_without_value` counts the
-    events read, and `numeric_fields` lists the numeric fields of the last event.
+    `points` maps the start of each non-empty interval to the statistics of its values, in time order. `sampled` means
+    that only some of the events were read.
+
+    Two fields help to explain an empty series: `events_without_value` counts the events read, and `numeric_fields`
+    lists the numeric fields of the last event.
     """
 
     points: dict[int, Summary]
@@ -162,7 +165,9 @@ def field_path(text: str, name: str) -> FieldPath:
     else:
         steps = [step.replace("~1", "/").replace("~0", "~") for step in text[1:].split("/")]
     if sum(map(is_index, steps)) > INDEX_STEPS:
-        raise InvalidRequest(f"{name}: at most {INDEX_STEPS} steps of a path may be numbers", pointer=name)
+        raise InvalidRequest(
+            f"{name}: at most {INDEX_STEPS} parts of a field's path may be numbers", pointer=name
+        )
     return tuple(steps) if text.startswith("/") else DottedPath(steps)
 
 
@@ -244,7 +249,10 @@ def field_name(steps: FieldPath) -> str:
 
 
 def state_in(value: Any) -> str | None:
-    """Convert a boolean or a short string to a state, such as "true" or "ON". Return None for other values."""
+    """Return the label under which a boolean or short string is charted, such as "true" or "ON".
+
+    Returns None for any other value.
+    """
     if isinstance(value, bool):
         return "true" if value else "false"
     is_short = isinstance(value, str) and 0 < len(value) <= STATE_CHARACTERS
@@ -271,13 +279,17 @@ _GOLDEN_RATIO: Final = (1 + 5**0.5) / 2
 
 
 def spread(ranges: Sequence[range], weights: Sequence[int], count: int) -> list[int]:
-    """Pick about `count` integers from `ranges`, evenly spaced within each range and in proportion to `weights`."""
+    """Pick about `count` integers from `ranges`, spaced evenly within each range.
+
+    `weights` gives each range's relative share of the picks.
+    """
     total = sum(weights) or 1
     found: list[int] = []
     for keys, weight in zip(ranges, weights, strict=True):
         share = min(len(keys), -(-count * weight // total))
         for part in range(share):
-            # Vary the offset. If several devices append in turn, a fixed step could sample only one of them.
+            # Vary the offset within each step. If several devices append in turn, evenly spaced samples could all come
+            # from the same device.
             offset = len(found) * _GOLDEN_RATIO % 1
             found.append(keys[int((part + offset) * len(keys) / share)])
     return found

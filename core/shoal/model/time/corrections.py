@@ -30,7 +30,7 @@ Corrections = tuple[Correction, ...]
 
 
 def with_correction(known: Corrections, new: Correction, head: int) -> Corrections:
-    """Return `known` with `new` added, unless it is already there. Raises InvalidRequest."""
+    """Add the time correction `new` to `known` if it is missing, and return the result. Raises InvalidRequest."""
     if new in known:
         return known
     if any(each.id == new.id for each in known):
@@ -56,7 +56,7 @@ def without_correction(known: Corrections, correction_id: str) -> Corrections:
 
 
 def shift_us_at(corrections: Corrections, position: int) -> int:
-    """Return the total shift for the event at `position`. Overlapping corrections add up."""
+    """Return the total time correction for the event at `position`. Overlapping corrections are summed."""
     return sum(each.shift_us for each in corrections if each.first <= position <= each.last)
 
 

@@ -24,7 +24,7 @@ JUMP_US: Final = 86_400_000_000
 LIFETIME_US: Final = 20 * 365 * 86_400_000_000
 
 APART_US: Final = 60_000_000
-"""A difference between clocks above this threshold is reported to the operator."""
+"""A warning is shown to the operator if two clocks differ by more than this."""
 
 FIRST_US: Final = 1_793_491_200_000_000
 """2026-11-01, the date of shoal's first release, so no event is older. Unlike the build date, it never changes."""
@@ -32,18 +32,18 @@ LAST_US: Final = BUILD_EPOCH_US + LIFETIME_US
 
 
 def happened_us(reading_us: int, epoch_us: int) -> int:
-    """Return the best estimate of when an event happened: `reading_us` if it is plausible, else `epoch_us`.
+    """Return the wall clock time `reading_us` if it is plausible, or else the store's timestamp `epoch_us`.
 
-    A stored reading can be implausible, such as a date in 1970, because shoal's first release did not check the clock.
+    The first release of shoal stored wall clock times unchecked, so an old event may have a date such as 1970.
     """
     return reading_us if FIRST_US <= reading_us <= LAST_US else epoch_us
 
 
 def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_us: int = LAST_US) -> int:
-    """Return a sender's timestamp `time_us`, but no later than the event's arrival time `arrived_us`.
+    """Return the sender's timestamp `time_us`, capped at the event's arrival time `arrived_us`.
 
-    `time_us` is returned unchanged if the local clock is not trusted now, in which case `now_us` is None. It is also
-    unchanged if the event arrived before the clock became trusted, unless `time_us` is still in the future.
+    The cap needs a trusted local clock. If the clock is not trusted, `now_us` is None and no cap applies. If the event
+    arrived before the clock became trusted, the cap applies only to a timestamp that is still in the future.
     """
     if now_us is not None and (time_us > now_us or arrived_us >= trusted_since_us):
         return min(time_us, arrived_us)
@@ -51,10 +51,11 @@ def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_u
 
 
 class ClockHistory(NamedTuple):
-    """The state that is kept between clock readings. Offsets are epoch minus monotonic time, in microseconds.
+    """The state that is kept between readings of the wall clock.
 
-    - `anchor` is the offset of the first NTP reading or, until there is one, of the first trusted reading.
-    - `ceiling` is the largest offset that an untrusted reading may produce.
+    An offset is wall-clock time minus monotonic time, in microseconds. `anchor` is the offset of the first reading
+    synchronised by NTP. Before NTP is available, it is the offset of the first trusted reading. `ceiling` is the
+    largest offset allowed for an untrusted reading.
     """
 
     anchor: int | None = None
@@ -64,7 +65,7 @@ class ClockHistory(NamedTuple):
 
 
 class Times(NamedTuple):
-    """The current time as a best estimate (`time_us`), and as the value used to order events (`order_us`)."""
+    """Two readings of the current time: `time_us` is the best estimate, and `order_us` is used to order events."""
 
     time_us: int
     order_us: int
@@ -73,9 +74,9 @@ class Times(NamedTuple):
 def evaluate_reading(
     known: ClockHistory, reading: WallReading, monotonic_ms: int, last_us: int
 ) -> tuple[int, ClockHistory, bool]:
-    """Return the current time, the new state, and whether the reading is trusted.
+    """Judge a wall clock reading. Return the time to use, the updated `known`, and whether to trust the reading.
 
-    `last_us` is when the last event happened, as far as is known, or 0 in an empty store.
+    `last_us` is the best estimate of when the store's last event happened, or 0 if the store is empty.
     """
     now_us = monotonic_ms * 1000
     offset = reading.epoch_us - now_us
@@ -89,7 +90,7 @@ def evaluate_reading(
     reached = last_us - now_us
     if known.ceiling is None:
         ceiling = reached + SLACK_US
-    else:  # if this node never had NTP time, raise the ceiling to at least the last event's time
+    else:  # without NTP time so far, let the clock's upper limit reach at least the last event's time
         ceiling = known.ceiling if known.synchronised else max(known.ceiling, reached)
     time_us = now_us + min(max(offset, ceiling - SLACK_US), ceiling)
     return time_us, known._replace(ceiling=ceiling), False
@@ -135,8 +136,8 @@ class EventTime:
     def stamp(self, reading: WallReading, monotonic_ms: int, last_us: int) -> Times:
         """Return the timestamps for events that are appended now.
 
-        `last_us` is the time of the store's last event, or 0 in an empty store. The results may go backwards between
-        calls; the state machine ensures that the stored `epoch_us` does not.
+        `last_us` is the time of the store's last event, or 0 in an empty store. A later call may return an earlier
+        time. The state machine keeps the stored timestamps (`epoch_us`) from decreasing.
         """
         time_us, self._known, self.trusted = evaluate_reading(self._known, reading, monotonic_ms, last_us)
         steady_us = monotonic_ms * 1000 + (self._known.anchor or 0)

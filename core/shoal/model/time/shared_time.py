@@ -19,16 +19,19 @@ from shoal.base.clock import BUILD_EPOCH_US
 from shoal.model.time.event_time import LAST_US
 
 LIVE_MS: Final = 10_000
-"""How long a node's clock counts as synchronised after the last poll that found it so. Polls are 1 s apart."""
+"""How long a node's clock still counts as synchronised after its last successful check.
+
+The clock is checked once a second.
+"""
 HOPS_MAX: Final = 8
 TRIP_MS_MAX: Final = 2_000
 """The maximum round-trip time when asking a peer for its clock. A slower response is too imprecise to use."""
 READING_US: Final = 10_000
-"""The measurement error allowed between two correct clocks, in addition to half the round-trip time."""
+"""The error allowed in a reading of a peer's clock, in addition to half the round-trip time."""
 LATER_MS: Final = 5_000
-"""A time set by an operator replaces the node's time only if it is newer by at least this margin.
+"""An operator's time replaces a node's time only if it was obtained at least this much more recently.
 
-"Newer" compares when the two times were obtained. The margin allows for measurement error.
+The margin allows for measurement error.
 """
 
 
@@ -58,11 +61,16 @@ class TimeMessage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BoardTime(msgspec.Struct, frozen=True):
-    """The time of a node, as estimated by another node.
+    """The time on a node, as estimated by another node.
 
-    `source` is "ntp" if the node's clock is synchronised, "peer" if the time comes from the node `known_by`, "told" if
-    an operator set it, and "held" if the clock was synchronised earlier. It is "rtc" if the node has only a hardware
-    clock, and "unknown" otherwise.
+    `source` says where the node got its time:
+
+    - "ntp": its clock is synchronised.
+    - "held": its clock was synchronised earlier.
+    - "peer": from the node `known_by`.
+    - "told": an operator set the time.
+    - "rtc": from a hardware clock only.
+    - "unknown": none of these.
     """
 
     time_us: int
@@ -71,11 +79,10 @@ class BoardTime(msgspec.Struct, frozen=True):
 
 
 class KnownTime(NamedTuple):
-    """A usable time, stored as an offset from this node's monotonic clock.
+    """A usable wall-clock time, stored as an offset from this node's monotonic clock.
 
-    `known_by`, `from_operator` and `hops` describe its origin, as in `TimeMessage`.
-    `since_ms` is when the originating node's clock was last known to be right. `error_us` is the uncertainty of the
-    offset.
+    `known_by`, `from_operator` and `hops` say where the time came from, as in `TimeMessage`. `since_ms` is when the
+    source node's clock was last known to be right. `error_us` is the uncertainty of the offset.
     """
 
     offset_us: int
@@ -92,7 +99,10 @@ def is_plausible(time_us: int) -> bool:
 
 
 def known_from(message: TimeMessage, trip_ms: int, now_ms: int) -> KnownTime | None:
-    """Convert a response with round-trip time `trip_ms` to a `KnownTime`. Return None if it is unusable."""
+    """Convert a peer's report of its time to a `KnownTime`, or return None if the report is unusable.
+
+    `trip_ms` is the round-trip time of the request.
+    """
     if not message.known_by or not is_plausible(message.time_us) or trip_ms > TRIP_MS_MAX:
         return None
     if message.age_s < 0 or not 0 <= message.hops < HOPS_MAX:
@@ -111,10 +121,10 @@ def known_from(message: TimeMessage, trip_ms: int, now_ms: int) -> KnownTime | N
 def choose(
     known: KnownTime | None, received: Iterable[KnownTime], own_id: str, now_ms: int
 ) -> KnownTime | None:
-    """Choose the time for a node without a synchronised clock. `known` is the node's previous choice.
+    """Choose which reported time to follow, on a node whose own clock is not synchronised.
 
-    A peer may report a time that originally came from this node. Such a report is used only if `known` is None, for
-    example after a restart.
+    `known` is the previous choice. Reports that originated from this node itself are ignored, unless `known` is None,
+    as after a restart.
     """
     others = [each for each in received if known is None or each.known_by != own_id]
     live = [each for each in others if not each.from_operator and now_ms - each.since_ms < LIVE_MS]
@@ -129,7 +139,8 @@ def choose(
         )
     if latest is not None and latest.from_operator and latest.since_ms > known.since_ms + LATER_MS:
         return latest
-    # Prefer a fresh report from the source of `known`. It is more precise than advancing `known` by the local clock.
+    # If the node that supplied `known` has reported again, use that report. It is more precise than extrapolating
+    # `known` with the local clock.
     same = [
         e
         for e in others
@@ -139,9 +150,9 @@ def choose(
 
 
 def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> KnownTime:
-    """Return the lower median of the times, counting each source node once.
+    """Return the median of the known times, using one time from each source node.
 
-    `before` is the time that was chosen last. If its source node still agrees with the median, that node's time is
+    `before` is the previous result. If the node that supplied it is still close to the median, that node's time is
     returned instead.
     """
     nearest: dict[str, KnownTime] = {}
@@ -155,9 +166,9 @@ def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> Known
 
 
 def _steady(known: KnownTime | None, found: KnownTime) -> KnownTime:
-    """Return `found`, but keep the offset of `known` if the two offsets agree within the measurement error.
+    """Return the new time estimate `found`, but keep the old clock offset if the offset has barely changed.
 
-    This keeps measurement noise from moving the node's time back and forth.
+    A change within the measurement error is ignored, so that noise does not move the node's time back and forth.
     """
     if known is not None and abs(known.offset_us - found.offset_us) <= found.error_us:
         return found._replace(offset_us=known.offset_us)

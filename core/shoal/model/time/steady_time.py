@@ -1,7 +1,9 @@
 """Decides whether a board's clock is reliable enough to remove events by their age.
 
-The clock must have been synchronised for 24 hours without a jump, counted across restarts. After a restart, the clock
-may be wrong. The downtime therefore counts towards the age of events only after another 24 synchronised hours.
+The clock must have been synchronised for 24 hours without a jump. These hours may span restarts.
+
+A wrong clock after a restart looks like a long downtime. Downtime is therefore added to the age of events only after
+the clock has been synchronised for another 24 hours.
 """
 
 from __future__ import annotations
@@ -15,19 +17,23 @@ from shoal.base.clock import WallReading
 
 HOUR_MS: Final = 3_600_000
 STEADY_MS: Final = 24 * HOUR_MS
-"""How long the clock must be synchronised before events are removed by age, so a brief error cannot delete data."""
+"""How long the clock must stay synchronised before events are removed by age.
+
+The wait keeps a briefly wrong clock from deleting data.
+"""
 JUMP_US: Final = 60_000_000
 GAP_US: Final = 30 * 86_400_000_000
-"""Downtime longer than this is treated as a clock jump."""
+"""If the clock has advanced by more than this while the node was down, it is assumed to have jumped."""
 
 _Amount = Annotated[int, Meta(ge=0)]
 
 
 class Observed(msgspec.Struct, frozen=True):
-    """An observation of the clock: it showed `wall_us` after a total of `steady_ms` of synchronised running time.
+    """An observation of the clock: it showed `wall_us` after `steady_ms` of running with a synchronised clock.
 
-    `gaps_us` lists recent downtimes. They do not yet count towards the age of events, because the clock may be wrong
-    after a restart. Each key is the `steady_ms` at which a downtime starts to count, and each value is its length.
+    `gaps_us` holds the recent periods in which the node was down. The clock may be wrong after a restart, so these
+    periods do not count towards the age of events yet. Each value is a period's length, and its key is the `steady_ms`
+    from which it will count.
     """
 
     wall_us: _Amount
@@ -50,7 +56,7 @@ class ClockState(NamedTuple):
 
 
 def waiting_reason(clock: ClockState) -> str | None:
-    """Return a message that explains why removal by age is waiting, or None if it is not waiting."""
+    """Return why removing events by age must wait for a reliable clock, or None if it need not wait."""
     if clock.steady_us is not None:
         return None
     if clock.reading.quality != "ntp":
@@ -68,20 +74,24 @@ def waiting_reason(clock: ClockState) -> str | None:
 class SteadyTime:
     """Tracks how long the wall clock has been synchronised without a jump. Call `observe` regularly.
 
-    `observed` is the state that the previous process saved.
+    `observed` is the state that the node saved before it restarted.
     """
 
     def __init__(self, observed: Observed | None = None) -> None:
         self.observed = observed
         """The clock observation to save, so that tracking can resume after a restart."""
         self._first: tuple[Observed, int] | None = None
-        """The first clock reading in this process since the clock last jumped, and its monotonic time in ms."""
+        """The reference point for detecting clock jumps: a clock reading, and its monotonic time in ms.
+
+        It is the first reading since the process started, or since the clock last jumped.
+        """
 
     def observe(self, reading: WallReading, monotonic_ms: int) -> ClockState:
-        """Take a reading into account, and return the state of the clock."""
+        """Record a reading of the wall clock, and return the clock's state, including whether it is steady yet."""
         now_us = reading.epoch_us
         if reading.quality != "ntp":
-            # Losing synchronisation restarts the 24-hour wait, except at startup, when NTP needs time to synchronise.
+            # The clock must stay synchronised for 24 hours to be trusted, so losing NTP restarts that wait. Right after
+            # startup the wait is not restarted, because NTP needs time to synchronise.
             if self._first is not None:
                 self._first = self.observed = None
             return ClockState(reading)
@@ -106,7 +116,8 @@ def _resumed(before: Observed | None, now_us: int) -> Observed:
     """
     if before is None or not -JUMP_US <= now_us - before.wall_us <= GAP_US:
         return Observed(now_us)
-    # Round up to a whole hour, so that frequent restarts add few keys to the `gaps_us` dict.
+    # Round up to a whole hour. Restarts within the same hour then share one key in `gaps_us`, which keeps that dict
+    # small.
     due_ms = -(-(before.steady_ms + STEADY_MS) // HOUR_MS) * HOUR_MS
     gap_us = before.gaps_us.get(due_ms, 0) + max(0, now_us - before.wall_us)
     return Observed(now_us, before.steady_ms, before.gaps_us | {due_ms: gap_us})

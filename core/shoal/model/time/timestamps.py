@@ -23,7 +23,7 @@ YEAR_US: Final = 365 * 86_400 * 1_000_000
 """One year in microseconds. A timestamp below this value was probably given in seconds or milliseconds."""
 
 _LEAST_SECONDS: Final = 10**8
-"""March 1973 in seconds since 1970. A smaller number is not a likely date in any unit."""
+"""March 1973, in seconds since 1970. A smaller number is unlikely to be a timestamp, whatever its unit."""
 _LEAST_MILLISECONDS: Final = 10**10
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -35,7 +35,10 @@ _RFC_3339: Final = re.compile(
 
 
 class Exact(int):
-    """A timestamp known to be in microseconds, even if it is small, because it came from a date or a calculation."""
+    """A timestamp that was computed or parsed from a date, and so is certainly in microseconds.
+
+    A small plain number, in contrast, may be a timestamp in seconds that was passed by mistake.
+    """
 
     __slots__ = ()
 
@@ -107,12 +110,12 @@ def _looks_like_other_unit(time_us: int) -> bool:
 
 
 def is_doubtful_bound(time_us: int) -> bool:
-    """Return whether a time bound is a number so small that it is probably not in microseconds."""
+    """Return whether the start or end of a time range was probably not given in microseconds."""
     return _looks_like_other_unit(time_us) or (0 < time_us < YEAR_US and not isinstance(time_us, Exact))
 
 
 def wrong_unit(number: int, pointer: str) -> InvalidRequest:
-    """The error for a time that looks like seconds or milliseconds."""
+    """Build the error for a timestamp that seems to be in seconds or milliseconds instead of microseconds."""
     unit, factor = ("seconds", 1_000_000) if abs(number) < _LEAST_MILLISECONDS else ("milliseconds", 1_000)
     return InvalidRequest(
         f"the time {number} looks like {unit}, but a number is read as microseconds since 1970, which gives "
@@ -123,9 +126,10 @@ def wrong_unit(number: int, pointer: str) -> InvalidRequest:
 
 
 def as_sent(time_us: int) -> int | str:
-    """Encode a parsed timestamp for a request.
+    """Encode a timestamp for a request, normally as a number of microseconds.
 
-    An instance of `Exact` is sent as RFC 3339 text, because the server could mistake a small number for seconds.
+    An `Exact` timestamp is encoded as RFC 3339 text instead, because the server could mistake a small number for
+    seconds.
     """
     return timestamp(time_us) if isinstance(time_us, Exact) else time_us
 

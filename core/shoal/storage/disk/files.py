@@ -173,7 +173,7 @@ def preallocate(files: Files, path: Path, size: int) -> bool:
 
 
 def _written_bytes(fd: int) -> int:
-    """Return the offset at which a file's data ends. The rest of a preallocated segment is a hole and is not read."""
+    """Return the offset at which a file's data ends, not counting a preallocated hole at the end of the file."""
     end = 0
     while True:
         try:
@@ -199,7 +199,7 @@ def read_past_cache(journal: Path) -> None:
     try:
         descriptor = os.open(segment, os.O_RDONLY | os.O_CLOEXEC | getattr(os, "O_DIRECT", 0))
     except OSError as error:
-        if error.errno == errno.EINVAL:  # the file system (such as tmpfs) lacks O_DIRECT, so skip the check
+        if error.errno == errno.EINVAL:  # no O_DIRECT here (as on tmpfs), so the disk cannot be checked
             return
         raise
     try:

@@ -19,7 +19,7 @@ from shoal.storage.disk.files import NO_SPACE, Files, preallocate
 from shoal.storage.disk.workers import Worker
 
 RETRY_S = 2.0
-"""The interval between checks of a full disk."""
+"""How often to check for free space while the disk is full."""
 
 _log = logging.getLogger(__name__)
 
@@ -27,8 +27,9 @@ _log = logging.getLogger(__name__)
 class FreeSpace:
     """Monitors the free space on one node's disk.
 
-    `refuse` is called with a DiskFull error when appends must stop, and with None when they may resume. They resume
-    once the reserve file (see `Reserve`) is allocated or, if none is configured, once `needed_bytes` are free.
+    `refuse` is called with a DiskFull error when appends must stop, and with None when they may resume. Appends resume
+    once the node can allocate its file of reserved disk space (see `Reserve`). If no such file is configured, they
+    resume once `needed_bytes` are free.
     """
 
     def __init__(
@@ -60,11 +61,17 @@ class FreeSpace:
 
     @property
     def appends_need_bytes(self) -> int:
-        """The free disk space that appends need, not counting the reserve file. It is 0 while appends are refused."""
+        """The free disk space needed to keep accepting appends, besides the reserve file.
+
+        Returns 0 if appends are already being refused.
+        """
         return 0 if self.full is not None else self._wanted_bytes // 2 + 2 * self._needed_bytes
 
     def keep(self) -> None:
-        """Allocate the reserve file in the background. If that fails, refuse appends until a retry succeeds."""
+        """Reserve disk space by allocating a file in the background.
+
+        On failure, refuse appends until a retry succeeds.
+        """
         self._timer = None
         self._worker.submit(self._hold, self._on_reserve)
 
@@ -126,7 +133,10 @@ class Reserve:
 
     @property
     def floor_bytes(self) -> int:
-        """The space to keep free for the databases to grow: half the reserve file's size, minus `reusable_bytes`."""
+        """The disk space to keep free, so that the databases can grow.
+
+        It is half the size of the emergency reserve file, minus the free space inside the databases (`reusable_bytes`).
+        """
         return max(0, self._size // 2 - self.reusable_bytes)
 
     @property
@@ -140,7 +150,10 @@ class Reserve:
         return self._files.free_bytes(self._directory)
 
     def hold(self) -> bool:
-        """Allocate the file that reserves disk space, if `floor_bytes` stay free. Returns whether the file exists."""
+        """Allocate the file that reserves disk space, and return whether the file now exists.
+
+        The file is not allocated if that would leave less than `floor_bytes` free.
+        """
         with self._lock:
             # Replace a file that is too short. A power cut may have interrupted its allocation, or the configured size
             # may have been raised.

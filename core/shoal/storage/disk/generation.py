@@ -54,7 +54,7 @@ class DataLayout(msgspec.Struct, frozen=True):
         return self.data_dir / "summaries"
 
     def directory(self, generation: str) -> Path:
-        """Return the directory of the database set `generation`.
+        """Return the directory that holds one generation (a complete set) of the databases.
 
         It holds the catalogue, and every store that is not configured with a directory of its own.
         """
@@ -66,7 +66,7 @@ class DataLayout(msgspec.Struct, frozen=True):
         return self.directory(generation) if own is None else _under(own, generation)
 
     def others(self, generation: str) -> list[Path]:
-        """Return the directories that the database set `generation` uses outside the main data directory."""
+        """Return the directories outside the main data directory that hold databases of `generation`."""
         return [_under(each, generation) for each in self.other_directories]
 
 
@@ -86,7 +86,7 @@ def _under(own: Path, generation: str) -> Path:
 
 
 def current_generation(files: Files, layout: DataLayout) -> str:
-    """Return the name of the database set in use. On the node's first start, create the first set.
+    """Return the name of the generation (set of database files) in use. Create one on the node's first start.
 
     Raises StorageError if the file CURRENT does not contain a valid name.
     """
@@ -108,7 +108,7 @@ def current_generation(files: Files, layout: DataLayout) -> str:
 
 
 def require_restored(name: str, data_dir: Path) -> None:
-    """Raise StorageError if `name`, the content of CURRENT, shows that a restore is incomplete."""
+    """Raise StorageError if a restore is incomplete. `name` is the content of the file `db/CURRENT`."""
     if name.startswith(RESTORING):
         raise StorageError(
             f"the restore into {data_dir} is incomplete: run the same `shoal restore` once more"

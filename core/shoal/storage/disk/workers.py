@@ -24,7 +24,7 @@ _log = logging.getLogger("shoal.node")
 
 
 class Submits(Protocol):
-    """Runs jobs outside the event loop. `done` is called on the loop with the result or the exception."""
+    """Submits jobs to run outside the event loop. `done` is called on the loop with the job's result or exception."""
 
     def submit(self, job: Job, done: Done) -> None: ...
 

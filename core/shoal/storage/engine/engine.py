@@ -49,7 +49,7 @@ STORES_DIGEST = "stores_digest"
 CHECKPOINT_BYTES = 16 * 1024 * 1024
 CHECKED_BYTES = 16 * 1024 * 1024
 INDEXING_FREE_BYTES = 64 * 1024 * 1024
-"""Older events are indexed only while the disk has this much free space, so that the index never fills the disk."""
+"""The free disk space required for adding older events to an index, so that indexing never fills the disk."""
 
 _log = logging.getLogger("shoal.node")
 
@@ -65,11 +65,11 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """The result of a commit.
+    """The result of a commit to SQLite.
 
-    `index` is the last entry committed to the databases, and `positions` maps each store to its last position. The
-    journal may drop the entries up to `durable_index`. `free_bytes` is the free space inside the database files in the
-    data directory, which SQLite reuses before the files grow.
+    `index` is the last log entry committed to the databases, and `positions` maps each store to its last position. The
+    journal may drop the entries up to `durable_index`. `free_bytes` is the unused space inside the data directory's
+    database files. SQLite reuses that space before the files grow.
     """
 
     index: int
@@ -79,7 +79,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 class _Dropped(NamedTuple):
-    """The file of a dropped store, and the last entry that is durable in that file."""
+    """The database file of a dropped store, and the index of the last log entry that is durable in it."""
 
     path: Path
     durable_index: int
@@ -110,7 +110,7 @@ class Engine:
             vfs=settings.vfs,
         )
         self.file_level = level_of_catalog(self.catalog.schema)
-        """The feature level that a release needs to open the database files.
+        """The feature level that a release must support in order to open the database files.
 
         It is never below the cluster's feature level.
         """
@@ -128,7 +128,7 @@ class Engine:
                     self.notes.append(f"{self.path_of(name)} was missing; it is rebuilt from the journal")
                 self.stores[name] = self._open_store(name)
             self.indexing = any(has_backlog(store.db.connection) for store in self.stores.values())
-            """Whether the next commit should add older events to an index (shoal.storage.tables.related_index)."""
+            """Whether a store's metadata index still lacks older events, which the next SQLite commit should add."""
         except BaseException:
             self.close()
             raise
@@ -140,10 +140,14 @@ class Engine:
         self.pinned = False
         """Whether the databases are being copied.
 
-        The copy's reads prevent WAL truncation, so a SQLite commit does not wait for truncation meanwhile.
+        The copy's read transactions prevent SQLite from truncating its WAL. While this is true, a commit therefore does
+        not wait for the truncation.
         """
         self.write_ahead: Callable[[], None] = lambda: None
-        """If the journal is only a cache, this callback writes the applied entries that are not in the journal yet."""
+        """A callback that writes to the journal any applied entries that it still lacks.
+
+        It is needed only on JetStream, where the local journal is just a cache and is written late.
+        """
         self.copied_after = MAX_VERSION
         """While the databases are being copied, the journal must keep the entries after this index.
 
@@ -211,7 +215,7 @@ class Engine:
 
     @property
     def newest_applied(self) -> int:
-        """The highest entry index that at least one database has committed."""
+        """The highest log index that has been applied and committed to any of the SQLite databases."""
         return max(database.applied_index for database in self.databases())
 
     def quick_check(self, *, everything: bool) -> None:
@@ -277,7 +281,7 @@ class Engine:
                     state, SqlView(store), command, proposal.clock_us, proposal.reading_us, level=level
                 )
             except ShoalError:
-                continue  # the command was refused when it first ran too, so it changed nothing
+                continue  # the command also failed when it was first applied, so it changed nothing
             if decision.change is not None:
                 self._apply_changes(store, [decision.change], state)
 
@@ -395,7 +399,7 @@ class Engine:
         return self.report()
 
     def _index_older(self) -> None:
-        """Add a batch of older events to the causation index of one store, if that store's disk has enough space."""
+        """Add a batch of not yet indexed events to one store's causation index, if its disk has enough space."""
         lacking = [store.db for store in self.stores.values() if has_backlog(store.db.connection)]
         chosen = next(
             (db for db in lacking if self._files.free_bytes(db.path.parent) >= INDEXING_FREE_BYTES), None
@@ -407,7 +411,7 @@ class Engine:
         elif lacking and not self._indexing_paused:
             _log.warning(
                 "the index of causation and correlation ids is incomplete, so traces are slow. "
-                "It is continued when the disk has %d MiB free",
+                "Indexing resumes when the disk has %d MiB free",
                 INDEXING_FREE_BYTES >> 20,
             )
         self._indexing_paused = bool(lacking) and chosen is None
@@ -442,7 +446,7 @@ class Engine:
         return [database.connection for database in self.databases()]
 
     def report(self) -> Report:
-        """Report how far the databases have committed."""
+        """Return the log index and event positions that have been committed to SQLite so far."""
         return Report(
             self.applied_index,
             {name: store.state.position for name, store in self.stores.items()},
@@ -473,8 +477,8 @@ class Engine:
         known = {self.path_of(name) for name in self.created}
         self._dropped = [dropped for dropped in self._dropped if dropped.path not in known]
         for name, store in list(self.stores.items()):
-            # The rolled-back entries may have created this store, or dropped and recreated it. The open file then
-            # belongs to a store that no longer exists.
+            # A rolled-back entry may have created this store, or dropped and recreated it. In both cases the rollback
+            # has undone the creation, so close the store's file.
             if name not in self.created or store.db.path != self.path_of(name):
                 self.stores.pop(name).close()
         for name in self.created:
@@ -494,7 +498,10 @@ class Engine:
             database.close_replaced()
 
     def fetch(self, needs: Iterable[Need]) -> dict[str, ReadSet]:
-        """Fetch the data that `needs` request, through the writer's connections, which see uncommitted rows."""
+        """Read the stored data that `needs` ask for, and return it by store.
+
+        The writer thread's connections are used, because they also see rows that are not yet committed to SQLite.
+        """
         return {
             need.store: fetch_one(self.stores[need.store].connection, need)
             for need in needs
@@ -502,7 +509,10 @@ class Engine:
         }
 
     def close(self) -> None:
-        """Close all files, rolling back open transactions. The journal still has their entries. Safe to call twice."""
+        """Close all databases. Safe to call twice.
+
+        Open transactions are rolled back. Nothing is lost, because their log entries are still in the journal.
+        """
         if not self._closed:
             self._closed = True
             for store in self.stores.values():

@@ -35,9 +35,9 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 READER_CACHE_BYTES = 512 * 1024
 HEAVY_READS = 3
-"""How many slow or large reads may run at once. A large reader pool allows more.
+"""How many slow or large reads may run at once. The limit is raised if the reader pool is large.
 
-The value exceeds `CONCURRENT_SCANS`, so that scans alone cannot block all other such reads.
+The value exceeds `CONCURRENT_SCANS`, so that scans cannot use up the whole limit.
 """
 LIGHT_BYTES = 1024 * 1024
 BRIEF_MS = 25
@@ -61,7 +61,7 @@ class _Running:
         self.expired = False
 
     def begin(self, connection: apsw.Connection | None) -> None:
-        """Mark the query as started. Pass None as `connection` if `expire` must not interrupt the connection."""
+        """Mark the query as started. If the query times out, `expire` interrupts `connection`, unless that is None."""
         with self._lock:
             self._connection = connection
             if self.expired:
@@ -131,7 +131,10 @@ class StoreReaders:
     async def run_briefly(
         self, worker: Submits, budget_ms: int | None, query: Callable[[Any, *Ts], T], *arguments: *Ts
     ) -> T:
-        """Like `run`, but on a thread of `worker`. Raises apsw.InterruptError after `budget_ms`, if given."""
+        """Like `run`, but on a thread of `worker`.
+
+        If `budget_ms` is given and the query takes longer, raises apsw.InterruptError.
+        """
         async with self._with_timeout() as running:
             return await self._await(
                 worker, partial(self._read, running, query, arguments, budget_ms=budget_ms)
@@ -227,10 +230,11 @@ class StoreReaders:
         store = self._store()
         if store is None:
             raise self._gone()
-        # Accessing `store.connection` flushes buffered rows. Do it first, so that the flush cannot be interrupted.
+        # Accessing `store.connection` flushes buffered rows. Do that before the read becomes abortable, so that the
+        # flush is never aborted.
         connection = store.connection
-        # Abort this read only through the progress handler. An interrupt from another thread could arrive late and
-        # abort the next write on this connection.
+        # Pass None, so that no other thread can interrupt this connection: a late interrupt could abort the next write.
+        # SQLite's progress handler can still abort the read.
         running.begin(None)
         with _limited(connection, running):
             return query(connection, *arguments)
@@ -238,7 +242,7 @@ class StoreReaders:
     # -- connections -----------------------------------------------------------------------------
 
     def _take(self) -> tuple[apsw.Connection, list[apsw.Connection]]:
-        """Return an idle or new connection, and the list of idle connections to put it back on."""
+        """Take a connection from the pool, or open one. Return it and the pool that it must be returned to."""
         with self._lock:
             path, idle = self._path, self._idle
             if idle:
@@ -331,7 +335,7 @@ class ReadSetFetcher:
             )
 
     async def first_match(self, search: Search) -> Hit | None:
-        """Find the first committed event that matches a condition's query. Raises NotFound or Timeout."""
+        """Find the first committed event that matches an append condition. Raises NotFound or Timeout."""
         readers = self._readers.get(search.store)
         if readers is None:
             raise NotFound(f"store {search.store!r} does not exist", store=search.store)

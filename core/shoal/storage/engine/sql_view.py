@@ -16,7 +16,7 @@ from shoal.types import MAX_VERSION, Query
 class SqlView:
     """A store's state as of the last applied entry, read through the writer's SQLite connection.
 
-    Using that connection flushes the buffered rows, so methods answer from memory when they can.
+    Methods answer from memory when they can, because any use of the connection first writes out the buffered rows.
     """
 
     def __init__(self, store: StoreDb) -> None:
@@ -47,7 +47,7 @@ def _revision(connection: apsw.Connection, document_id: str) -> int:
 
 
 def fetch_one(connection: apsw.Connection, need: Need) -> ReadSet:
-    """Fetch the data that `need` requests from one store. The connection must see a single snapshot of the file."""
+    """Read the data that `need` lists from one store. `connection` must give all reads the same consistent view."""
     found = ReadSet()
     for stream_id in need.heads:
         found.heads[stream_id] = queries.head(connection, stream_id)

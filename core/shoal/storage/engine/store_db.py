@@ -99,7 +99,7 @@ class StoreDb:
         self._sizes: dict[tuple[int, int], int] = {}
         self.rows_inserted = 0
         self.commit_soon = False
-        """Whether to commit early, because of a change that readers cannot see until it is committed."""
+        """Whether to commit to SQLite early, because readers cannot see a pending change until then."""
         try:
             self.reclaiming = self._scalar("SELECT count(*) FROM reclaim") > 0
             self.lacks_blocks = lacks_blocks(self.db.connection, self.state.position)
@@ -135,7 +135,7 @@ class StoreDb:
         """Return the greatest event id that is a UUID, or None if the index of ids is damaged."""
         try:
             return queries.greatest_uuid(self.db.connection)
-        except apsw.CorruptError:  # the next lookup of an id reports the damage
+        except apsw.CorruptError:  # the damage is reported later, when an event id is looked up
             return None
 
     def subscription(self, name: str) -> SubscriptionState | None:
@@ -157,7 +157,7 @@ class StoreDb:
         """Apply changes in the open transaction. `state` is the store's state after the changes."""
         self.db.begin()
         self.db.meta |= {"position": state.position, "epoch_us": state.epoch_us}
-        if state.deleted_ids:  # never true at feature level 1, so files of that level do not get this key
+        if state.deleted_ids:  # always empty at feature level 1, whose files must lack this key
             self.db.meta["deleted_ids"] = state.deleted_ids
         appended: list[RowsAppended] = []
         for change in simple_changes(changes):
@@ -185,7 +185,7 @@ class StoreDb:
         self._append(appended)
 
     def commit(self, index: int, term: int) -> None:
-        """Commit the open transaction. `index` is the last entry applied to any store."""
+        """Commit the open SQLite transaction. `index` is the last log entry that the node has applied."""
         self.db.begin()
         self.flush()
         self.lacks_blocks = add_blocks(self.db.connection, self.state.position)
@@ -194,7 +194,7 @@ class StoreDb:
         self.db.commit(index, term)
 
     def flush(self) -> None:
-        """Write the buffered rows. Buffering avoids rewriting a busy stream's or subscription's row at each change."""
+        """Write the buffered rows to SQLite. The buffer saves rewriting a frequently changed row each time."""
         if self._moved:
             self.db.connection.executemany(
                 "UPDATE stream SET version=?, chain=?, digest=? WHERE id=?",
@@ -220,7 +220,7 @@ class StoreDb:
 
     @property
     def connection(self) -> apsw.Connection:
-        """The writer's connection, for a read that must see everything applied."""
+        """The write connection, for reads that must also see changes not yet committed to SQLite."""
         self.flush()
         return self.db.connection
 
@@ -263,9 +263,10 @@ class StoreDb:
         self.rows_inserted += len(rows)
 
     def _columns(self, changes: list[RowsAppended], rows: list[Row]) -> dict[str, Sequence[Any]]:
-        """Convert `rows` to columns of the event table, with numeric ids for names, and update the type counts.
+        """Transpose `rows` into the columns of the event table, and update the event count of each type.
 
-        Working column by column is much faster than row by row.
+        Stream and type names are replaced by their numeric ids. Working column by column is much faster than row by
+        row.
         """
         _, versions, positions, ids, types, epochs, data, *optional, _, occurred = zip(*rows, strict=True)
         streams, readings, links = self._extend_streams(changes)
@@ -284,14 +285,16 @@ class StoreDb:
             "data": data,
             "chain": links,
         }
-        # Leave out the columns that have only NULL. This saves time, and files of feature level 1 lack `occurred_us`.
+        # Leave out columns whose values are all NULL. That is faster, and it is required at feature level 1, where the
+        # table has no `occurred_us` column.
         others = zip(_OPTIONAL_COLUMNS, (*optional, occurred), strict=True)
         return columns | {name: column for name, column in others if column.count(None) < len(rows)}
 
     def _extend_streams(self, changes: list[RowsAppended]) -> tuple[list[int], list[int | None], list[bytes]]:
         """Update each stream's head, hash chain and size for the appended rows.
 
-        Return three lists with one item per row: the stream's number, the `reading_us` column and the chain hash.
+        Return three lists, each with one item per row: the stream's numeric id, the value for the `reading_us` column,
+        and the row's hash in the chain.
         """
         heads = dict(flatten.from_iterable(change.heads for change in changes))
         known = {stream_id: self._stream(stream_id, head) for stream_id, head in heads.items()}
@@ -352,7 +355,7 @@ class StoreDb:
     def _begin_to_reclaim(self, number: int, head: Head) -> None:
         if self._reclaim_from(number, head):
             self.db.connection.execute("INSERT OR IGNORE INTO reclaim VALUES (?)", (number,))
-            self.reclaiming = True  # later commits remove the remaining rows
+            self.reclaiming = True  # later SQLite commits remove the remaining rows
 
     def _cut(self, change: StreamCut) -> None:
         head = change.head
@@ -365,8 +368,8 @@ class StoreDb:
             if head.deletion is not None:
                 save_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)
             self._subscriptions.forget_stream(change.stream_id, position)
-        # A snapshot at version N does not include event N if it was saved before that event was appended. Delete such
-        # snapshots of the removed versions now, because the check needs the timestamps of the removed events.
+        # A snapshot with version N that was saved before event N was appended does not reflect that event. Delete such
+        # snapshots for the removed versions. This cannot wait, because it needs the removed events' timestamps.
         execute(
             "DELETE FROM snapshot WHERE stream=?1 AND version < ?2 AND EXISTS (SELECT 1 FROM event e "
             "WHERE e.stream=?3 AND e.version=snapshot.version AND e.epoch_us > snapshot.epoch_us)",
@@ -376,7 +379,7 @@ class StoreDb:
         self._begin_to_reclaim(number, head)
 
     def _free(self, ids: Iterable[tuple[str, bytes | str]]) -> None:
-        """Make the ids of deleted events reusable, by removing those events and their deduplication records at once."""
+        """Make the ids of deleted events reusable, by purging those events and their duplicate-detection rows now."""
         for stream_id, event_id in ids:
             number = self._scalar("SELECT id FROM stream WHERE name=?", stream_id)
             forget_id(self.db.connection, number, event_id)

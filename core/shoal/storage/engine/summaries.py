@@ -1,7 +1,7 @@
-"""Computes large series from cached summaries of the events. The summaries are built on demand.
+"""Computes long time series from cached summaries (such as minimum, maximum and sum) of groups of events.
 
-Appends never update the summaries. Instead, each request first removes the outdated ones, and then reads the events
-that no summary covers. All work runs in short steps on a dedicated thread.
+Summaries are built on demand, and appends never update them. Each request first deletes the outdated summaries, and
+then reads the events that no summary covers. All work runs in short steps on a dedicated thread.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ from shoal.store.common.ports import ScanView, Scope
 from shoal.types import decode_payload
 
 STORED_EVENTS: Final = 256
-"""The minimum number of new events worth saving in a series summary.
+"""A time series summary is saved to disk only once it covers at least this many new events.
 
-Fewer events are simply reread for each request, so refreshing a chart rarely writes to disk.
+Until then, each request rereads the new events. Refreshing a chart therefore rarely writes to disk.
 """
 PARTIAL_CHUNKS: Final = 16
-"""If a series has more partly filled summary chunks than this, they are rebuilt as larger chunks."""
+"""When a time series summary has more partly filled chunks than this, they are rebuilt as larger chunks."""
 REQUEST_STEPS: Final = 3
-"""How many chunks of a series summary a request builds itself. The rest are built in the background."""
+"""How many summary chunks are built while a time series request waits. The rest are built in the background."""
 WAITING_SERIES: Final = 256
 BUSY_PAUSE: Final = 4
-"""During appends, the summary builder sleeps after each step for this multiple of the step's duration."""
+"""While appends arrive, the summary builder sleeps after each step for the step's duration times this factor."""
 
 _log = logging.getLogger(__name__)
 
@@ -79,9 +79,9 @@ class StoreSummaries:
         self._is_closed = self._logged_full = False
 
     async def series(self, view: Callable[[], ScanView], query: SeriesQuery) -> Series | None:
-        """Compute the exact series from the cached summaries.
+        """Compute the exact time series from the cached summaries of its events.
 
-        Returns None if the query is too small to need summaries, or if they are still incomplete.
+        Returns None if the query is small enough to read the events directly, or if the summaries are still incomplete.
         """
         first = view()
         if not first.base or not await self._readers.run(is_large, first, query):
@@ -114,9 +114,12 @@ class StoreSummaries:
                 if self._head() != head:
                     await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
             except (_SummariesFullError, SummariesLostError):
-                continue  # already logged; the next request tries again
+                continue  # already logged; the next request for this series retries the build
             except ShoalError as error:
-                _log.warning("building the summaries of a series stopped until its next request: %s", error)
+                _log.warning(
+                    "stopped building the summaries of a time series, until the series is requested again: %s",
+                    error,
+                )
 
     def close(self) -> None:
         """Stop building."""
@@ -134,9 +137,10 @@ class StoreSummaries:
         return sha256(json.dumps(parts).encode()).digest()
 
     async def _step(self, view: ScanView, query: SeriesQuery) -> Series | None:
-        """Run one step of a series query on the worker thread.
+        """Run one step of a time series query on the worker thread.
 
-        Steps run in the order of their views, so no summary chunk is newer than `view`.
+        Each step reads the store as of its `view`. Steps with older views run first, so no cached summary is newer than
+        `view`.
         """
         arguments = (self._db, self._key(query, view.scope), view, query, self._timeout_ms)
         try:
@@ -144,7 +148,8 @@ class StoreSummaries:
         except _SummariesFullError:
             if not self._logged_full:
                 _log.warning(
-                    "the summaries of series are full, so more large series are sampled: request fewer"
+                    "the summaries of series are full, so further large time series are "
+                    "approximated by sampling: request fewer different series"
                 )
             self._logged_full = True
             raise
@@ -158,7 +163,10 @@ def _step(
     query: SeriesQuery,
     timeout_ms: int,
 ) -> Series | None:
-    """Summarise at most one more chunk of events. Returns the series, or None if chunks are still missing."""
+    """Run one step of a time series query, summarising at most one more chunk of events.
+
+    Returns the series, or None if more steps are needed.
+    """
     deadline = time.monotonic() + timeout_ms / 1_000
     db.prepare()
     now, readable_from = changes(connection, view, query.stream_id)
@@ -166,7 +174,7 @@ def _step(
         raise _SummariesFullError
     series, known = found
     chunks = db.chunks(series)
-    # Drop cached chunks that extend past the store's last position, which can happen after a power cut.
+    # Drop cached summaries that cover positions beyond the store's last event. A power cut can leave such summaries.
     obsolete = {number for number, chunk in chunks.items() if chunk.stop > view.base + 1}
     if now.removed < known.removed or _is_other_timeline(connection, chunks):
         obsolete.update(chunks)
@@ -194,7 +202,7 @@ def _step(
 
 
 def _is_other_timeline(connection: apsw.Connection, chunks: dict[int, Chunk]) -> bool:
-    """Whether the chunks summarise events that the store does not have.
+    """Whether the cached time series summaries in `chunks` describe events that the store does not have.
 
     This can happen if someone replaces the database files with older copies.
     """
@@ -207,17 +215,20 @@ def _is_other_timeline(connection: apsw.Connection, chunks: dict[int, Chunk]) ->
 def _obsolete(
     db: SummariesDb, chunks: dict[int, Chunk], known: Changes, now: Changes, readable_from: str
 ) -> set[int]:
-    """Return the ids of the summary chunks to rebuild, because their events changed or they should be merged."""
+    """Return the ids of the chunks of precomputed series summaries that must be rebuilt.
+
+    A chunk is rebuilt if its events have changed, or if it should be merged with other chunks.
+    """
     found: set[int] = set()
     for each in {*decode_corrections(known.corrections)} ^ {*decode_corrections(now.corrections)}:
         found.update(n for n, chunk in chunks.items() if chunk.start <= each.last and each.first < chunk.stop)
     if now.removed != known.removed:
-        # Streams lose their oldest events first. A chunk is therefore intact if, for each stream, its oldest event in
-        # the chunk still exists.
+        # A stream's events are removed oldest first. So a chunk is obsolete only if some stream's first remaining
+        # version is now above that stream's first version in the chunk.
         firsts = json.loads(readable_from)
         found.update(n for n in chunks if any(firsts.get(name, 0) > v for name, v in db.versions(n).items()))
     if found:
-        # Merge the empty chunks that retention leaves behind.
+        # Also rebuild the earlier summary chunks that retention has emptied, so that they get merged.
         end = max(chunks[n].start for n in found)
         found.update(n for n, chunk in chunks.items() if chunk.first_us is None and chunk.start < end)
     small = [n for n, chunk in chunks.items() if chunk.is_partial]

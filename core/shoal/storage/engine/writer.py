@@ -85,7 +85,7 @@ class Writer:
 
     @property
     def backlog(self) -> int:
-        """The number of rows queued but not yet applied. A large row counts as several, to reflect its memory use."""
+        """The number of rows waiting to be written to SQLite. A large row counts as several, as it uses more memory."""
         return self._taken - self._done
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
@@ -114,7 +114,10 @@ class Writer:
         await run_job(self._worker, partial(self._commit_and, job))
 
     async def raise_file_level(self, level: int) -> None:
-        """Durably mark the files with a feature level. Raises DiskFull, or StorageError after a database failure."""
+        """Durably record in the database files that opening them needs feature level `level`.
+
+        Raises DiskFull, or StorageError after a database failure.
+        """
         await run_job(self._worker, partial(self._raise_file_level, level))
 
     def submit(self, job: Callable[[], object], done: Callable[[Any], None]) -> None:
@@ -142,10 +145,11 @@ class Writer:
         if self._engine.commit_due:
             self._commit()
         elif vacuum_lags(self._engine) or (any(map(_deletes, entries)) and can_release_space(self._engine)):
-            # Vacuum soon, because the space may be needed now.
+            # Return the free pages to the file system soon, because the disk may be short of space.
             self._call(partial(self._schedule_vacuum, STEP_PAUSE_S, self.commit))
         elif self._engine.indexing and any(entry.configuration is not None for entry in entries):
-            # A new feature level has added an index, which the vacuum steps also build.
+            # A new feature level has added a database index. The background vacuum job also builds indexes, so start
+            # it.
             self._continue_vacuum()
 
     def _commit(self) -> None:
@@ -186,10 +190,10 @@ class Writer:
         return job()
 
     def _guarded(self, job: Callable[[], object], index: int | None = None) -> bool:
-        """Run `job`, and return False if the databases have failed for good.
+        """Run `job`, and return False if the databases have failed permanently.
 
-        If the disk fills up, delete the reserve file and recover by replaying the journal up to entry `index`. The
-        default is the last applied entry.
+        If the disk fills up, free the disk space kept in reserve. Then replay the journal up to entry `index`, which
+        defaults to the last applied entry.
         """
         if self._broken is not None:
             return False
@@ -280,7 +284,7 @@ def _deletes(entry: ApplyEntry) -> bool:
 
 
 def _rows_of(entry: ApplyEntry) -> int:
-    """Return an entry's weight in the backlog, in rows. A large entry counts as at least one row per `ROW_BYTES`."""
+    """Return how many rows `entry` adds to the write backlog, counting at least one per `ROW_BYTES`."""
     rows = sum(len(getattr(change, "rows", ())) for part in entry.stores for change in part.changes)
     return max(rows, entry.size // ROW_BYTES)
 
@@ -299,7 +303,7 @@ def needs_more_commits(engine: Engine) -> bool:
 
 
 def vacuum_lags(engine: Engine) -> bool:
-    """Return whether vacuum is falling behind: deleted rows await removal while many new rows arrive."""
+    """Return whether cleanup is falling behind: deleted rows are still on disk while many new rows arrive."""
     return engine.rows_pending >= RECLAIM_ROWS // 2 and any(
         store.reclaiming for store in engine.stores.values()
     )
@@ -311,7 +315,7 @@ def can_release_space(engine: Engine) -> bool:
 
 
 def truncation_frees_space(engine: Engine) -> bool:
-    """Return whether a truncating checkpoint would free disk space, in a large WAL or in a database file."""
+    """Return whether a SQLite TRUNCATE checkpoint would shrink a large WAL file or a database file."""
     return any(database.shrunk or database.wal_bytes() > IDLE_WAL_BYTES for database in engine.databases())
 
 

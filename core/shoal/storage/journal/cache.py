@@ -23,7 +23,7 @@ DELAY_S: Final = 0.2
 
 
 class JournalCache:
-    """Writes committed entries to the journal in the background. `failed` is called if that is impossible."""
+    """Writes committed JetStream entries to the local journal in the background. Calls `failed` if a write fails."""
 
     def __init__(
         self,
@@ -50,7 +50,10 @@ class JournalCache:
             self._timer = self._loop.call_later(DELAY_S, self._submit)
 
     def close(self) -> None:
-        """Queue the final journal write. This runs even after a failure, because the log in NATS may have been lost."""
+        """Queue the final write to the local journal.
+
+        This is done even after a failure: if NATS has lost its log, the journal may hold the only copy.
+        """
         if self._timer is not None:
             self._timer.cancel()
             self._submit()
@@ -93,8 +96,8 @@ class JournalCache:
         try:
             self._journal.append_records(records)
         except DiskFull:
-            # A committed entry must be stored, so free the disk space kept in reserve. The node then refuses new
-            # appends.
+            # The entry is already committed, so it must be stored even on a full disk. Free the disk space kept in
+            # reserve. From then on, the node refuses new appends.
             self._release_reserve()
             try:
                 self._journal.append_records(records, use_reserve=True)

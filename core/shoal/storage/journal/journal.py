@@ -44,7 +44,7 @@ class _Segment(msgspec.Struct):
     last_index: int
     end: int
     lowest: int = NO_INDEX
-    """The lowest entry index in this segment. In earlier segments, entries from this index on are obsolete."""
+    """The lowest entry index in this segment. Entries at or above it in earlier segments have been superseded."""
 
 
 class JournalStats(msgspec.Struct):
@@ -116,7 +116,7 @@ class Journal:
             yield from (r for r in live_entries(records) if after < r.index < replaced_from)
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of the entry at `index`, or None unless `first_index` - 1 <= `index` <= `last_index`."""
+        """Return the term of the entry at `index`, or None if `index` is outside `first_index` - 1 to `last_index`."""
         if not self.first_index - 1 <= index <= self.last_index:
             return None
         runs = bisect_right(self.terms, index, key=lambda run: run[0])
@@ -253,7 +253,7 @@ class Journal:
     # -- installing a Raft snapshot --------------------------------------------------------------
 
     def has_space_to_reset(self) -> bool:
-        """Try to allocate the spare segment that `reset_to` needs, and return whether it exists."""
+        """Try to allocate the spare segment that `reset_to` needs. Return whether the journal now has a spare."""
         self.prepare_spare()
         return self._segment_files.has_spare()
 
@@ -288,7 +288,10 @@ class Journal:
         self._segments.append(started)
 
     def _remove_stale(self) -> None:
-        """Remove the stale segments after a reset, oldest first, so that the remaining ones stay consecutive."""
+        """Delete the segment files that a journal reset made obsolete.
+
+        The oldest goes first, so that an interruption leaves no gap between the remaining segments.
+        """
         while self._stale:
             self._segment_files.remove(self._stale.pop(0).path)
 

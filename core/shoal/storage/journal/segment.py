@@ -47,7 +47,10 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SegmentHead(msgspec.Struct, frozen=True, array_like=True):
-    """A segment's header, with its `size` in bytes and enough Raft state to open the log without older segments."""
+    """The header of a journal segment. `size` is the segment's size in bytes.
+
+    The header holds enough Raft state to open the log without the older segments.
+    """
 
     identity: Identity
     sequence: int
@@ -142,7 +145,7 @@ def encode_record(
 
 
 def _record_at(data: memoryview, offset: int, salt: int) -> tuple[Record, int] | None:
-    """Return the record at `offset` and its stored chain value, or None if the record is invalid."""
+    """Return the record at `offset` and the chain checksum in its header, or None if the record is invalid."""
     if offset + RECORD_OVERHEAD > len(data) or data[offset : offset + 4] != RECORD_MAGIC:
         return None
     _, length, index, term, synced_to, chain, kind = RECORD_HEAD.unpack_from(data, offset)
@@ -184,7 +187,8 @@ def scan(data: bytes, *, last: bool) -> Scan:
     while True:
         found = _record_at(view, offset, salt)
         if found is None and len(data) < head.size and data[offset : offset + 4] == RECORD_MAGIC:
-            data = data.ljust(head.size, b"\0")  # the record may end in zeros that `data` omits
+            # `data` omits the file's trailing zeros, and some of them may belong to this record.
+            data = data.ljust(head.size, b"\0")
             view = memoryview(data)
             found = _record_at(view, offset, salt)
         if found is None or found[1] != chain:

@@ -83,8 +83,8 @@ class SegmentFiles:
     def create(self, head: SegmentHead, *, spare: bool) -> tuple[Path, int, int]:
         """Create a segment durably, and return its path, its open descriptor and the salt of its checksums.
 
-        If `spare` is set, the preallocated spare file is used. Raises DiskFull (there is no new segment) or OSError
-        (the node must stop).
+        If `spare` is set, the preallocated spare file is used. If DiskFull is raised, no segment was created. If
+        OSError is raised, the node must stop.
         """
         size = head.size
         temporary = self._directory / SPARE

@@ -23,7 +23,10 @@ _BUCKETS: Final = 16_384
 
 
 class StoreLookups:
-    """Implements `shoal.store.common.causation_walk.Lookups` for the duration of one read transaction."""
+    """The database lookups for tracing the causes and effects of events, within one read transaction.
+
+    Implements `shoal.store.common.causation_walk.Lookups`.
+    """
 
     def __init__(self, connection: apsw.Connection, view: ScanView) -> None:
         self._execute = connection.execute

@@ -55,7 +55,10 @@ def happened_in(connection: apsw.Connection, span: Span | None) -> tuple[str, tu
 
 
 def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Branch]:
-    """Return the distinct index scans (branches) that answer `selection`, or one full scan if all events match."""
+    """Return the distinct index scans that together find the events of `selection`.
+
+    If `selection` matches all events, return one full scan.
+    """
     items = items_of(selection)
     if items is None:
         return [(EVERYTHING, ())]
@@ -65,7 +68,8 @@ def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Br
 def _branches(connection: apsw.Connection, item: QueryItem) -> list[Branch]:
     """Return the FROM clauses, with their arguments, that find the events matching `item`.
 
-    The result is one clause for the item's rarest tag or one for each of its types, whichever scans fewer events.
+    There are two query plans: a single clause that scans the item's rarest tag, or one clause per event type. The plan
+    that scans fewer events is chosen.
     """
     types = _numbers(connection, "type", item.types)
     tags = _numbers(connection, "tag", item.tags)
@@ -108,7 +112,7 @@ def _marks(values: Sequence[object]) -> str:
 
 
 def _numbers(connection: apsw.Connection, table: str, names: Sequence[str]) -> list[tuple[int, int]]:
-    """Return the id and the event count of each name that exists in the store."""
+    """Look up event types or tags by name in `table`. Return (id, event count) for each name that is found."""
     found: list[tuple[int, int]] = []
     for name in dict.fromkeys(names):
         row = connection.execute(f"SELECT id, events FROM {table} WHERE name=?", (name,)).fetchone()  # noqa: S608
@@ -171,7 +175,7 @@ def version_after(connection: apsw.Connection, stream_id: str, position: int) ->
 
 
 def page_of(rows: Iterable[Any], bounds: Bounds) -> tuple[list[Row], int]:
-    """Return one page of `rows`, and the last position that the page covers."""
+    """Return one page of `rows`, and the position up to which the search is complete."""
     taken, full = take(rows, bounds.max_bytes)
     if full or len(taken) == bounds.limit:
         return taken, taken[-1][POSITION]
@@ -207,10 +211,10 @@ COST: Final = (
     "(length(e.data) * iif(e.content_type IS NULL, 1, 8) "
     "+ ifnull(length(e.metadata), 0) * iif(e.metadata_type IS NULL, 1, 8))"
 )
-"""An SQL expression that estimates the cost of reading an event, as an equivalent number of JSON bytes.
+"""An SQL expression that estimates the cost of reading an event, measured in bytes of JSON.
 
-A payload that is not JSON counts eightfold, because Python has to decode CBOR. SQLite computes the cost from the row
-header, without reading the payloads.
+Each byte of a non-JSON payload counts as eight, because decoding CBOR is slower. SQLite gets the lengths from the row
+header, so it does not read the payloads.
 """
 
 VISIBLE: Final = (

@@ -34,18 +34,18 @@ from shoal.types import MAX_VERSION, decode_payload, timestamp
 
 RECENT_EVENTS: Final = 16
 SEARCHED_EVENTS: Final = 100_000
-"""The most events that one query searches when a stream's last events may not be its newest by time.
+"""The most events that one query examines to find the newest events of streams whose times are out of order.
 
-All streams that need such a search share this limit.
+All such streams in the query share this limit.
 """
 MIN_SEARCHED_EVENTS: Final = 2_048
-"""Each stream may search at least this many events, however many streams share `SEARCHED_EVENTS`."""
+"""The minimum number of events searched per stream, even if its share of `SEARCHED_EVENTS` is smaller."""
 RECENT_BYTES: Final = 64 * 1024
 """The maximum amount of event data that is decoded per stream to find its latest values."""
 
 
 class _Event(NamedTuple):
-    """An event without its data. These tuples sort by `clock_us` first."""
+    """An event without its payload. Instances sort by the event's time, `clock_us`, and then by position."""
 
     clock_us: int
     position: int
@@ -55,7 +55,7 @@ class _Event(NamedTuple):
 
 
 class _Cursor(NamedTuple):
-    """The event at which a backward search of a stream continues. `recorded_us` is the time of its append."""
+    """The next event to examine when searching a stream backwards. `recorded_us` is when that event was appended."""
 
     version: int
     position: int
@@ -63,10 +63,10 @@ class _Cursor(NamedTuple):
 
 
 class _Window(NamedTuple):
-    """The newest `events` found in a range of a stream's versions.
+    """The newest `events` found in one range of a stream's versions, during a backward search.
 
-    `earlier` points to the event just before that range. `version` is the stream's current version. `first_us` and
-    `first_position` are the time and position of the stream's first readable event.
+    `earlier` locates the event just before the range. The other fields describe the whole stream: its current
+    `version`, and the time and position of its first readable event.
     """
 
     version: int
@@ -82,8 +82,8 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
     cases = ({each for each in (c, c.lower(), c.upper()) if len(each) == 1} for c in search.text or "")
     text = "".join(f"[{''.join(each)}]" if len(each) > 1 else glob_literal(*each) for each in cases)
     arguments = visible_arguments(view) | {
-        # SQLite cannot use the index for a GLOB pattern that is a parameter, so give it an explicit range. The range
-        # ends at `start` plus the byte FF, which never occurs in UTF-8.
+        # SQLite cannot use an index for a GLOB pattern that is a bound parameter. So also restrict the names to the
+        # range from `start` to `start` + 0xFF. That byte never occurs in UTF-8.
         "start": max(
             search.stream_id or "", search.prefix or "", re.split(r"[*?]", search.pattern or "")[0], key=len
         ),
@@ -152,10 +152,10 @@ def latest(connection: apsw.Connection, view: ScanView, names: Sequence[str]) ->
 def _search(
     connection: apsw.Connection, view: ScanView, windows: dict[str, _Window], newest: dict[str, list[_Event]]
 ) -> set[str]:
-    """Continue searching each stream backwards from its entry in `windows`, and update `newest`.
+    """Search further back in each stream, from where its window ends, for events with later times.
 
-    `newest` holds the latest events found in each stream. Returns the streams whose search was cut short by the limit
-    on events searched.
+    `newest` holds the latest events found in each stream, and is updated in place. Returns the streams whose search
+    stopped early because it reached the limit on examined events.
     """
     searched = size = RECENT_EVENTS
     while True:
@@ -173,10 +173,13 @@ def _search(
 
 
 def _next_version(connection: apsw.Connection, name: str, window: _Window, after_us: int) -> int | None:
-    """Return the version of the last event before `window` that may have happened after `after_us`, or None."""
+    """Find where to continue a backward search for events that happened after `after_us`.
+
+    Return the version of the last such candidate that precedes `window`, or None if there is no candidate.
+    """
     earlier = window.earlier
-    # No event happens later than it is recorded. If `earlier` was recorded by `after_us`, neither it nor an older event
-    # can have happened after that time.
+    # An event cannot have happened after it was recorded. So if the event `earlier` was recorded at or before
+    # `after_us`, it and all older events happened at or before `after_us`.
     if earlier is None or earlier.recorded_us <= after_us:
         return None
     ranges = time_index.candidate_ranges(
@@ -196,9 +199,9 @@ def _of_row(row: Row) -> _Event:
 def _windows(
     connection: apsw.Connection, view: ScanView, limits: Mapping[str, tuple[int, int]], size: int
 ) -> dict[str, _Window]:
-    """Search the last `size` stored events of each stream, omitting streams that have none.
+    """Return a `_Window` for each stream, made from its last `size` stored events. Empty streams are left out.
 
-    `limits` maps each stream to the last version to search and the earliest time of interest.
+    `limits` maps each stream to a pair: the highest version to consider, and the earliest event time to include.
     """
     time = happened_at(connection)
     readable = (

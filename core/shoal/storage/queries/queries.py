@@ -59,19 +59,19 @@ _SIZE = (  # SQL for `row_bytes`, but without the length of the stream id
 )
 _SNAPSHOT = "n.stream, n.version, n.epoch_us, n.data, n.content_type, n.metadata, n.metadata_type"
 FIRST_RANGE = 4_096
-"""The number of positions in the first range that `first_match` searches."""
+"""`first_match` searches the events in ranges of positions. This is the size of the first range."""
 SCAN_ROWS = 20_000
 """The number of rows scanned per page when the only filter is a stream pattern."""
 SCOPED_POSITIONS = 100_000
-"""The number of positions searched per page in a read by type or tag, if the token allows only some streams.
+"""How many positions one page of a read by type or tag searches, if the token is limited to some streams.
 
-If the limit counted index entries instead, the `next` cursor would reveal how many matching events are in streams that
-the token may not read.
+The limit counts positions, not index entries. Otherwise the `next` cursor would reveal how many matching events are in
+streams that the token may not read.
 """
 
 IDS_AT_ONCE = 128
 PAYLOAD_BYTES = 2_048
-"""The size limit for each payload that `joined_payloads` concatenates, which bounds the size of its result."""
+"""The largest payload that `joined_payloads` includes. This bounds the size of the concatenated result."""
 
 
 def head(connection: apsw.Connection, stream_id: str) -> Head | None:
@@ -95,7 +95,7 @@ def last_event_us(connection: apsw.Connection) -> int | None:
 
 def greatest_uuid(connection: apsw.Connection) -> bytes:
     """Return the greatest event id that is a UUID, or empty bytes if there is none."""
-    # UUIDs are blobs, which SQLite sorts after text ids.
+    # UUIDs are stored as blobs, which SQLite sorts after all text ids. So the maximum is a UUID if any exists.
     found = connection.execute("SELECT max(event_id) FROM event").get
     return found if isinstance(found, bytes) else b""
 
@@ -128,10 +128,10 @@ def stored_ids(
 def streams_that_may_have(
     connection: apsw.Connection, event_ids: Mapping[str, Sequence[bytes | str]]
 ) -> set[str]:
-    """Return the streams that may already contain one of their ids in `event_ids`.
+    """Return the streams that may already contain any of the ids that `event_ids` lists for them.
 
-    This is a prefilter for `stored_ids`. Most ids are new, so one SQL statement can rule out many streams. That matters
-    because each statement must reacquire the GIL.
+    Most ids are new, so one SQL statement here rules out many streams before `stored_ids` checks each of the rest.
+    Fewer statements are faster, because each must reacquire the GIL.
     """
     values = [value for name, ids in event_ids.items() for event_id in ids for value in (name, event_id)]
     found: set[str] = set()
@@ -158,7 +158,7 @@ def stream_rows(
 def _stream_rows(
     connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds, span: Span | None
 ) -> tuple[list[Row], bool]:
-    """Like `stream_rows`, filtered by time. Also returns whether the byte limit cut the result short."""
+    """Like `stream_rows`, but only within `span`. Also returns whether the byte limit truncated the result."""
     when, times = happened_in(connection, span)
     rows = connection.execute(
         f"SELECT ?, {fields(connection)} FROM event e JOIN type t ON t.id = e.type "  # noqa: S608 - constants
@@ -210,8 +210,8 @@ def joined_payloads(
     The query returns a single row, so SQLite does all the work in one call, with the GIL released.
     """
     when, times = happened_in(connection, span)
-    # The length is tested first, because SQLite knows it without reading the payload. `group_concat` receives the rows
-    # in the order of the subquery.
+    # The CASE tests the payload's length first, because SQLite knows the length without reading the payload.
+    # `group_concat` keeps the order of the subquery's rows.
     count, joined = connection.execute(
         "SELECT count(item), CAST(group_concat(item, char(0)) AS BLOB) FROM ("  # noqa: S608 - constants
         f"SELECT CASE WHEN length(e.data) > {PAYLOAD_BYTES} OR e.content_type = '{CBOR}' THEN NULL "
@@ -219,14 +219,15 @@ def joined_payloads(
         "WHERE e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version BETWEEN ? AND ? ORDER BY e.version)",
         (*times, stream_id, low, high),
     ).get
-    # JSON text cannot contain a zero byte.
+    # A zero byte is a safe separator, because JSON text cannot contain one.
     return joined.split(b"\0") if count == high - low + 1 else None
 
 
 def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) -> Removable:
-    """Summarise a stream's events with versions `low` to `high`, in preparation for removing them.
+    """Summarise a stream's events with versions `low` to `high`, before they are removed.
 
-    The result has their total size, their highest position, and their highest position for each type and tag.
+    The result holds the total size and the highest position of these events. It also holds the highest position for
+    each event type and each tag.
     """
     chosen = "e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version BETWEEN ? AND ?"
     arguments = (stream_id, low, high)
@@ -302,11 +303,10 @@ def first_match(
 ) -> Hit | None:
     """Return the first readable event from position `low` to `high` that matches `query`, or None.
 
-    Removed events can no longer be tested exactly. If no readable event matches, the result may therefore refer to a
-    removed event that could have matched.
+    If no readable event matches but a removed event might have, the result is a `Hit` without a stream id.
 
-    Two arguments describe changes that are not in the file yet. `hidden` maps each newly deleted stream to its first
-    readable version, and `removed` describes newly removed events.
+    Two arguments describe changes that are not yet committed to SQLite. `hidden` maps each newly deleted stream to its
+    first readable version. `removed` describes newly removed events.
     """
     selection = EventFilter(query=query, system=True)
     high = min(high, connection.execute("SELECT max(position) FROM event").get or 0)
@@ -328,7 +328,7 @@ def removed_match(
 ) -> int | None:
     """Return the highest position above `after` at which a removed event may have matched `query`, or None.
 
-    `more` describes removals that are not in the file yet.
+    `more` describes recent removals that are not yet committed to SQLite.
     """
     if not has_deletions(connection):
         return None
@@ -385,7 +385,7 @@ def streams(
     pattern: str | None,
     after: str | None,
     count: int,
-    system: bool,  # noqa: FBT001 - called through a queue, by position
+    system: bool,  # noqa: FBT001 - the reader thread passes arguments by position
 ) -> list[StreamInfo]:
     """Readable streams sorted by id."""
     sql = "SELECT name, version FROM stream WHERE version >= visible_from AND tombstoned = 0"
@@ -407,7 +407,7 @@ def snapshots(
     connection: apsw.Connection,
     stream_id: str,
     version: int | None,
-    latest: bool,  # noqa: FBT001 - called through a queue, by position
+    latest: bool,  # noqa: FBT001 - the reader thread passes arguments positionally
 ) -> list[Snapshot]:
     """Return a stream's snapshots in ascending order, ignoring any from before the stream was last recreated.
 
@@ -443,10 +443,10 @@ def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int
 
 
 def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) -> Snapshot | None:
-    """Return the latest snapshot up to version `last`, ignoring any that was saved before its version's event existed.
+    """Return the latest usable snapshot of the stream whose version is at most `last`.
 
-    Comparing their timestamps is reliable, because each event gets a later timestamp than all snapshots saved before
-    it.
+    A snapshot is unusable if it was saved before the event with its version was appended. Timestamps show this
+    reliably, because an event's timestamp is always later than those of all earlier snapshots.
     """
     found = head(connection, stream_id)
     if found is None or not found.live:
@@ -502,9 +502,9 @@ def parked_in_range(
 
 
 def parked_before(connection: apsw.Connection, name: str, position: int) -> int | None:
-    """Return the position of the first parked event in the same stream as the parked event at `position`.
+    """Return the position of the first event that is parked ahead of the one at `position`, in the same stream.
 
-    Returns None if no parked event of that stream precedes `position`. Events that are being replayed are ignored.
+    Returns None if there is no such event. Events that are being replayed are ignored.
     """
     first: int | None = connection.execute(
         "SELECT min(position) FROM parked WHERE subscription = ?1 AND position < ?2 AND NOT replaying "
@@ -532,7 +532,7 @@ def parked_count(connection: apsw.Connection, name: str) -> int:
 
 
 def parked_below(connection: apsw.Connection, name: str, stream_id: str, end: int) -> int:
-    """How many of a stream's versions below `end` a subscription has parked."""
+    """Count the events of a stream, with versions below `end`, that the subscription `name` has parked."""
     count: int = connection.execute(
         "SELECT count(*) FROM parked p INDEXED BY parked_by_stream JOIN event e ON e.position = p.position "
         "WHERE p.subscription = ? AND p.stream = ? AND e.version < ?",
@@ -550,12 +550,13 @@ def parked_streams(connection: apsw.Connection, name: str) -> dict[str, int]:
 def events_at(
     connection: apsw.Connection, positions: Iterable[int], max_bytes: int
 ) -> tuple[list[Row], int | None]:
-    """Return the readable events at `positions` in ascending order, and the position at which reading stopped.
+    """Return the readable events at `positions` in ascending order, and where reading stopped.
 
-    Reading stops after `max_bytes`, but includes at least one event. The position is None if that limit was not
-    reached.
+    Reading stops once `max_bytes` have been read, but always returns at least one event. The second value is then the
+    last returned event's position. It is None if the byte limit was not reached.
     """
-    # CROSS JOIN preserves the order of the list. With ORDER BY, SQLite would copy the rows into a table to sort them.
+    # CROSS JOIN returns the rows in the order of the sorted positions. ORDER BY would make SQLite copy the rows into a
+    # temporary table to sort them.
     rows = connection.execute(
         f"SELECT s.name, {fields(connection)} FROM json_each(?) j CROSS JOIN event e ON e.position = j.value {JOINS} "  # noqa: S608 - constants
         f"WHERE {READABLE}",
@@ -576,8 +577,8 @@ def matching_positions(
 ) -> list[int]:
     """Return the first positions within `bounds` whose events match `selector`, without reading payloads.
 
-    `hidden` describes deletions that are not in the file yet. It maps each affected stream to its first readable
-    version.
+    `hidden` lists the streams with deletions that are not committed to SQLite yet. It maps each of these streams to its
+    first readable version.
     """
     if (stream_id := selector.stream_id) is None:
         deleted = (json.dumps(hidden),) * 2

@@ -1,4 +1,7 @@
-"""Finds events by a metadata value. Where no index covers it, each page scans a limited range of positions."""
+"""Finds events by a metadata value.
+
+If the events are not indexed, they are scanned instead. Each page of results scans a limited range of positions.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,10 @@ def related_rows(
 def _indexed_rows(
     connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
 ) -> Iterable[Row]:
-    """Return the rows that the index lists for `relation`. Long ids can give false positives."""
+    """Return the rows that the index of related ids lists for `relation`.
+
+    For a long id, the result may include unrelated rows.
+    """
     rows: Iterable[Row] = connection.execute(
         f"SELECT s.name, {fields(connection)} FROM related r CROSS JOIN event e ON e.position = r.position {JOINS} "  # noqa: S608 - constants
         f"WHERE r.id = :id AND r.position BETWEEN :low AND :high AND {VISIBLE} ORDER BY r.position {in_order(bounds)}",

@@ -100,7 +100,10 @@ def _span(connection: apsw.Connection, events: _Events, view: ScanView, query: S
 def _decoded(
     connection: apsw.Connection, events: _Events, view: ScanView, fields: Fields
 ) -> Iterator[Summary]:
-    """Yield a summary for each event that SQLite cannot aggregate: CBOR events, and recent events in memory."""
+    """Decode in Python the events that SQL cannot aggregate, and yield a one-event summary for each.
+
+    These are the events in CBOR, and the recent events that are only in memory.
+    """
     stored = connection.execute(
         f"SELECT e.data, e.content_type, {events.time}, e.position FROM {events.source} "  # noqa: S608 - constants
         f"AND e.content_type = '{CBOR}'",
@@ -210,8 +213,8 @@ def _digits(text: str) -> str:
         "AND word NOT GLOB '*[^0-9.eE+-]*' AND word NOT GLOB '*[^eE][+-]*' "
         "AND word NOT GLOB '*[.eE]*.*' AND word NOT GLOB '*[eE]*[eE]*'"
     )
-    # Tell the JSON type by its first character, which is much faster than json_type(). Strings with a NUL are rejected,
-    # because GLOB would stop matching there.
+    # The first character gives the JSON type, and testing it is much faster than json_type(). Strings that contain NUL
+    # are rejected, because GLOB would ignore everything after the NUL.
     return (
         f"CASE WHEN {text} BETWEEN '-' AND ':' THEN {text} WHEN {text} = 'true' THEN 1 WHEN {text} = 'false' THEN 0 "  # noqa: S608 - constants
         f"WHEN {text} < '#' AND length({text} ->> '$') <= {NUMBER_CHARACTERS} AND NOT instr({text}, '\\u0000') THEN "

@@ -1,7 +1,7 @@
-"""Chooses the positions of the events from which a series is computed.
+"""Chooses the events from which a time series is computed.
 
-All events that may match are chosen if they fit within `EXACT_ROWS` and `EXACT_BYTES`. Otherwise a sample is chosen.
-Lists of positions go to and from SQLite as one JSON value, because fetching each row separately acquires the GIL.
+If the candidate events fit within `EXACT_ROWS` and `EXACT_BYTES`, all are used. Otherwise they are sampled. A list of
+event positions is exchanged with SQLite as a single JSON value, to avoid acquiring the GIL for each row.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ from shoal.store.common.ports import ScanView, Scope
 EXACT_ROWS: Final = 100_000
 EXACT_BYTES: Final = 128 * 1024 * 1024
 SURVEY_ROWS: Final = 2_000
-"""The size of the initial, evenly spread sample of rows. Their timestamps decide where to sample next."""
+"""The number of evenly spaced rows in the first sample. Their timestamps determine where to sample next."""
 SAMPLE_ROWS: Final = 6_000
 SAMPLE_BYTES: Final = 32 * 1024 * 1024
 MAX_RANGES: Final = 256
-"""The maximum number of position ranges taken from the time index. Any older ranges are merged into one more."""
+"""The maximum number of position ranges to take from the time index. One extra range covers all older ones."""
 
 LISTED: Final = "json_each(:positions) j CROSS JOIN event e ON e.position = j.value"
 
 
 class _IndexPart(NamedTuple):
-    """A selection of entries in the type index or the stream index.
+    """Describes which entries to scan in the event table's type index or stream index.
 
-    `column` and `key` are column names. An entry is selected if its `column` equals `number` and its `key` is in one of
-    `ranges`. The ranges are in descending order.
+    The scan covers the entries in which the column named by `column` equals `number`, and the column named by `key`
+    lies in one of `ranges`. The ranges are in descending order.
     """
 
     column: str
@@ -85,8 +85,8 @@ def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) 
             return positions, False
     parts = _index_parts(connection, query, ranges, "" if own is None else own.condition)
     part, positions = parts[0], _listed(connection, parts[0], EXACT_ROWS + 1)
-    # Use the event type index instead of the stream index if it yields fewer events. Stop reading it once it yields as
-    # many.
+    # Prefer the event type index to the stream index if it yields fewer events. To find out, read no more entries than
+    # the stream index yielded.
     if len(parts) > 1 and len(fewer := _listed(connection, parts[1], len(positions))) < len(positions):
         part, positions = parts[1], fewer
     if len(positions) <= most and cost_of(connection, positions) <= EXACT_BYTES:
@@ -107,21 +107,21 @@ def _position_ranges(connection: apsw.Connection, span: Span, base: int) -> list
 def _index_parts(
     connection: apsw.Connection, query: SeriesQuery, ranges: list[range], only: str
 ) -> list[_IndexPart]:
-    """Return the ways to find the events of a series: through the stream index, the type index, or both.
+    """Return the index scans that can find a time series' events: by stream, by event type, or one of each.
 
-    Each item of the result finds all the events by itself, so the caller may scan whichever it prefers.
+    Each scan alone finds all the events, so the caller may choose either.
     """
     parts = []
     if query.stream_id is not None:
         number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
-        # Each range costs two binary searches, so skip the ranges before the stream's first and after its last event.
+        # Mapping a position range to versions costs two binary searches, so skip ranges that lie outside the stream.
         end = "ifnull((SELECT position FROM event WHERE stream = :number ORDER BY version {} LIMIT 1), 0)"
         first, last = scalar(connection, f"SELECT {end.format('ASC')}, {end.format('DESC')}", number=number)
         near = [positions for positions in ranges if positions.start <= last and positions.stop > first]
         versions = [_versions(connection, query.stream_id, positions) for positions in near]
         parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
-        # `only_sample` is set after the exact query was too slow. For a token that is limited to some streams, skip the
-        # type index then, because that index also lists the events of all other streams.
+        # `only_sample` means that the exact query was too slow. `only` means that the access token is limited to some
+        # streams. If both hold, skip the type index, because it also lists the events of all other streams.
         if only and query.only_sample:
             return parts
     if query.event_type is not None:
@@ -136,7 +136,7 @@ def _versions(connection: apsw.Connection, stream_id: str, positions: range) -> 
 
 
 def _listed(connection: apsw.Connection, part: _IndexPart, most: int) -> list[int]:
-    """Return up to `most` positions of `part`, in descending order. Only the index is read."""
+    """Return up to `most` event positions from the index entries that `part` selects, newest first."""
     sql = (
         f"SELECT json_group_array(position) FROM ({part.newest_first('BETWEEN :low AND :high')} LIMIT :left)"  # noqa: S608 - constants
     )
@@ -150,12 +150,15 @@ def _listed(connection: apsw.Connection, part: _IndexPart, most: int) -> list[in
 
 
 def cost_of(connection: apsw.Connection, positions: Sequence[int]) -> int:
-    """Return the cost of reading the events at `positions`, in bytes. See `COST`."""
+    """Return the cost of reading the events at `positions`: the sum of the SQL expression `COST`, in bytes."""
     return int(scalar(connection, f"SELECT total({COST}) FROM {LISTED}", positions=json.dumps(positions)))  # noqa: S608 - constants
 
 
 def _sample(connection: apsw.Connection, part: _IndexPart, span: Span) -> list[int]:
-    """Sample positions evenly over the index, then sample again where neighbouring samples are far apart in time."""
+    """Sample event positions evenly over the index.
+
+    Then take more samples where the first ones are far apart in time.
+    """
     sql = (
         f"SELECT min({part.key}) FROM event INDEXED BY event_by_{part.column} "  # noqa: S608 - constants
         f"WHERE {part.column} = :number AND {part.key} >= :low{part.only}"
@@ -170,9 +173,9 @@ def _sample(connection: apsw.Connection, part: _IndexPart, span: Span) -> list[i
 
 
 def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -> list[int]:
-    """Return the position of the nearest index entry at or before each of `keys`.
+    """Sample events: for each of `keys`, return the position of the nearest index entry at or before it.
 
-    Positions are then dropped evenly until the events at the remaining positions fit in `SAMPLE_BYTES`.
+    If the sampled events exceed `SAMPLE_BYTES`, the sample is thinned evenly until it fits.
     """
     # Search backwards from each key only as far as the next smaller key, so that the searches do not overlap.
     newest = part.newest_first("BETWEEN j.value ->> 0 AND j.value ->> 1")
@@ -187,9 +190,9 @@ def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -
 def _newest(
     connection: apsw.Connection, view: ScanView, query: SeriesQuery, positions: Sequence[int]
 ) -> list[int]:
-    """Return a list with the first of `positions` whose event matches the series.
+    """Find the first of `positions` whose event belongs to the time series, and return it as a one-item list.
 
-    The list is empty if no match is found within `EXACT_BYTES` of payloads.
+    Return an empty list if none is found. The search gives up after `EXACT_BYTES` of payloads.
     """
     condition, arguments = matching(connection, view, query)
     rows = connection.execute(
@@ -201,9 +204,10 @@ def _newest(
 
 
 class OwnStreams(NamedTuple):
-    """The streams in a token's scope.
+    """The streams that an access token may read.
 
-    `condition` is SQL that limits the `event` table to these streams. `events` is their number of readable events.
+    `condition` is SQL that limits the `event` table to these streams. `events` is the number of readable events in
+    them.
     """
 
     condition: str
@@ -229,9 +233,10 @@ class OwnStreams(NamedTuple):
 
 
 def own_streams(connection: apsw.Connection, scope: Scope, stream_id: str | None) -> OwnStreams | None:
-    """Return the streams in `scope`, narrowed to `stream_id` if given. Returns None if the scope is unrestricted.
+    """Return the streams that the access token's `scope` allows, or None if the scope allows all streams.
 
-    A series query samples only these streams, so that streams that the token may not read cannot affect the result.
+    If `stream_id` is given, only that stream is considered. A series query samples only the returned streams, so that
+    forbidden streams cannot affect its result.
     """
     if not scope.patterns:
         return None

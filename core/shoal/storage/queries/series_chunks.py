@@ -25,13 +25,17 @@ DIRECT_EVENTS: Final = 1_024
 CHUNK_EVENTS: Final = 16_384
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 _NESTED_CHARACTERS: Final = 512
-"""Longer JSON arrays and objects cannot be counter increments, so the query does not return them."""
+"""The length limit for JSON arrays and objects that the series query returns.
+
+Such values matter only as counter increments, such as `{"$sum": 1}`, which are always shorter.
+"""
 
 
 class Read(NamedTuple):
-    """A chunk of a time series and the values that were read for it.
+    """The result of reading one chunk of a time series from the database.
 
-    `events` counts the index entries that were read. `versions` maps each stream to its first version in the chunk.
+    `events` is the number of index entries that were read. `versions` maps each stream id to the stream's first version
+    in the chunk.
     """
 
     chunk: Chunk
@@ -50,7 +54,10 @@ def positions_of(connection: apsw.Connection, view: ScanView, query: SeriesQuery
 
 
 def is_large(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> bool:
-    """Return whether the query may cover enough events for chunk summaries to pay off. Reads no payloads."""
+    """Return whether a time series query may be large enough to benefit from precomputed summaries.
+
+    This check reads no event payloads.
+    """
     positions = _listed(connection, query, positions_of(connection, view, query), DIRECT_EVENTS + 1)
     return len(positions) > DIRECT_EVENTS or cost_of(connection, positions) > CHUNK_BYTES
 
@@ -74,9 +81,9 @@ def _listed(connection: apsw.Connection, query: SeriesQuery, positions: range, c
 
 
 def read_chunk(connection: apsw.Connection, view: ScanView, query: SeriesQuery, gap: range) -> Read:
-    """Read one chunk of the series' events, starting at the beginning of the position range `gap`.
+    """Read a chunk of a time series' events, starting at the first position in `gap`.
 
-    The query's time range is ignored. The chunk is limited by `CHUNK_EVENTS` and `CHUNK_BYTES`.
+    The query's time range is ignored. `CHUNK_EVENTS` and `CHUNK_BYTES` limit the size of the chunk.
     """
     positions = _listed(connection, query, gap, CHUNK_EVENTS)
     is_cut = len(positions) == CHUNK_EVENTS
@@ -151,9 +158,10 @@ def chain_at(connection: apsw.Connection, position: int) -> bytes | None:
 
 
 def changes(connection: apsw.Connection, view: ScanView, stream_id: str | None) -> tuple[Changes, str]:
-    """Return the deleted-event count and the corrections for `stream_id`, or for all streams if it is None.
+    """Return two values that describe changes to past events of `stream_id`, or of all streams if it is None.
 
-    Also returns a JSON object that maps each stream with deleted events to its first readable version.
+    The first holds the number of deleted events, and the timestamp corrections. The second is a JSON object that maps
+    each stream with deleted events to its first readable version.
     """
     chosen = "1" if stream_id is None else "s.name = :name"
     removed, readable_from = connection.execute(

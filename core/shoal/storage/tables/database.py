@@ -24,7 +24,7 @@ STEP_PAGES = 256
 LEAST_PAGES = 64
 """A file starts to shrink only when it has more than this many unneeded free pages (`surplus_pages`)."""
 KEPT_SHARE = 8
-"""A file keeps one free page for every KEPT_SHARE used pages, for future rows.
+"""For every KEPT_SHARE used pages, a database file keeps one free page for future rows.
 
 Returning a free page to the file system costs a write, because SQLite must move another page into its place.
 """
@@ -71,7 +71,7 @@ class Database:
         self.shrinking = False
         """Whether more free pages remain to be released to the file system."""
         self.shrunk = False
-        """Whether pages were released but the file is not shorter yet. A complete `wal_checkpoint` truncates it."""
+        """Whether the file still has to be truncated after pages were released. A full WAL checkpoint does that."""
         self.free_bytes = 0
         """The free space in the file at the last commit. New rows reuse it before the file grows."""
         self.size_bytes = 0
@@ -84,7 +84,10 @@ class Database:
             migrate(self.connection, migrations, path.name, schema)
             self._load_meta()
             self.can_shrink = self.connection.pragma("auto_vacuum") != 0
-            """Whether free pages can be released. Files created by the first release do not support that."""
+            """Whether free pages can be returned to the file system.
+
+            This is false for files from shoal's first release.
+            """
             self._measure()
             self.shrinking = self.can_shrink and self.surplus_pages > LEAST_PAGES
         except BaseException as error:
@@ -209,7 +212,7 @@ class Database:
         return wal_bytes(self.path)
 
     def close_replaced(self) -> None:
-        """Close a file that has been replaced, skipping the usual checkpoint."""
+        """Close the connection without a WAL checkpoint, because the database file has been replaced."""
         self.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         self.close()
 

@@ -34,14 +34,14 @@ FORGET_IDS: Final = 5_000
 _BATCH_IDS: Final = 50
 """The number of ids per INSERT.
 
-Single-row INSERTs would starve the event loop's thread, because each releases the GIL only very briefly.
+Each INSERT releases the GIL only very briefly. A long run of single-row INSERTs would therefore starve the event loop.
 """
 _UNLIMITED: Final = 2**62
 _SHORT_BYTES: Final = 16
 
 
 def deletion_table(connection: apsw.Connection) -> str:
-    """Return the table of deletions for use in SQL, or an empty subquery if the file lacks that table."""
+    """Return the SQL table name `deletion`, or an empty subquery if the database does not have that table."""
     return "deletion" if has_deletions(connection) else NO_DELETIONS
 
 
@@ -62,7 +62,7 @@ def deletion_of(connection: apsw.Connection, stream: int) -> Deletion | None:
 
 
 def removed_event(connection: apsw.Connection, stream: int, event_id: bytes | str) -> StoredId | None:
-    """Return the version, position and digest kept for the removed event `event_id`, or None if none are kept."""
+    """Return the version, position and digest that the store remembers for a removed event, or None."""
     if not has_deletions(connection):
         return None
     found = connection.execute(
@@ -86,7 +86,7 @@ def _short(event_id: bytes | str) -> bytes | str:
 def save_deletion(
     connection: apsw.Connection, stream: int, version: int, chain: bytes, deletion: Deletion
 ) -> None:
-    """Record that a stream was deleted up to `version`. `chain` is the chain value of the event at that version."""
+    """Record that a stream was deleted up to `version`. `chain` is the stream's hash chain at that version."""
     fields = (
         stream,
         version,
@@ -105,7 +105,10 @@ def save_deletion(
 def save_ids(
     connection: apsw.Connection, stream: int, head: Head | None, state: StoreState, through: int
 ) -> None:
-    """Save the ids still needed for deduplication, before a stream's events up to version `through` are removed."""
+    """Save the event ids that duplicate detection still needs.
+
+    Call this before removing events up to version `through`.
+    """
     known_from, recreated_from = 0, None
     if head is not None and head.deletion is not None:
         known_from = head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
@@ -143,8 +146,8 @@ def save_ids(
 def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -> None:
     """Remove a deleted event's id from the table `deleted_id`, because a new event reuses the id.
 
-    A stream that was deleted at feature level 1 has no row in the table `deletion`, so that row is added too. It stores
-    the hash from which the stream's hash chain continues.
+    If the stream has no row in the table `deletion`, add one, to record the hash from which its hash chain continues.
+    Streams that were deleted at feature level 1 lack that row.
     """
     connection.execute("DELETE FROM deleted_id WHERE stream = ? AND event_id = ?", (stream, _short(event_id)))
     if deletion_of(connection, stream) is None:
@@ -171,7 +174,7 @@ def forget_deletion(connection: apsw.Connection, stream: int) -> bool:
 
 
 def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _UNLIMITED) -> bool:
-    """Remove a batch of the stream's retained event ids with versions below `before`.
+    """Forget a batch of the ids remembered for the stream's deleted events, up to but excluding version `before`.
 
     Returns whether more may remain.
     """
@@ -184,9 +187,10 @@ def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _UNLI
 
 
 def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
-    """Delete a batch of the remembered event ids of the stream that was deleted longest ago.
+    """Delete one batch of the event ids that are kept to detect duplicates after a stream's deletion.
 
-    Does nothing until all of those ids have expired. Returns whether more of them may remain.
+    The batch comes from the stream that was deleted first. Nothing is deleted until all of that stream's ids have
+    expired. Returns whether more of its ids may remain.
     """
     if not has_deletions(connection):
         return False

@@ -1,8 +1,7 @@
-"""Integrity: a SHA-256 chain over every stored field of a stream's events, and digests of other rows.
+"""Integrity hashes: a SHA-256 chain over every stored field of a stream's events, and digests of other rows.
 
-The journal's xxh3 checksums detect torn writes, whereas these hashes detect a changed byte in any data that a
-reader can receive. An event's chain value covers the previous one, so swapped or missing rows are detected
-too.
+The journal's xxh3 checksums detect torn writes, whereas these hashes detect a changed byte in any data that a reader
+can receive. Each event's hash includes the previous event's hash, so swapped or missing rows are detected too.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ _encode = msgspec.msgpack.Encoder().encode
 def link(
     previous: bytes,
     row: Sequence[Any],
-    own_id: bool,  # noqa: FBT001 - a field
+    own_id: bool,  # noqa: FBT001 - data to hash, not a mode flag
     reading_us: int,
     occurred_us: int | None = None,
 ) -> bytes:
     """Return an event's chain value: the SHA-256 of the previous value and all stored fields of the event."""
-    if occurred_us is None:  # same hash as in files without the `occurred_us` column
+    if occurred_us is None:  # keep the hash compatible with databases that predate `occurred_us`
         return sha256(previous + _encode((row, own_id, reading_us))).digest()
     return sha256(previous + _encode((row, own_id, reading_us, occurred_us))).digest()
 
@@ -36,5 +35,5 @@ def stream_digest(name: str, version: int, visible_from: int, tombstoned: bool, 
 
 
 def row_digest(fields: Sequence[Any]) -> bytes:
-    """Digest of a row outside the event table, 16 bytes."""
+    """Return the 16-byte digest of a row. Used for all tables except the event table."""
     return sha256(_encode(fields)).digest()[:16]

@@ -21,17 +21,20 @@ from shoal.storage.disk.generation import write_atomically
 from shoal.types import Limits
 
 MOST_BYTES: Final = 512 * 1024 * 1024
-"""The maximum size of an append or a snapshot. It leaves room in a SQLite row for escaped names and tags."""
+"""The maximum size of an append or a snapshot.
+
+It is well below SQLite's limit on a row, to leave room for names and tags, which grow when escaped.
+"""
 ROW_BYTES: Final = 999_000_000
 """The maximum combined size of the data and metadata in one row. The other columns are small."""
 
 Payload = TypeVar("Payload", ProposedEvent, SaveSnapshot)
 Keep = Callable[[bytes], bytes]
-"""Saves a payload elsewhere and returns the placeholder to store instead."""
+"""A callback that saves an oversized payload outside the database, and returns a placeholder for it."""
 
 
 def storable(limits: Limits) -> Limits:
-    """The limits, capped at what can be stored."""
+    """Return `limits` with the maximum body and event sizes reduced to the largest size that can be stored."""
     return replace(
         limits,
         body_bytes=min(limits.body_bytes, MOST_BYTES),

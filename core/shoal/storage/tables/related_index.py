@@ -22,10 +22,10 @@ from shoal.storage.tables.schema import schema_of
 from shoal.types import MAX_VERSION
 
 SINCE: Final = 5
-"""The number of the migration that created the index."""
+"""The number of the schema migration that created the index of correlation and causation ids."""
 STEP_POSITIONS: Final = 2_000
 STEP_BYTES: Final = 2 * 1024 * 1024
-"""Older events are indexed in steps. A step ends after STEP_POSITIONS events or STEP_BYTES, whichever is first."""
+"""Existing events are indexed in steps. Each step ends after STEP_POSITIONS events or STEP_BYTES bytes."""
 _PREFIX_BYTES: Final = 24
 _DIGEST_BYTES: Final = 8
 _ENTRIES: Final = "SELECT unhex(value ->> 0), value ->> 1 FROM json_each(?)"
@@ -35,7 +35,7 @@ Described = tuple[int, bytes | None, str | None]
 
 
 def has_related(connection: apsw.Connection) -> bool:
-    """Whether the file has the index, even if it is incomplete."""
+    """Whether the database has the index of correlation and causation ids, even if it is not fully built."""
     return schema_of(connection) >= SINCE
 
 
@@ -50,15 +50,15 @@ def unindexed_through(connection: apsw.Connection) -> int:
 
 
 def has_backlog(connection: apsw.Connection) -> bool:
-    """Whether the index exists and lacks older events."""
+    """Whether the metadata index exists, but some older events have not been added to it yet."""
     return 0 < unindexed_through(connection) < MAX_VERSION
 
 
 def index_key(key: str, value: str) -> bytes:
-    """Return the key under which an id is indexed. Different ids can share a key, so readers check each event.
+    """Return the index key for a correlation or causation id.
 
-    The key contains the id's first bytes unhashed. Increasing ids therefore fill the index pages in order, which saves
-    writes.
+    Different ids can share a key, so readers must check each event that they find. The id's first bytes are not hashed,
+    so that increasing ids fill the index pages in order, which saves disk writes.
     """
     packed = pack(value)
     raw = packed if isinstance(packed, bytes) else packed.encode("utf-8", "surrogatepass")
@@ -88,7 +88,7 @@ def _insert(connection: apsw.Connection, events: Iterable[Described]) -> None:
 
 
 def index_rows(connection: apsw.Connection, rows: Iterable[Row]) -> None:
-    """Add newly appended events to the index."""
+    """Add newly appended events to the index of causation and correlation ids."""
     _insert(connection, ((row[POSITION], row[METADATA], row[METADATA_TYPE]) for row in rows if row[METADATA]))
 
 

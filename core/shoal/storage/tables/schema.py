@@ -158,8 +158,9 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     CREATE TABLE meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
     CREATE TABLE store (name TEXT PRIMARY KEY, created_index INTEGER NOT NULL) WITHOUT ROWID
     """,
-    "",  # Feature level 2 changes no table. The empty migration locks out releases that lack that level.
-    "",  # Feature level 3 changes no table here either. The empty migration makes older releases refuse the file.
+    "",  # Feature level 2 changes no table. The empty migration makes older releases refuse the file.
+    # Feature level 3 changes no catalogue table. The empty migration makes older releases refuse the file.
+    "",
 )
 
 TOKENS: Final = "tokens"
@@ -171,23 +172,29 @@ CORRECTIONS: Final = "corrections"
 
 
 class Schemas(NamedTuple):
-    """The number of migrations to apply to the catalogue, and to each store's file."""
+    """The schema versions (numbers of migrations) of the catalogue database and of each store's database."""
 
     catalog: int
     store: int
 
 
 SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4), 3: Schemas(3, 5)}
-"""Maps each feature level to the number of migrations that the catalogue and a store's database have there."""
+"""The schema versions of the catalogue and of a store's database at each feature level.
+
+A schema version is the number of migrations applied.
+"""
 
 
 def schema_of(connection: apsw.Connection) -> int:
-    """Return how many migrations the file has had. Executed as SQL, which unlike `pragma()` is cached."""
+    """Return how many schema migrations have been applied to the database.
+
+    This uses `execute()` because apsw caches its statements, but not those of `pragma()`.
+    """
     return int(connection.execute("PRAGMA user_version").get)
 
 
 def level_of_catalog(schema: int) -> int:
-    """Return the feature level that corresponds to a catalogue with `schema` migrations applied."""
+    """Return the feature level of a catalogue database that has had `schema` migrations applied."""
     return max(
         (level for level, schemas in SCHEMAS.items() if schemas.catalog <= schema), default=min(SCHEMAS)
     )
@@ -196,7 +203,10 @@ def level_of_catalog(schema: int) -> int:
 def migrate(
     connection: apsw.Connection, migrations: tuple[str, ...], name: str, through: int | None = None
 ) -> None:
-    """Apply the missing migrations up to `through` (None: all). Raises StorageError for a later release's file."""
+    """Apply the missing migrations up to number `through`, or all of them if `through` is None.
+
+    Raises StorageError if the database was written by a later release.
+    """
     done = schema_of(connection)
     if done > len(migrations):
         raise StorageError(

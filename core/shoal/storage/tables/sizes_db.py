@@ -28,7 +28,10 @@ def add_sizes(connection: apsw.Connection, more: Mapping[tuple[int, int], int]) 
 
 
 def forget_sizes(connection: apsw.Connection, stream: int, before_version: int) -> None:
-    """Delete a stream's stored size totals for the blocks of versions that end before `before_version`."""
+    """Delete a stream's byte counts for the versions before `before_version`.
+
+    One count is stored per block of versions. Only blocks that lie entirely before `before_version` are deleted.
+    """
     if has_deletions(connection):
         connection.execute(
             "DELETE FROM stream_size WHERE stream = ? AND block < ?", (stream, before_version // BLOCK)
@@ -107,7 +110,7 @@ class _Sizes:
         return self._average if size is None else size / (min(self._last + 1 - block * BLOCK, BLOCK))
 
     def last_within(self, max_bytes: int) -> int:
-        """Return the lowest version from which the rest of the stream fits in `max_bytes`."""
+        """Return the lowest version such that the events from that version onwards take at most `max_bytes`."""
         left = float(max_bytes)
         for block in reversed(self._blocks):
             begin, end = max(self._first, block * BLOCK), min(self._last + 1, (block + 1) * BLOCK)

@@ -1,7 +1,8 @@
-"""Writes subscription changes to a store's file, on the writer's connection.
+"""Writes subscription changes to a store's SQLite file, on the writer thread's connection.
 
-The state of every subscription is held in memory. A busy subscription's row is therefore written only once per commit,
-and replaying the log needs no SQL. Parked events are written immediately, because they may not fit in memory.
+The state of every subscription is held in memory. A subscription's row is therefore written at most once per SQLite
+commit, however often it changes. Parked events are written immediately, because there may be too many to keep in
+memory.
 """
 
 from __future__ import annotations
@@ -74,7 +75,10 @@ class SubscriptionsDb:
         return state_of(fields)
 
     def apply(self, change: SubscriptionChange) -> None:
-        """Apply a change, buffering the subscription's row until `flush`. Events of deleted streams are not parked."""
+        """Apply a change to a subscription. The subscription's own row is written later, by `flush`.
+
+        If the change parks an event whose stream has been deleted, that event is left out.
+        """
         if isinstance(change, SubscriptionDeleted):
             self._delete(change.name)
             return

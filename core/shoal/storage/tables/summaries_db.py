@@ -24,7 +24,7 @@ from shoal.storage.tables.database import open_connection
 
 FILE_BYTES: Final = 256 * 1024 * 1024
 MEMORY_BYTES: Final = 16 * 1024 * 1024
-"""The size limit of the summaries database when it is in memory, because the disk is nearly full or has failed."""
+"""The size limit of the in-memory summaries database, which is used if the disk is nearly full or has failed."""
 MAX_SERIES: Final = 10_000
 IN_USE_MS: Final = 300_000
 """A series that was used this recently is never evicted from the summary cache. This prevents thrashing."""
@@ -33,7 +33,10 @@ RETRY_MS: Final = 600_000
 BLOCK_VALUES: Final = 256
 
 _NAME: Final = "series-1.db"
-"""Increase the number in this file name when the stored format or its meaning changes. Other files are deleted."""
+"""The name of the cache file. Increase its number whenever the stored format or its meaning changes.
+
+Cache files with any other name are deleted.
+"""
 _SCHEMA: Final = """
     PRAGMA locking_mode=EXCLUSIVE;
     PRAGMA wal_autocheckpoint=256;
@@ -57,7 +60,10 @@ class SummariesLostError(Exception):
 
 
 class Changes(NamedTuple):
-    """Changes to a store's existing events: how many were deleted or removed, and the encoded corrections."""
+    """Changes to a store's existing events.
+
+    `removed` counts the events that were deleted or removed. `corrections` holds the encoded time corrections.
+    """
 
     removed: int
     corrections: str | None
@@ -88,9 +94,9 @@ class Chunk(NamedTuple):
 
 
 class SummariesDb:
-    """The summaries of all stores of a node. They never take the last `spare_bytes` of the disk.
+    """The cached time series summaries of all stores on a node. They always leave `spare_bytes` of the disk free.
 
-    Call `prepare` before each use. The other methods raise SummariesLostError if the file fails.
+    Call `prepare` before each use. The other methods raise SummariesLostError if the file becomes unusable.
     """
 
     def __init__(
@@ -110,9 +116,9 @@ class SummariesDb:
     # -- the file --------------------------------------------------------------------------------
 
     def prepare(self) -> None:
-        """Open the summaries file, or an in-memory database if the disk is too full.
+        """Open the database that caches time series summaries. It is kept in memory if the disk is too full.
 
-        If the file was deleted, the summaries are discarded and a new database is created.
+        If its file was deleted, a new, empty database is created.
         """
         with self._guarded():
             available_bytes = 0
@@ -121,7 +127,8 @@ class SummariesDb:
                     self.discard()
                 free_bytes = self._files.free_bytes(self._directory.parent) - self._spare_bytes
                 available_bytes = (free_bytes + (self._bytes() if self._on_disk else 0)) // 2
-            # Moving from memory back to disk needs twice the free space, so that the database does not keep switching.
+            # An in-memory database moves back to disk only at twice the usual free space threshold, to prevent
+            # flapping.
             on_disk = available_bytes > MEMORY_BYTES * (1 if self._on_disk or self._connection is None else 2)
             self._limit_bytes = min(FILE_BYTES, available_bytes) if on_disk else MEMORY_BYTES
             if self._connection is not None and on_disk == self._on_disk:
@@ -170,7 +177,7 @@ class SummariesDb:
             yield
         except (apsw.Error, OSError, zlib.error, msgspec.DecodeError) as error:
             _log.warning(
-                "the summaries of series in %s failed and will be rebuilt: %s", self._directory, error
+                "the time series summaries in %s failed and will be rebuilt: %s", self._directory, error
             )
             if isinstance(error, apsw.Error | OSError) and not isinstance(
                 error, apsw.CorruptError | apsw.NotADBError
@@ -220,9 +227,10 @@ class SummariesDb:
     # -- series and their chunks -----------------------------------------------------------------
 
     def series(self, key: bytes, now: Changes) -> tuple[int, Changes] | None:
-        """Find or create the series `key`, and return its id and the `Changes` that its summaries already reflect.
+        """Find or create the series `key`. Returns None if the series is new and there is no room for it.
 
-        Returns None if the series is new and there is no room for it.
+        Otherwise returns the series id, and the removals and time corrections (`Changes`) that its summaries already
+        reflect.
         """
         rows = self._rows("SELECT id, removed, corrections FROM series WHERE key = ?", key)
         if not rows and not self.evict():
@@ -238,7 +246,7 @@ class SummariesDb:
         return {row[0]: Chunk(*row[1:]) for row in self._rows(sql, series)}
 
     def blocks(self, chunk: int) -> Blocks:
-        """Return the summaries of a chunk's blocks."""
+        """Return the summary of each block of time series values in the chunk with the id `chunk`."""
         return Blocks(*self._unpacked("SELECT blocks FROM chunk WHERE id = ?", chunk))
 
     def values(self, chunk: int, block: int) -> Values:
@@ -246,11 +254,11 @@ class SummariesDb:
         return Values(*self._unpacked("SELECT data FROM block WHERE chunk = ? AND number = ?", chunk, block))
 
     def versions(self, chunk: int) -> dict[str, int]:
-        """Map each stream in a summary chunk to the stream's first version in that chunk."""
+        """Map each stream that a summary chunk covers to the version of its first event in that chunk."""
         return dict(self._unpacked("SELECT versions FROM chunk WHERE id = ?", chunk))
 
     def add(self, series: int, chunk: Chunk, values: Values, versions: dict[str, int]) -> int:
-        """Store a chunk, and return its id."""
+        """Store one chunk of a time series' cached summary, and return the chunk's id."""
         blocks = values.split(BLOCK_VALUES)
         row = (series, *chunk, _packed(Blocks.of(blocks)), _packed(versions))
         packed = [*map(_packed, blocks)]
@@ -262,7 +270,7 @@ class SummariesDb:
         return int(number)
 
     def remove(self, series: int, chunks: Iterable[int], now: Changes) -> None:
-        """Remove summary chunks, and record that the series' remaining chunks are up to date.
+        """Delete some of a time series' cached summary chunks, and mark its other chunks as up to date.
 
         `now` holds the current counters of event removals and clock corrections.
         """

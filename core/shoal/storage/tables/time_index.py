@@ -25,9 +25,9 @@ SINCE: Final = 4
 """The number of the migration that created the `clock_block` table and the `occurred_us` column."""
 BLOCK: Final = 1_024
 STEP_BLOCKS: Final = 8
-"""How many blocks of older events each commit adds to the time index.
+"""How many blocks of not yet indexed events are added to the time index in each SQLite commit.
 
-Indexing that many takes the writer thread a few milliseconds.
+This takes the writer thread a few milliseconds.
 """
 SCAN_POSITIONS: Final = 20_000
 """The most positions that one page of a read scans when it must check each event's time individually."""
@@ -50,11 +50,10 @@ def _corrected(time_us: str, shift_us: str, first: str, last: str) -> str:
 CLOCK_US: Final = _corrected(f"({_READING_US})", "c.value ->> 3", "e.position", "e.position")
 """SQL for the time that a node's clock gave an event, with the current clock corrections applied."""
 HAPPENED_US: Final = f"coalesce(e.occurred_us, {CLOCK_US})"
-"""SQL for an event's time as given by its sender, or else `CLOCK_US`. Needs the `occurred_us` column."""
+"""SQL for the time supplied by an event's sender, falling back to `CLOCK_US`. Needs the `occurred_us` column."""
 
-# SQL for the first and last position of a block, used below to compute the block's time range. `clock_block` stores
-# uncorrected times, and a clock correction may apply to only part of a block. The range is therefore widened to cover
-# both the corrected and the uncorrected times.
+# SQL for the first and last position of a block. The expressions below use these to compute the block's time range. A
+# clock correction may apply to only some of a block's events, so the range covers both corrected and uncorrected times.
 _ENDS: Final = (f"block * {BLOCK}", f"block * {BLOCK} + {BLOCK - 1}")
 _LOWEST_US: Final = _corrected("lowest_us", "min(c.value ->> 3, 0)", *_ENDS)
 _HIGHEST_US: Final = _corrected("highest_us", "max(c.value ->> 3, 0)", *_ENDS)
@@ -68,7 +67,7 @@ COMPARED_BLOCKS: Final = (
     f"SELECT b.*, (SELECT min({_RECORDED_US}) {_OF_BLOCK}), (SELECT max({_RECORDED_US}) {_OF_BLOCK}) "  # noqa: S608
     "FROM clock_block b WHERE b.block > ? ORDER BY b.block LIMIT 10"
 )
-"""SQL for verifying the time index: it reads the next index rows, each with the actual time range of its events."""
+"""SQL that verifies the time index. It reads the next 10 index rows, with the real time range of their events."""
 
 
 class PositionRange(NamedTuple):
@@ -83,9 +82,9 @@ class PositionRange(NamedTuple):
 
 
 def add_blocks(connection: apsw.Connection, position: int) -> bool:
-    """Add the newly filled blocks of `BLOCK` events to the time index, and also a few older blocks.
+    """Extend the time index, which records the time range of each block of `BLOCK` events.
 
-    Returns whether any older blocks are still missing from the index.
+    Adds every newly completed block, and backfills a few older blocks. Returns whether more backfilling is needed.
     """
     if not has_times(connection):
         return False
@@ -102,7 +101,7 @@ def add_blocks(connection: apsw.Connection, position: int) -> bool:
 
 
 def lacks_blocks(connection: apsw.Connection, position: int) -> bool:
-    """Whether any full block is missing from the index."""
+    """Whether the time index lacks a row for any complete block of positions."""
     if not has_times(connection):
         return False
     known = _known(connection)
@@ -110,7 +109,7 @@ def lacks_blocks(connection: apsw.Connection, position: int) -> bool:
 
 
 def has_times(connection: apsw.Connection) -> bool:
-    """Whether the file has the table `clock_block` and the column `occurred_us`."""
+    """Whether the database's schema has the table `clock_block` and the column `occurred_us`."""
     return schema_of(connection) >= SINCE
 
 
@@ -131,9 +130,9 @@ def read_within(
     bounds: Bounds,
     read: Callable[[Bounds], tuple[list[Row], int]],
 ) -> tuple[list[Row], int]:
-    """Call `read` on each range of positions that may contain events in `span`, until the page is full.
+    """Read a page of events within the time range `span`. Returns the rows and the last position scanned.
 
-    Returns the rows and the last position scanned. `read` must still check the time of each event.
+    `read` is called for each range of positions that may contain such events. It must still check each event's time.
     """
     backward = bounds.direction == "backward"
     found: list[Row] = []
@@ -175,7 +174,10 @@ def _between(low: int, high: int) -> list[PositionRange]:
 def _of_blocks(
     connection: apsw.Connection, span: Span, low: int, high: int, *, backward: bool
 ) -> Iterator[PositionRange]:
-    """Like `candidate_ranges`, but only for indexed blocks. Merges adjacent blocks that lie wholly in `span`."""
+    """Like `candidate_ranges`, but only for the blocks of positions that the time index covers.
+
+    Adjacent blocks whose events all lie within the time range `span` are merged into one range.
+    """
     order = "DESC" if backward else "ASC"
     sql = f"SELECT block, {_LIES_IN} FROM clock_block WHERE block BETWEEN :first AND :last AND "  # noqa: S608
     first, last = low // BLOCK, high // BLOCK

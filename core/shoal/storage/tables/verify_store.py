@@ -80,7 +80,7 @@ class Verification(msgspec.Struct):
 
 
 class StoreVerifier:
-    """One verification of a store. `pause` is called between slices and may raise to cancel it."""
+    """Checks one store's database for damage. `pause` is called between batches of rows, and may raise to cancel."""
 
     def __init__(
         self, connection: apsw.Connection, where: str, found: Verification, pause: Callable[[], None]
@@ -119,7 +119,7 @@ class StoreVerifier:
             except _DAMAGED_VALUE as error:
                 found.add(self._where, f"a stored value has the wrong type: {error}")
             except apsw.SQLError as error:
-                # For example a damaged column name, which SQLite's integrity check misses.
+                # This error reveals damage that SQLite's integrity check misses, such as a corrupted column name.
                 found.add(self._where, f"the definition of a table is damaged: {error}")
 
     @contextmanager
@@ -133,10 +133,10 @@ class StoreVerifier:
         return itertools.chain.from_iterable(self._slices(sql, *first))
 
     def _slices(self, sql: str, *first: Any) -> Iterator[list[tuple[Any, ...]]]:
-        """Yield the rows of `sql` in slices, using keyset pagination.
+        """Yield the rows of `sql` in batches, using keyset pagination.
 
-        The parameters of `sql` are the last key read and a row limit. The leading columns of each row are its key. The
-        first slice starts after the key `first`.
+        `sql` takes two kinds of parameters: the last key read, then a row limit. Each row must begin with its key
+        columns. The first batch starts after the key `first`.
         """
         after = first
         while True:
@@ -352,7 +352,8 @@ class StoreVerifier:
             schema_of(self._connection) < SUBSCRIPTIONS_SINCE
         ):  # an older schema, which has no subscriptions yet
             return
-        # The second key column is always 0. Paging can thus start at ("", -1), before even a name corrupted to "".
+        # Rows are paged by (name, 0), starting after ("", -1). The constant 0 ensures that a name corrupted to "" is
+        # found too.
         sql = (
             f"SELECT name, 0, {SUBSCRIPTION_COLUMNS}, digest, {_STORED_HEAD} FROM subscription "  # noqa: S608 - constants
             "WHERE (name, 0) > (?, ?) ORDER BY name LIMIT ?"

@@ -23,7 +23,7 @@ from shoal.system.ownership import if_supported
 from shoal.types import Event
 
 MARKER: Final = "shoal-archive"
-"""The operator creates this file on the archive's disk. A mount point without its disk lacks the file."""
+"""A file that the operator creates on the archive's disk. If it is missing, the disk is probably not mounted."""
 SMALL_BYTES: Final = 256 * 1024
 SMALL_EVENTS: Final = 5_000
 """An archive file with fewer events than this, and smaller than `SMALL_BYTES`, is merged with later events.
@@ -42,9 +42,9 @@ class NotMounted(OSError):
 
 
 class ArchiveFile(NamedTuple):
-    """A file with the versions `first` to `last`, written by the process `writer`.
+    """An archive file that holds versions `first` to `last` of a stream. `writer` identifies the process that wrote it.
 
-    `recreated_from` is the version at which the stream began again after its latest delete, or 0.
+    `recreated_from` is the first version after the stream's latest delete, or 0 if it was never deleted.
     """
 
     first: int
@@ -87,7 +87,7 @@ def events_in(file: ArchiveFile, stream_id: str) -> Iterator[Event]:
             expected += 1
     if expected != file.last + 1:
         raise DamagedFile(
-            f"the file ends at line {reader.line}, but its name announces other versions than it contains"
+            f"the file ends at line {reader.line}, but its events do not match the versions in its name"
         )
 
 
@@ -118,7 +118,7 @@ class ArchiveDirectory:
             self.path.stat()
             raise NotMounted from None
         if not os.access(self.path, os.W_OK):
-            raise OSError(errno.EACCES, "it is read-only for this node")
+            raise OSError(errno.EACCES, "the archive directory is read-only for this node")
         return device
 
     def write(self, archived: Archived) -> None:
@@ -159,14 +159,15 @@ class ArchiveDirectory:
                 self._remove(each.path)
 
     def _small_predecessor(self, own: Sequence[ArchiveFile], stream_id: str, first: int) -> list[Event]:
-        """Return the events before version `first` from a small archive file that can be merged with the new ones.
+        """Return earlier archived events that can be merged into a new archive file that starts at `first`.
 
-        That file must contain version `first - 1`. Returns [] if there is no such file.
+        They come from a small existing file that contains version `first - 1`. Returns [] if there is no such file.
         """
         for each in own:
             adjoins = each.first < first <= each.last + 1
             if adjoins and first - each.first < SMALL_EVENTS and self._files.size(each.path) < SMALL_BYTES:
-                # A damaged file stays as it is. It must not stop the archiving of later events, and readers report it.
+                # If the file is damaged, do not merge with it, and carry on archiving. The damage is reported when
+                # someone reads the archive.
                 with suppress(DamagedFile):
                     return [event for event in events_in(each, stream_id) if event.version < first]
         return []
@@ -179,7 +180,8 @@ class ArchiveDirectory:
             try:
                 self._files.write(descriptor, content, 0)
                 self._files.sync_data(descriptor)
-                if hasattr(os, "posix_fadvise"):  # read back from the disk, not from the page cache
+                # Evict the file from the page cache, so that the check below reads the disk.
+                if hasattr(os, "posix_fadvise"):
                     os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
             finally:
                 self._files.close(descriptor)

@@ -30,7 +30,10 @@ FORMAT: Final = 1
 DIGEST_BYTES: Final = 32
 NAME_CHARACTERS: Final = 255
 SINCE_CHARACTERS: Final = 7_500
-"""The maximum length of an encoded `Since` in a URL. Many proxies refuse a request line of more than 8 KB."""
+"""The length limit for the URL parameter that says where an incremental backup starts (`Since`).
+
+Many proxies refuse a request line of more than 8 KB.
+"""
 _LEAD: Final = struct.Struct("<8sI")
 _LENGTH: Final = struct.Struct("<I")
 _PIECE_BYTES: Final = 1024 * 1024
@@ -113,7 +116,7 @@ class BackupWriter:
         return self._counted(_LEAD.pack(MAGIC, FORMAT) + _framed(msgspec.msgpack.encode(head)))
 
     def chunk(self, chunk: bytes) -> bytes:
-        """Encode one chunk of the transfer."""
+        """Return one chunk of database data, framed for writing to the backup file."""
         return self._counted(_framed(chunk))
 
     def foot(self, foot: Foot) -> bytes:
@@ -132,7 +135,7 @@ class TrailingDigest:
     def __init__(self) -> None:
         self._sum = sha256()
         self.value = b""
-        """The last bytes received. At the end of the file they are the digest."""
+        """The last bytes received so far. Once the whole backup file has been received, these bytes are its digest."""
 
     def update(self, piece: bytes) -> None:
         """Add the next piece of the file."""

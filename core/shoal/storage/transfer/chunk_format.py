@@ -65,7 +65,7 @@ class StoreAt(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def key(self) -> tuple[str, int]:
-        """The key that distinguishes this store from a later one with the same name."""
+        """A key that identifies this store, even if the store is dropped and its name is reused."""
         return self.name, self.created_index
 
 
@@ -99,7 +99,10 @@ class Events(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class TransferState(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The log entry that the rest of the transfer reflects, and the stores that exist at that entry."""
+    """A chunk that names a log entry, and lists the stores that exist at that entry.
+
+    All later chunks of the transfer contain the data as it was just after that entry was applied.
+    """
 
     index: int
     term: int
@@ -188,7 +191,7 @@ def refused(why: str) -> TransferRefused:
 
 
 def mark_of(event: Sequence[Any]) -> bytes:
-    """Return the digest of an event row. Trailing NULL columns, which a later migration may add, are ignored."""
+    """Return the digest of an event row. Trailing NULLs are ignored, so adding a column does not change the digest."""
     width = len(event)
     while event[width - 1] is None:
         width -= 1
@@ -251,6 +254,7 @@ def digest_of(connection: apsw.Connection, table: str) -> bytes:
 def whole_digest(state: TransferState, ends: Sequence[TableEnd]) -> bytes:
     """Return the digest of the whole transfer.
 
-    The events are covered indirectly, because the stream table contains a hash of each stream's events.
+    The events are not hashed here. They are still covered, because the stream table holds a hash of each stream's
+    events.
     """
     return sha256(_encode((state, tuple(ends)))).digest()

@@ -24,11 +24,11 @@ from shoal.storage.tables.database import Database
 from shoal.storage.transfer.live_copy import Copy, CopyStopped
 
 LEAST_BYTES = 1024 * 1024
-"""A file with less free space than this does not trigger compaction."""
+"""A database file is compacted only if it contains at least this many unused bytes."""
 FREE_SHARE = 4
 """A file triggers compaction only if at least 1 / FREE_SHARE of its size is free space."""
 RETRY_S = 60.0
-"""The delay before a failed copy is retried."""
+"""The delay before a failed compaction is retried."""
 
 _log = logging.getLogger("shoal.node")
 

@@ -1,7 +1,7 @@
-"""Sends a Raft snapshot: reads the databases as chunks, without a dump file and without blocking the writer.
+"""Reads the databases in chunks to send a Raft snapshot, without a dump file and without blocking the writer.
 
-Events are immutable, so they are sent first, in many short reads. All other tables must reflect a single log entry. For
-those, `Exporter.hold` opens a read transaction on every database between two commits.
+Events are immutable, so they are sent first, in many short reads. All other tables must be read as of one log index.
+`Exporter.hold` ensures this by opening a read transaction on every database between two SQLite commits.
 """
 
 from __future__ import annotations
@@ -47,17 +47,18 @@ from shoal.storage.transfer.chunk_format import (
 CACHE_BYTES = 512 * 1024
 _CATALOG = (CATALOG_STORE, 0)
 CAUGHT_UP_EVENTS = 5_000
-"""`Exporter.events` repeats its pass over the stores until a pass sends no more than this many events."""
+"""`Exporter.events` repeatedly sends each store's new events. It stops once a round sends at most this many."""
 
 
 class Exporter:
-    """One transfer to one receiver. Call `begin`, `events`, `hold`, `rest` and `close`, in that order.
+    """Sends this node's databases to one receiver, as a Raft snapshot or as a backup.
 
-    All methods except `hold` run on a worker thread, one at a time. `hold` blocks WAL truncation until `rest` finishes,
-    so call `close` if the receiver stalls.
+    Call `begin`, `events`, `hold`, `rest` and `close`, in that order. All except `hold` run on a worker thread, one at
+    a time. Between `hold` and the end of `rest`, SQLite cannot truncate its WAL. Therefore call `close` if the receiver
+    stalls.
 
-    Backups set `anonymous`. The transfer then omits the cluster id, the node id, the members, and the secrets in the
-    leader's internal documents (shoal.store.documents).
+    Backups set `anonymous`, which omits the cluster id, the node id, the members, and stored secrets (see
+    shoal.store.documents).
     """
 
     def __init__(self, engine: Engine, *, anonymous: bool = False) -> None:
@@ -72,7 +73,10 @@ class Exporter:
         self._held_files: dict[tuple[str, int], Path] = {}
 
     def begin(self, cursor: bytes | None) -> Manifest:
-        """Plan the transfer from the receiver's cursor. Raises TransferRefused if the cursor is invalid."""
+        """Plan the transfer of the databases, resuming from the receiver's `cursor` if there is one.
+
+        Raises TransferRefused if the cursor is invalid.
+        """
         there = decode_cursor(cursor)
         catalog = self._connection(self._engine.catalog.path)
         meta = read_meta(catalog)
@@ -109,9 +113,10 @@ class Exporter:
                     yield chunk
 
     def hold(self) -> None:
-        """Pin the state that was just committed, for the `rest` method to send. Must run on the writer thread.
+        """Pin the state just committed to SQLite, so that the `rest` method can export it later.
 
-        Raises StorageError if a database has uncommitted changes, and TooBusy if a schema has changed since `begin`.
+        Must run on the writer thread. Raises StorageError if a database has uncommitted changes, and TooBusy if a
+        schema has changed since `begin`.
         """
         engine = self._engine
         state = committed_state(engine, anonymous=self._anonymous)
@@ -124,9 +129,9 @@ class Exporter:
         self._state = state
 
     def rest(self) -> Iterator[bytes]:
-        """Yield the remaining chunks, read from the SQLite snapshots that `hold` opened.
+        """Yield the remaining chunks, from the SQLite read transactions that `hold` opened.
 
-        Raises TooBusy if a WAL grows too large meanwhile.
+        These transactions keep the WAL files growing. Raises TooBusy if one grows too large.
         """
         state = self._held
         yield self._writer.write(state)
@@ -178,9 +183,10 @@ class Exporter:
     # -- parts -----------------------------------------------------------------------------------
 
     def _plan(self, name: str, created_index: int, there: dict[tuple[str, int], StoreAt]) -> StoreAt:
-        """Choose the position at which a store's transfer starts.
+        """Choose the position after which a store's events are sent to the receiving node.
 
-        This is the position of the receiver's last event, or 0 if this node has a different event at that position.
+        Normally this is the position of the receiver's last event. If this node has a different event at that position,
+        all events are sent.
         """
         connection = self._connection(self._engine.file_of(name, created_index))
         had = there.get((name, created_index), StoreAt(name, created_index))
@@ -232,7 +238,7 @@ class Exporter:
             )
 
     def _file(self, store: StoreAt) -> Path:
-        """Return the path of the store's database file. Once `hold` has run, return the path that it recorded."""
+        """Return the path of the store's database file, preferring the path that `hold` recorded."""
         return self._held_files.get(store.key) or self._engine.file_of(*store.key)
 
     def _connection(self, path: Path) -> apsw.Connection:
@@ -250,20 +256,25 @@ def committed_state(engine: Engine, *, anonymous: bool = False) -> TransferState
     Raises StorageError if a database has uncommitted changes.
     """
     if engine.oldest_applied != engine.applied_index:
-        raise StorageError("commit first: the databases are not all at the same entry")
+        raise StorageError(
+            "commit first: the databases have not all committed up to the same log entry in SQLite"
+        )
     configuration, index = _configuration(engine.catalog.meta, anonymous=anonymous)
     stores = tuple(StoreAt(*key) for key in sorted(engine.created.items()))
     return TransferState(engine.applied_index, engine.applied_term, configuration, index, stores)
 
 
 def pin(connection: apsw.Connection) -> None:
-    """Open a read transaction, so that the connection sees the current commit until it is closed."""
+    """Open a read transaction, so that the connection keeps seeing the database as it is now."""
     connection.execute("BEGIN")
     connection.execute("SELECT 1 FROM meta LIMIT 1").fetchall()
 
 
 def _configuration(meta: dict[str, Any], *, anonymous: bool) -> tuple[Configuration, int]:
-    """Return the last applied Raft configuration and its index, or an empty configuration and 0."""
+    """Return the last applied Raft configuration and its log index.
+
+    If none was ever applied, return an empty configuration and 0.
+    """
     stored = meta.get("configuration")
     if stored is None:
         return Configuration(), 0

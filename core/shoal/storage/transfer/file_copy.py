@@ -24,22 +24,22 @@ from shoal.storage.transfer.exporter import committed_state, pin
 CACHE_BYTES: Final = 2 * 1024 * 1024
 STEP_PAGES: Final = 2_048
 STEPS: Final = 100_000
-"""The number of SQLite virtual machine steps between checks of whether verification may continue."""
+"""While verifying a database copy, check for cancellation every this many SQLite virtual machine steps."""
 
 
 class FileCopy:
-    """One copy of all databases as of one log entry. Call `pin` and `write`, and always call `close`."""
+    """Copies all databases as of one log entry. Call `pin`, then `write`, and finally `close` even after an error."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._sources: dict[str, apsw.Connection] = {}
         self.state = TransferState(0, 0, Configuration(), 0, ())
-        """The last log entry and the stores that the copied databases include. Set by `pin`."""
+        """Describes the copied databases: their last applied log entry and their stores. Set by `pin`."""
         self.stopping = False
         """Any thread may set this, which makes `write` raise ShuttingDown."""
 
     def pin(self) -> None:
-        """Open a read transaction on every database. Must run on the writer thread, directly after a commit."""
+        """Open a read transaction on every database. Call this on the writer thread, right after an SQLite commit."""
         engine = self._engine
         self.state = committed_state(engine)
         engine.pinned = True
@@ -49,9 +49,9 @@ class FileCopy:
             pin(source)
 
     def write(self, directory: Path, spare_bytes: Callable[[], int]) -> None:
-        """Write the files into the empty `directory`, and verify every row of them. Blocks.
+        """Copy the databases into the empty `directory`, and verify every row. This call blocks.
 
-        `spare_bytes` returns the disk space that appends do not need. Raises DiskFull, DatabaseCorrupt, ShuttingDown.
+        `spare_bytes` returns how much free disk space the copy may use. Raises DiskFull, DatabaseCorrupt, ShuttingDown.
         """
         needed = sum(map(file_bytes, self._sources.values()))
         full = DiskFull(
@@ -103,12 +103,12 @@ class FileCopy:
 
 
 def file_names(state: TransferState) -> list[str]:
-    """Return the names of a copy's files: one for each store in order, and then the catalogue."""
+    """Return the file names in a copy of the databases: one file for each store, followed by the catalogue."""
     return [*(store_file(*store.key) for store in state.stores), CATALOG]
 
 
 def remove_identity(path: Path, added: Mapping[str, Any] | None = None) -> None:
-    """Remove the node's identity from the meta table of a closed database, and put the `added` values there."""
+    """Remove the node's identity from a closed database's `meta` table, and insert the entries of `added`."""
     with closing(open_connection(path, cache_bytes=0)) as connection, connection:
         stored = read_meta(connection).items()
         meta = {key: value for key, value in stored if key not in IDENTITY_KEYS} | dict(added or {})

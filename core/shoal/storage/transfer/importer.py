@@ -41,12 +41,13 @@ from shoal.storage.transfer.install import Install, complete, write_intent
 
 
 class Importer:
-    """One incoming transfer, which may span reconnects and restarts. Use it from one thread at a time.
+    """Receives a copy of another node's databases. The transfer can resume after a reconnect or a restart.
 
     `feed` and `finish` may raise DiskFull or TransferRefused. TransferRefused means that the sender must start again
     from `cursor`. Both errors leave the current databases unchanged. After any other error the node must stop.
 
-    `replaces` names the set of database files to replace (default: the current set).
+    `replaces` names the set of database files to replace, by default the current set. Use an importer from one thread
+    at a time.
     """
 
     def __init__(
@@ -74,7 +75,10 @@ class Importer:
 
     @property
     def cursor(self) -> bytes:
-        """The point from which a sender resumes. Everything before it is committed. Raises DiskFull."""
+        """The point from which a sender can resume the transfer.
+
+        Earlier data is committed to SQLite. Raises DiskFull.
+        """
         with self._converting_errors():
             return encode_cursor(self._incoming.cursor())
 
@@ -96,9 +100,9 @@ class Importer:
     # -- taking chunks ---------------------------------------------------------------------------
 
     def feed(self, chunk: bytes, *, events_only: bool = False) -> None:
-        """Process the next chunk. After an error, only the first chunk of a transfer is accepted.
+        """Process the next chunk of a transfer. After an error, the transfer must restart from its first chunk.
 
-        With `events_only`, all other tables are skipped, and a later transfer must supply them.
+        With `events_only`, only events are imported. A later transfer must then supply the other tables.
         """
         try:
             with self._converting_errors():
@@ -212,8 +216,8 @@ class Importer:
     def finish(self, journal: Journal) -> tuple[int, int]:
         """Verify, sync and install the received databases. Returns the index and term of their last entry.
 
-        Close the old databases first. After DiskFull or TransferRefused they can be reopened unchanged. After success,
-        the journal continues from the returned entry.
+        The caller must close the old databases first. If this raises DiskFull or TransferRefused, the old databases are
+        unchanged and can be reopened. After success, the journal continues from the returned entry.
         """
         state = self._require_complete()
         if state.index < journal.first_index - 1:

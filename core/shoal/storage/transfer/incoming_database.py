@@ -25,7 +25,7 @@ _POSITION_COLUMN = 0
 
 
 class Incoming:
-    """One incoming database file. Uncommitted rows are lost when the process ends."""
+    """A database file that is being received. Rows not yet committed to SQLite are lost if the process ends."""
 
     def __init__(self, path: Path, migrations: tuple[str, ...], *, vfs: str | None) -> None:
         self.path = path
@@ -37,7 +37,7 @@ class Incoming:
             raise
 
     def migrate(self, migrations: tuple[str, ...]) -> None:
-        """Apply the given migrations, unless the file already has at least as many."""
+        """Apply those of `migrations` that the database file does not have yet."""
         if self.schema < len(migrations):
             self.commit()
             migrate(self.connection, migrations, self.path.name)
@@ -51,7 +51,7 @@ class Incoming:
 
     @property
     def applied(self) -> tuple[int, int]:
-        """The index and term of the last entry that the file reflects."""
+        """The index and term of the last log entry that was applied to this database file."""
         meta = read_meta(self.connection)
         return int(meta.get("applied_index", 0)), int(meta.get("applied_term", 0))
 
@@ -76,8 +76,8 @@ class Incoming:
     def _insert(self, table: str, rows: Sequence[Any]) -> None:
         self._begin()
         marks = ",".join("?" * self._columns[table])
-        # The sender may have deleted an event after sending it, and then reused the event's id. REPLACE overwrites the
-        # deleted event in that case.
+        # During the transfer, the sender may delete an event that it has already sent, and reuse the id for a new
+        # event. REPLACE then overwrites the deleted event.
         sql = f'INSERT OR {"REPLACE" if table == "event" else "ABORT"} INTO "{table}" VALUES ({marks})'  # noqa: S608 - names of our own schema
         with self.connection:  # insert all rows or none
             self.connection.executemany(sql, rows)
@@ -167,7 +167,10 @@ class IncomingStore(Incoming):
         return (0, b"") if row is None else (int(row[_POSITION_COLUMN]), mark_of(row))
 
     def begin_after(self, after: int) -> None:
-        """Prepare to receive events after position `after`: the last stored position, or 0 to start over."""
+        """Prepare to receive the events that follow position `after`.
+
+        `after` must be the position of the last stored event. It may also be 0, which deletes the stored events.
+        """
         self._last = self.last()[0]
         if after == 0 and self._last:
             self._begin()
@@ -213,7 +216,7 @@ class IncomingStore(Incoming):
         self.commit()
 
     def _commit_step(self) -> None:
-        """Commit the work of `derive` so far to SQLite, to limit the WAL's size.
+        """Commit to SQLite the rows that `derive` has written so far, to limit the WAL's size.
 
         After a crash, `derive` starts again from the beginning.
         """
@@ -242,7 +245,7 @@ class IncomingStore(Incoming):
                 self._commit_step()
 
     def verify(self, found: Verification) -> None:
-        """Verify the chains, digests, tags and counts, and add any problems to `found`."""
+        """Verify the store's hash chains, digests, tags and counts, and add any problems to `found`."""
         StoreVerifier(self.connection, self.path.name, found, lambda: None).verify(structure=False)
 
     def _index_related(self) -> None:

@@ -1,4 +1,4 @@
-"""The new set of database files (a generation) that is built from a Raft snapshot. Building survives a restart."""
+"""Builds a new set of database files from a received Raft snapshot. The build can resume after a restart."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ class IncomingGeneration:
         return [*self.stores.values(), self.catalog]
 
     def cursor(self) -> list[StoreAt]:
-        """Commit the received events, and return the last position and event digest of each store."""
+        """Commit the received events to SQLite. Return the position and digest of each store's last event."""
         self.commit_stores()
         return [StoreAt(*key, *store.last()) for key, store in sorted(self.stores.items())]
 
@@ -169,8 +169,8 @@ class IncomingGeneration:
     def old_stores(self) -> list[StoreKey]:
         """Return the stores whose old database files must be removed when the Raft snapshot is installed.
 
-        These are the stores in the old catalogue plus those in the snapshot. The old catalogue alone could miss a
-        recently created store.
+        The result combines the stores in this node's old catalogue with those in the snapshot. The old catalogue may
+        not yet list a store that was created recently.
         """
         path = self._layout.directory(self.replaces) / CATALOG
         if not path.exists():

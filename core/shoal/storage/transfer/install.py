@@ -1,7 +1,7 @@
-"""Replaces the old set of database files (a generation) with a new set, and resets the journal to match.
+"""Replaces the old set of database files with a new set, and resets the journal to match.
 
-Several files change, so an intent record is first written to `db/INSTALL`, atomically and durably. That write is the
-commit point. Every later step is idempotent, and a node that starts after a power cut repeats all of these steps.
+The switch changes several files, so it first writes an intent record to `db/INSTALL`, atomically and durably. From then
+on the switch is certain to finish: the remaining steps are idempotent, and a node repeats them after a power cut.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from shoal.storage.journal.journal import Journal
 
 INSTALL = "INSTALL"
 AWAITING_COPY = "HOLLOW"
-"""A marker file, which means that the databases were quarantined and the node awaits a copy from the leader."""
+"""The name of a marker file: the node has set its databases aside, and awaits a copy from the leader."""
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True):
@@ -41,7 +41,7 @@ class Install(msgspec.Struct, frozen=True, array_like=True):
 
 
 def write_intent(files: Files, layout: DataLayout, install: Install) -> None:
-    """Write the file `db/INSTALL`, after which the switch to the new databases survives a crash.
+    """Write the file `db/INSTALL`. Once it exists, the switch to the new databases completes even after a crash.
 
     The new files and directories must be durable already.
     """

@@ -22,12 +22,15 @@ from shoal.storage.transfer.install import INSTALL, Install, empty, remove_repla
 from shoal.types import MAX_VERSION
 
 MARGIN_BYTES = 4 * 1024 * 1024
-"""The disk space that the copy must leave free, in addition to what appends need."""
+"""The disk space that must stay free while the databases are copied, on top of the space that appends need."""
 CACHE_BYTES = 2 * 1024 * 1024
 STEPS = 50_000
 """The number of SQLite virtual machine steps between checks of whether copying may continue."""
 LAST_ENTRIES = 200
-"""The database copy has caught up once it is at most this many entries behind. The writer thread replays them."""
+"""A database copy counts as caught up when it lacks at most this many log entries.
+
+The writer thread then applies the missing entries to the copy.
+"""
 ROUNDS = 20
 
 
@@ -36,11 +39,13 @@ class CopyStopped(Exception):
 
 
 class Copy:
-    """One attempt to copy the databases.
+    """One attempt to copy the databases while they are in use.
 
     Call `begin`, `make`, `switch_over` and `remove_old` in that order, and always call `close`. `begin` and
-    `switch_over` run on the writer thread directly after a commit. The other methods run on another thread. Each method
-    may raise CopyStopped, which leaves the databases in use unchanged. After any other error the node must stop.
+    `switch_over` run on the writer thread directly after an SQLite commit. The other methods run on another thread.
+
+    Each method may raise CopyStopped, which leaves the original databases unchanged. After any other error the node
+    must stop.
     """
 
     def __init__(
@@ -64,7 +69,7 @@ class Copy:
         self._stores: dict[str, int] = {}
 
     def begin(self) -> None:
-        """Plan the database copy. From now on the journal keeps all entries, so that the copy can catch up later."""
+        """Start a database copy. The journal now keeps all later entries, so that they can be applied to the copy."""
         after = self._engine.applied_index
         self._stores = dict(self._engine.created)
         replaces = current_generation(self._files, self._layout)
@@ -85,7 +90,7 @@ class Copy:
     # -- on a worker thread ----------------------------------------------------------------------
 
     def make(self) -> None:
-        """Copy all files, make them durable, and replay the entries that arrived in the meantime."""
+        """Copy the database files and sync them, then apply the log entries that arrived during the copying."""
         with self._converting_errors():
             self._make()
 
@@ -115,7 +120,7 @@ class Copy:
             if engine.applied_index - self._copied.applied_index <= LAST_ENTRIES:
                 return
             self._apply_again(self._copied)
-        raise CopyStopped("the write load is too high")
+        raise CopyStopped("the write load is too high for the copy of the databases to catch up")
 
     def _require_space(self, files: Mapping[Path, Path]) -> None:
         """Create the target directories, and raise CopyStopped if one of their disks is too small."""
@@ -137,7 +142,7 @@ class Copy:
         vfs = self._engine.settings.vfs
         with closing(open_connection(source, cache_bytes=CACHE_BYTES, vfs=vfs, read_only=True)) as connection:
             if connection.pragma("auto_vacuum") == 0:
-                # The pragma takes effect only in the copy that VACUUM INTO creates below.
+                # This does not change the source file. It applies only to the copy that VACUUM INTO creates below.
                 connection.execute("PRAGMA auto_vacuum=INCREMENTAL")
             connection.set_progress_handler(lambda: self._stop_reason(source) is not None, STEPS)
             try:
@@ -192,13 +197,12 @@ class Copy:
             each.move(engine.path_of(name))
 
     def remove_old(self) -> None:
-        """Remove the old database files, and let the journal discard the entries kept for the new database copy.
+        """Remove the old database files, and let the journal discard the entries that it kept for the new files.
 
-        Until `db/INSTALL` is removed, a restart would replay those entries onto the copy, so they must be kept until
-        then.
+        Those entries are needed while `db/INSTALL` exists, because a restart would replay them onto the new files.
         """
-        # The copy is now in use. Clear `_install` first, so that `close` cannot remove the copy if `remove_replaced`
-        # fails.
+        # The node now runs on the new database files. `close` deletes them while `_install` is set, so clear it before
+        # the next call, which may fail.
         install, self._install = self._planned, None
         remove_replaced(self._files, self._layout, install)
         self._engine.copied_after = MAX_VERSION
@@ -213,7 +217,7 @@ class Copy:
 
     @contextmanager
     def _converting_errors(self) -> Iterator[None]:
-        """Convert an error to CopyStopped if the disk is full, or if a store was created or dropped meanwhile."""
+        """Raise CopyStopped instead of an error that a full disk, or the creation or removal of a store, has caused."""
         try:
             yield
         except (apsw.Error, OSError) as error:
@@ -227,7 +231,9 @@ class Copy:
 
     def _require_same_stores(self) -> None:
         if self._engine.created != self._stores:
-            raise CopyStopped("stores were created or dropped meanwhile")
+            raise CopyStopped(
+                "stores were created or dropped meanwhile, so the copy of the databases is outdated"
+            )
 
     def _clear(self) -> None:
         generation = self._planned.generation
@@ -236,7 +242,7 @@ class Copy:
 
     @property
     def _has_intent(self) -> bool:
-        """Whether the file `db/INSTALL` exists, which makes the next start switch to the copy."""
+        """Whether the file `db/INSTALL` exists. If it does, the node switches to the copied databases at startup."""
         return INSTALL in self._files.names(self._layout.root)
 
     @property

@@ -30,15 +30,15 @@ class Archives(Protocol):
     def require(self, name: str, *, everywhere: bool = False) -> None:
         """Raise InvalidRequest unless the archive is configured on this node.
 
-        With `everywhere`, the archive must be configured on every node that can become the leader. Raises Unavailable
-        if the archives of such a node are unknown.
+        With `everywhere`, it must also be configured on every node that can become the leader. Raises Unavailable if it
+        is not known which archives one of those nodes has.
         """
 
     async def check(self, name: str) -> None:
-        """Raise ArchiveUnavailable unless the directory is mounted, writable and responds."""
+        """Raise ArchiveUnavailable unless the directory of the archive `name` is mounted, writable and responsive."""
 
     async def write(self, name: str, archived: Archived) -> None:
-        """Return once the events are durable in the archive and were read back. Raises ArchiveUnavailable."""
+        """Write the events durably to the archive, and read them back as a check. Raises ArchiveUnavailable."""
 
     async def problem(self, name: str) -> str | None:
-        """Return why the archive cannot be written, or None."""
+        """Return the reason why the archive `name` is not writable, or None if it is writable."""

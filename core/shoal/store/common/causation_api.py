@@ -10,10 +10,10 @@ from shoal.types import Consistency, Event
 
 
 class Causation(Protocol):
-    """Follows the metadata keys `causation_id` and `correlation_id`.
+    """Traces causes and effects between events, using the metadata keys `causation_id` and `correlation_id`.
 
-    A call that takes an event id raises NotFound if no event has it. It raises Ambiguous if several streams have the id
-    and `stream_id` does not choose one.
+    A call that takes an event id raises NotFound if no event has that id. It raises Ambiguous if the id occurs in
+    several streams and `stream_id` does not select one of them.
     """
 
     async def get_cause(
@@ -21,7 +21,8 @@ class Causation(Protocol):
     ) -> TracedEvent | None:
         """Return the event's cause, or None if it has no causation id. Raises NotFound if the cause is missing.
 
-        If several streams have the cause's id, the latest earlier event is chosen and marked as `ambiguous`.
+        Events in several streams may have the cause's id. In that case, the result is the newest of them that precedes
+        the given event, and it is marked as `ambiguous`.
         """
 
     async def get_effects(

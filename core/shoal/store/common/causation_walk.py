@@ -18,9 +18,9 @@ from shoal.model.rows import EVENT_ID, METADATA, METADATA_TYPE, POSITION, STREAM
 from shoal.types import MAX_VERSION, Event
 
 MAX_EVENTS: Final = 10_000
-"""The most events in a chain or a graph. This also limits the depth."""
+"""The maximum number of events in a causation chain or graph, and therefore also its maximum depth."""
 NO_CAUSE: Final = "no-cause"
-"""The `reason` in the NotFound error for the cause of an event that has no causation id."""
+"""The `reason` of the NotFound error raised when asking for the cause of an event without a causation id."""
 _CANDIDATES: Final = 100
 
 
@@ -34,13 +34,13 @@ class TracedEvent(Event):
 
 
 class Chain(msgspec.Struct, frozen=True):
-    """An event and its causes. `events` begins with the root, and the chain can be used like that list.
+    """An event and its causes, from the root cause onwards. The chain can be used like its list `events`.
 
-    If the first event has a cause, one of the other fields says why the chain begins there:
+    If the first event itself has a cause, another field says why that cause is not included:
 
     - `cycle`: the cause is already in the chain.
     - `truncated`: the chain reached its limit of events or bytes.
-    - `missing_cause`: the first event's causation id, which no readable event has.
+    - `missing_cause`: no readable event has the cause's id, which this field holds.
     """
 
     events: list[TracedEvent]
@@ -68,9 +68,9 @@ class Edge(msgspec.Struct, frozen=True):
 
 
 class Graph(msgspec.Struct, frozen=True):
-    """Events in the order of their positions (`nodes`), and the `edges` from each cause to its effects.
+    """A causation graph: `nodes` are events in position order, and `edges` lead from causes to effects.
 
-    `root` is the id of the first cause. The other fields are those of `Chain`.
+    `root` is the id of the first cause. The other fields mean the same as in `Chain`.
     """
 
     nodes: list[TracedEvent]
@@ -101,7 +101,10 @@ def find(lookups: Lookups, event_id: str, stream_id: str | None) -> Row:
 
 
 def only_row(event_id: str, count: int, rows: Iterator[Row]) -> Row:
-    """Return the first of `rows` if `count`, the number of events with this id, is 1. Raises NotFound and Ambiguous."""
+    """Return the only event with `event_id`. `rows` yields the matching events, and `count` is their number.
+
+    Raises NotFound if there are none, and Ambiguous if there are several.
+    """
     if not count:
         raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
     if count > 1:
@@ -117,17 +120,19 @@ def _causation_id(row: Row) -> str | None:
 
 
 def _cause_among(positions: list[int], effect: int) -> int:
-    """Return the position of the cause, given the `positions` of all events that have the cause's id.
+    """Pick the cause of the event at position `effect`, when several events have the cause's id.
 
-    The latest position before `effect` is chosen. If all come after `effect`, the first is chosen.
+    `positions` lists those events. Return the last position before `effect`. If there is none, return the first
+    position.
     """
     return positions[max(0, bisect_left(positions, effect) - 1)]
 
 
 def effect_range(lookups: Lookups, row: Row) -> tuple[int, int]:
-    """Return the range of positions in which the events directly caused by `row` can be found.
+    """Return the range of positions to search for the events that `row` caused directly.
 
-    Several events can share an id. Outside this range, a `causation_id` refers to another event with the id of `row`.
+    Several events can have the same id as `row`. Outside the range, a `causation_id` with that id refers to one of
+    those other events.
     """
     positions = lookups.positions_of(unpack(row[EVENT_ID]))
     index = bisect_left(positions, row[POSITION])
@@ -182,8 +187,7 @@ class Walk:
             root = None
         else:
             root = self._add_causes(find(self._lookups, event_or_correlation_id, stream_id))
-            # Add the requested event's effects first, because a limit may end the walk before the other events'
-            # effects.
+            # Start with the requested event, so that its effects are included even if a size limit truncates the graph.
             for position in list(self._rows):
                 self._add_effects(position)
         nodes = sorted(self._rows)
@@ -225,7 +229,7 @@ class Walk:
         return cause
 
     def _add_causes(self, row: Row) -> int:
-        """Add an event and its causes. Returns the position of the last event added."""
+        """Add an event and its chain of causes to the graph. Returns the position of the furthest cause reached."""
         self._add(row)
         while (cause := self._resolve(row)) is not None:
             if cause in self._rows:

@@ -36,7 +36,7 @@ def check_event_count(count: int, limits: Limits, pointer: str) -> None:
 def check_writes(stream_ids: Sequence[str], event_count: int, limits: Limits) -> None:
     """Raise InvalidRequest unless a multi-stream append is within the limits and names each stream once."""
     if not stream_ids:
-        raise InvalidRequest("an append needs at least one write", pointer="/writes")
+        raise InvalidRequest("an append needs at least one write, but `writes` is empty", pointer="/writes")
     if len(stream_ids) > limits.writes_per_append:
         raise BodyTooLarge(
             f"the append has {len(stream_ids)} writes, but the limit is {limits.writes_per_append}",
@@ -73,7 +73,7 @@ def flag(name: str, value: object) -> bool:
 
 
 def removal_flags(require_snapshot: object, force: object, dry_run: object) -> tuple[bool, bool, bool]:
-    """Convert the flags of a scavenge to bools. None selects the safe default: True for `require_snapshot`."""
+    """Validate the flags of a scavenge request, and return them as bools. `require_snapshot` defaults to True."""
     protected = require_snapshot is None or flag("require_snapshot", require_snapshot)
     return protected, flag("force", force), flag("dry_run", dry_run)
 
@@ -88,7 +88,7 @@ def check_consistency(value: object) -> None:
 
 
 def check_history(value: object) -> None:
-    """Raise InvalidRequest unless `value` is printable text, as every history id is."""
+    """Raise InvalidRequest unless `value` is a printable string, and so could be a store's history id."""
     if not (isinstance(value, str) and value.isprintable()):
         raise InvalidRequest(
             f"history must be a value of `store.history`, not {value!r:.60}", pointer="history"
@@ -139,5 +139,5 @@ def is_backward(direction: Any) -> bool:
 
 
 def plain_version(value: V) -> V | int:
-    """Convert an `Appended` result, which callers may pass as a version, to an int. Return other values unchanged."""
+    """If `value` is an `Appended` result, return its version as an int. Return any other value unchanged."""
     return value.version if isinstance(value, Appended) else value

@@ -37,7 +37,7 @@ async def follow(
         found += more
         if cursor == before:  # the cursor did not advance, so the loop would never end
             return found
-    # Read one more item before warning about truncation. With a filter, all remaining pages may be empty.
+    # A cursor does not prove that more items match the filter, so look for one more item before warning.
     if is_default and cursor is not None and await follow(read, cursor, 1):
         warn_caller(
             TruncatedReadWarning(

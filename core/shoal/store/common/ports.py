@@ -57,13 +57,13 @@ class Consensus(Protocol):
     Those are reported to the `done` callback that was passed to `propose`.
     """
     accepts: Callable[[Sequence[Entry]], bool]
-    """Returns whether the node has room for these entries. If it has not, they are offered again later."""
+    """Returns whether the node has room for these committed entries. If not, they are offered again later."""
     changed: Callable[[], None]
     """Called when the role, the leader, `serves` or the configuration may have changed."""
     behind: Callable[[str], None]
-    """Called when the next entry to apply is no longer in the log.
+    """Called when this node is so far behind that the log no longer has the next entry that it needs.
 
-    The argument says where to copy the databases from.
+    The node must then fetch a copy of the databases. The argument identifies the source of that copy.
     """
 
     @property
@@ -88,7 +88,7 @@ class Consensus(Protocol):
 
     @property
     def configuration(self) -> Configuration:
-        """The current feature level and history id. With Raft, the configuration also lists the members."""
+        """The cluster configuration: its feature level, the id of its event history and, with Raft, its members."""
 
     @property
     def is_alone(self) -> bool:
@@ -108,7 +108,7 @@ class Consensus(Protocol):
 
     @property
     def replicated_index(self) -> int:
-        """The highest log index that is fully replicated: no other node still needs entries up to it from this node."""
+        """The log index up to which no other node needs any more entries from this node."""
 
     def start(self) -> None:
         """Begin to deliver entries and to take part in elections."""
@@ -156,7 +156,7 @@ class StoreChanges(msgspec.Struct):
 
 
 class ApplyEntry(msgspec.Struct, frozen=True):
-    """An evaluated log entry, ready to be written to the database. `size` is its payload size in bytes."""
+    """The changes computed from one log entry, to be written to the databases. `size` is the entry's payload bytes."""
 
     index: int
     term: int
@@ -170,7 +170,7 @@ class Applier(Protocol):
     """Accepts entries for the writer thread, which applies them to the databases."""
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
-        """Add the changes of evaluated entries to the open transaction, in log order."""
+        """Write the changes that the state machine computed for `entries` to the open transaction, in log order."""
 
     @property
     def backlog(self) -> int:
@@ -178,7 +178,7 @@ class Applier(Protocol):
 
 
 class Need(msgspec.Struct):
-    """The stream heads, event ids and document revisions to read from a database before evaluating a log entry."""
+    """The data that must be read from a store's database before a log entry can be applied."""
 
     store: str
     heads: set[str] = msgspec.field(default_factory=set)
@@ -201,8 +201,8 @@ class ReadSet(msgspec.Struct):
 class Search(msgspec.Struct, frozen=True):
     """A request to search a store's database for the first event that matches an append condition.
 
-    The search covers the positions from `low` to `high`. It must also allow for deletes that the database has not
-    committed yet:
+    The search covers the positions from `low` to `high`. Two fields describe the deletes that are not yet committed to
+    SQLite:
 
     - `hidden` maps each affected stream to its first version that is still readable.
     - `removed` summarises the types and tags of the removed events.
@@ -219,8 +219,8 @@ class Search(msgspec.Struct, frozen=True):
 class Hit(NamedTuple):
     """The first event that matches an append condition.
 
-    If `stream_id` is None, the match is uncertain: an event at or before `position` may have matched, but has been
-    removed.
+    If `stream_id` is None, no event was actually found. Instead, events up to `position` have been removed, and one of
+    them may have matched.
     """
 
     position: int
@@ -270,9 +270,10 @@ class Scope(NamedTuple):
 
 
 class ScanView(NamedTuple):
-    """The data that a scan reads: the database up to position `base`, and then the in-memory rows in `tail`.
+    """The data that a scan reads: SQLite up to position `base`, followed by the in-memory rows in `tail`.
 
-    `hidden` maps each stream with an uncommitted delete to its first readable version. Safe to use on a reader thread.
+    `hidden` covers deletes not yet committed to SQLite: it maps each affected stream to its first readable version.
+    Reader threads may use this view.
     """
 
     scope: Scope
@@ -299,7 +300,7 @@ class Removable(msgspec.Struct, frozen=True):
 
     @property
     def names_bytes(self) -> int:
-        """The number of bytes that the names of the event types and tags take up in a command."""
+        """The number of bytes needed to list the removed events' types and tags in a command."""
         return sum(len(name) + 8 for names in (self.removed.types, self.removed.tags) for name in names)
 
 
@@ -334,8 +335,8 @@ class Queries(Protocol):
     ) -> list[bytes] | None:
         """Return the JSON payloads of a stream's versions `low` to `high`, oldest first.
 
-        A binary payload, or one whose time lies outside `span`, appears as null. The result is None if a version is
-        missing, or if a payload is large or CBOR.
+        JSON null replaces each binary payload, and the payload of each event whose time is outside `span`. Returns None
+        if any version is missing, or if any payload is large or encoded as CBOR.
         """
 
     def stream_rows_within(
@@ -376,22 +377,24 @@ class Queries(Protocol):
     def related_rows(
         self, connection: Any, view: ScanView, relation: Relation, bounds: Bounds
     ) -> tuple[list[Row], int]:
-        """Return what `event_rows` returns, but select the events whose metadata matches `relation`."""
+        """Like `event_rows`, but select the events that have the correlation or causation id in `relation`."""
 
     def causation_lookups(self, connection: Any, view: ScanView) -> Lookups:
-        """Return the lookups by event id and by related id. They are valid until the query ends."""
+        """Return an object that finds events by event id, causation id or correlation id.
+
+        The object is valid only until the current database query ends.
+        """
 
     def matching_positions(
         self, connection: Any, selector: Selector, bounds: Bounds, hidden: Mapping[str, int]
     ) -> list[int]:
         """Return the first positions within `bounds` that `selector` matches, without reading payloads.
 
-        `hidden` covers deletes that are not yet committed to SQLite. It maps each such stream to its first readable
-        version.
+        `hidden` lists the streams whose deletion is not yet committed to SQLite, each with its first readable version.
         """
 
     def series(self, connection: Any, view: ScanView, query: SeriesQuery) -> Series:
-        """Return the values of a field over time, from a sample if there are too many rows or bytes."""
+        """Return the values of a field over time. If there are too many events to read, use only a sample of them."""
 
     def stream_ids(self, connection: Any, view: ScanView, search: StreamSearch, count: int) -> list[str]:
         """Return the ids of the first `count` readable streams that match `search`, in ascending order."""
@@ -422,19 +425,21 @@ class Queries(Protocol):
         version: int | None,
         latest: bool,  # noqa: FBT001 - called through a queue, by position
     ) -> list[Snapshot]:
-        """Return the stream's snapshots in order of version, excluding any from before it was last created.
+        """Return a stream's snapshots in order of version.
 
-        If `latest` is false, `version` selects exactly that version. If `latest` is true, only the latest snapshot at
-        or before `version` is returned. A `version` of None sets no restriction.
+        If the stream was deleted and recreated, the snapshots from before the delete are excluded. If `latest` is
+        false, `version` selects exactly that version. If `latest` is true, only the latest snapshot at or before
+        `version` is returned. A `version` of None sets no restriction.
         """
 
     def snapshot_sizes(self, connection: Any, stream_id: str) -> dict[int, int]:
         """Map the version of each of a stream's snapshots to its size in bytes, in ascending order of version."""
 
     def covering_snapshot(self, connection: Any, stream_id: str, last: int) -> Snapshot | None:
-        """Return the latest snapshot at or before version `last`, or None.
+        """Return the latest snapshot at or before stream version `last`, or None.
 
-        A snapshot that was saved before its version existed is ignored, because it cannot reflect that version's event.
+        A snapshot is ignored if it was saved before the stream reached the snapshot's version. Such a snapshot cannot
+        include all the events that it claims to cover.
         """
 
     def parked_rows(
@@ -475,9 +480,10 @@ class Queries(Protocol):
     def events_at(
         self, connection: Any, positions: Iterable[int], max_bytes: int
     ) -> tuple[list[Row], int | None]:
-        """Return the readable events at `positions`, limited to `max_bytes`.
+        """Return the readable events at `positions`, up to `max_bytes` in total.
 
-        Also returns the last position that was read, or None if all positions were read.
+        The second result is None if all positions were read. If the limit was reached first, it is the last position
+        read.
         """
 
 
@@ -485,10 +491,10 @@ class Reader(Protocol):
     """Runs queries of one store outside of the event loop."""
 
     async def run(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
-        """Run a query on a read connection, which sees only what SQLite has committed. Raises Timeout.
+        """Run `query` on a read connection, which sees only data committed to SQLite. Raises Timeout.
 
-        The query may run twice, because a busy reader first tries it with tighter limits. If the query takes a `Bounds`
-        argument, the reader inspects its rows, so return them either directly or as the first item of a tuple.
+        Under load, `query` may run twice: first with tight limits, and again if it exceeds them. A query that takes a
+        `Bounds` argument must return its rows, alone or as the first item of a tuple.
         """
 
     async def run_on_writer(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:

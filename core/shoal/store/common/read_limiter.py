@@ -10,7 +10,7 @@ from shoal.errors import Timeout, TooBusy
 
 
 class ReadLimiter:
-    """A semaphore that admits `running` reads and queues at most `waiting` more.
+    """Limits concurrent reads: at most `running` reads run at once, and at most `waiting` more are queued.
 
     `work` is the name that error messages use for these reads.
     """

@@ -1,4 +1,4 @@
-"""Refuses numeric time bounds that are not in microseconds. Such a bound would select no events or all events."""
+"""Refuses numeric time filters that are not in microseconds, because they would match no events or all events."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ async def check_bounds(
 ) -> None:
     """Raise InvalidRequest if a time in `bounds` looks like seconds or milliseconds rather than microseconds.
 
-    Read as microseconds, such a number lies in 1970, so it is accepted if the store has events from 1970. `patterns`
-    limits the search for those events to the streams that the caller may read.
+    Such a number, read as microseconds, is a date in 1970. If the store really has events from 1970, the number is
+    accepted. Only streams that match `patterns` are searched for those events.
     """
     for name, value in bounds.items():
         if value is not None and is_doubtful_bound(time_us := parse_timestamp(value, name)):

@@ -26,7 +26,10 @@ WAITING_ACKS = 256
 ACK_AFTER_MS = 100
 
 OnAttempt = Callable[[ShoalError | None], Awaitable[None]]
-"""A callback that receives each retryable error and waits before the next attempt. After a success it receives None."""
+"""A callback that is awaited after each attempt of a request.
+
+After a retryable failure, it receives the error and should pause before the retry. After a success, it receives None.
+"""
 KeepAlive = Callable[[str, str], Coroutine[Any, Any, None]]
 """A function that takes a subscription name and a consumer name, and sends keep-alives until cancelled."""
 T = TypeVar("T")
@@ -62,11 +65,11 @@ class BatchSizer:
         self._renewed_ms = now_ms
 
     def may_have_expired(self, now_ms: int) -> bool:
-        """Return whether the batch's leases may have expired, so that other consumers may have its events."""
+        """Return whether the batch's leases may have expired, which lets other consumers receive its events."""
         return now_ms - self._renewed_ms >= self._lease_ms
 
     def consumed(self, now_ms: int) -> None:
-        """Adapt the batch size to the time per event that the last batch took to process."""
+        """Adjust the batch size, based on how long each event of the last batch took to process."""
         if not self._got:
             return
         took_ms = now_ms - self._fetched_ms
@@ -90,11 +93,11 @@ class Acks:
         self.limit = WAITING_ACKS
 
     def idle(self) -> None:
-        """Restart the timer that `due` checks. Called when no acks are waiting."""
+        """Record the current time as the last moment at which no acks were waiting to be sent."""
         self._idle_ms = self._now_ms()
 
     def add(self, lease: str) -> bool:
-        """Add an ack, to be sent later. Returns whether to send now, because many are waiting or they are `due`."""
+        """Queue an ack. Returns True if the queued acks should be sent now, because they are many or old."""
         self._waiting[lease] = None
         return len(self._waiting) >= self.limit or self._now_ms() - self._idle_ms >= ACK_AFTER_MS
 
@@ -103,7 +106,7 @@ class Acks:
         return now_ms - self._idle_ms >= ACK_AFTER_MS and bool(self._waiting)
 
     async def send_waiting(self) -> None:
-        """Send all waiting acks. The next `flush` reports those that came too late."""
+        """Send all waiting acks. If an ack arrives after its lease was lost, the next `flush` reports it."""
         async with self._sending:
             while leases := list(self._waiting):
                 await self._send(leases)
@@ -206,12 +209,13 @@ class PullingConsumer(Consumer):
         """Send the pending acks and leave the subscription. Every step is tried even if an earlier step failed."""
         async with AsyncExitStack() as steps:  # the steps run in reverse order
             if self._keep_alive_task is not None:
-                # Stop the keep-alives last. If they stopped before the consumer left, the node would assume a crash.
+                # Stop the keep-alives only after leaving the subscription, or the node would assume that the consumer
+                # crashed.
                 steps.push_async_callback(cancel_and_wait, self._keep_alive_task)
             steps.push_async_callback(
                 _unless_gone, partial(self._subscriptions.leave, self.name, self.consumer)
             )
-            # The `async with` block raised an exception while it was processing this event.
+            # The body of `async with` raised while processing the current event, so nack that event for a retry.
             if failure is not None and self._current is not None:
                 nack = partial(self._subscriptions.nack, self.name, [self._current.lease], "retry", None)
                 steps.push_async_callback(_unless_gone, partial(nack, nack_reason(failure)))
@@ -256,8 +260,8 @@ class PullingConsumer(Consumer):
             try:
                 lost = await self.extend_leases(leases)
             except NotFound:
-                # Either the node is too old to support `extend`, or the subscription was deleted. The next pull reports
-                # a deletion.
+                # Either the node is too old to extend leases, or the subscription was deleted. Treat the leases as
+                # lost. If the subscription was deleted, the next pull will raise.
                 lost = set(leases)
             self._buffer = deque(event for event in self._buffer if event.lease not in lost)
         while not self._buffer:
@@ -310,20 +314,20 @@ class PullingConsumer(Consumer):
     # -- settling --------------------------------------------------------------------------------
 
     async def ack(self, event: Delivered) -> None:
-        # This method sends acks in batches, so it may raise LeaseExpired for an event that was acked in an earlier
-        # call.
+        # Acks are sent in batches, so this call may raise LeaseExpired for an event from an earlier `ack` call.
         self._check_not_left()
         self._current = None
         due = self._acks.add(event.lease)
-        # Flush the ack of a redelivered event at once, so that repeated crashes cannot keep losing it. Also flush while
-        # a pull is waiting for events, because the next ack may be a long way off.
+        # Send the ack of a redelivered event at once. Otherwise a consumer that keeps crashing could lose the ack every
+        # time. Also send it at once while a pull is waiting for new events, because the batch of acks may not fill for
+        # a long time.
         if due or event.attempt > 1 or event.lease == self._last_lease or self._pulling is not None:
             await self.flush()
 
     async def nack(
         self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
     ) -> None:
-        # This method sends the queued acks first, so it may raise LeaseExpired for one of those events too.
+        # Queued acks are sent before the nack, so LeaseExpired may be about a previously acked event.
         self._check_not_left()
         self._current = None
         expired: LeaseExpired | None = None
@@ -331,8 +335,8 @@ class PullingConsumer(Consumer):
             await self.flush()
         except LeaseExpired as error:
             expired = error
-        # Find the buffered events to discard before sending the nack. Afterwards, the buffer may already hold their
-        # redeliveries.
+        # In an ordered subscription, a nack invalidates the stream's later events in the buffer. Identify them now:
+        # after the nack, the buffer may also contain their redeliveries, which must be kept.
         held = self._held_back_by(event) if self._options.ordered and action != "skip" else set()
         try:
             await self._retrying(
@@ -347,9 +351,9 @@ class PullingConsumer(Consumer):
             raise expired
 
     def _held_back_by(self, failed: Delivered) -> set[str]:
-        """Return the leases of the buffered events that follow `failed` in its stream.
+        """Return the leases of the buffered events that come after the event `failed` in the same stream.
 
-        The store revokes these leases when an earlier event of the stream fails.
+        The store revokes these leases because of that failure.
         """
         return {
             event.lease
@@ -388,7 +392,7 @@ class PullingConsumer(Consumer):
         return lost
 
     async def flush(self) -> None:
-        # Acks stay queued if they fail with any error other than LeaseExpired.
+        # If sending fails, the acks stay queued, unless the error is LeaseExpired.
         await self._acks.flush()
 
     def _check_not_left(self) -> None:
@@ -404,7 +408,8 @@ class PullingConsumer(Consumer):
             raise TypeError(f"the handler must be an `async def` function, not {type(handler).__name__}")
         if not isinstance(max_work_ms, int | float):
             raise TypeError(f"max_work_ms must be a number, not {type(max_work_ms).__name__}")
-        # Fetch a batch only after the previous one is done, so that no leased batch waits behind a slow handler.
+        # The loop below fetches a batch only after the previous batch is done. A prefetched batch could lose its leases
+        # while a slow handler runs.
         self._begin_iterating()
         try:
             pool = Pool(self, handler, self._options, max_work_ms, self._now_ms, self._store_id)

@@ -18,7 +18,7 @@ from shoal.types import Delivered, SubscriptionOptions
 
 REASON_BYTES = 1_000
 EXTENSIONS = 3
-"""How many times a lease is extended per `ack_timeout_ms`. With several extensions, one lost response does no harm."""
+"""How many times a lease is extended in each `ack_timeout_ms`, so that it survives one failed extension."""
 
 _log = logging.getLogger(__name__)
 
@@ -53,8 +53,8 @@ class _Worker:
 class Pool:
     """Processes batches of events with several workers. The events of one stream go to one worker, in order.
 
-    If an event fails in an `ordered` subscription, the later events of its stream are left for redelivery. A worker's
-    leases are no longer extended once it has spent `max_work_ms` on one event.
+    If the handler fails on an event in an `ordered` subscription, that stream's later events are not handled until they
+    are redelivered. If a worker spends `max_work_ms` on one event, its leases are no longer extended.
     """
 
     def __init__(
@@ -109,7 +109,8 @@ class Pool:
         ]
         try:
             self._lost.update(await self._settler.extend_leases(kept) if kept else ())
-        # Let the handlers continue. If the error is permanent, acking their events will raise the same error.
+        # Let the handlers continue although their leases were not extended. A permanent error is raised again when
+        # their events are acked.
         except ShoalError as error:
             _log.info("subscription %r: the leases could not be extended: %s", self._settler.name, error)
             if self._settler.is_overdue:
@@ -120,10 +121,12 @@ class Pool:
         while worker.events:
             event = worker.events[0]
             worker.since_ms = self._now_ms()
-            # Extending the leases is overdue: a handler hangs or has blocked the event loop.
+            # The periodic lease extension is late, because a handler hangs or blocked the event loop. Extend the leases
+            # now.
             if self._settler.is_overdue:
                 await self._extend()
-            # Skip an event whose lease was lost, or (if `ordered`) that follows a failed event of its stream.
+            # Skip the event if its lease was lost. In an ordered subscription, also skip it if an earlier event of its
+            # stream failed.
             passed = event.lease in self._lost or event.stream_id in held
             if not passed and not await self._handle(event) and self._options.ordered:
                 held.add(event.stream_id)

@@ -74,7 +74,10 @@ class CommandQueue:
         return []
 
     def _own_only(self, batch: list[Pending]) -> list[Pending]:
-        """Return the commands that were submitted on this node and may be forwarded. Fail leader-only commands."""
+        """Return the commands in `batch` that came from this node and can be forwarded to the leader.
+
+        Commands that only a leader may submit fail with NoLeader.
+        """
         for pending in batch:
             if isinstance(pending.command, _LEADER_ONLY):
                 pending.fail(NoLeader("this node is no longer the leader"))

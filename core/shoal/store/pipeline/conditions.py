@@ -1,7 +1,7 @@
 """Checks append conditions before an append is proposed, so that a slow search does not block the log.
 
-A condition makes an append fail if any stored event matches a query. Positions are never reused, so a searched range of
-positions cannot gain a match later. The proposal therefore carries a condition that covers only later positions.
+A condition makes an append fail if any stored event matches a query. The leader first searches the events stored so
+far. New events always get higher positions, so the state machine only has to check the events stored after that search.
 """
 
 from __future__ import annotations
@@ -23,16 +23,17 @@ from shoal.types import Condition
 
 RETRY_S = 0.01
 DECIDE_MS = 5_000
-"""How long to wait for this node to catch up if an append condition refers to a position that it lacks."""
+"""How long to wait for this node to catch up, if an append condition names a position it has not reached yet."""
 _NO_STORE = -1
 
 _log = logging.getLogger(__name__)
 
 
 class Conditions:
-    """Searches the database for events that match the conditions of queued appends. Only the leader searches.
+    """Checks the conditions of queued appends by searching the database for matching events, on the leader only.
 
-    `wake` is called when an append is queued or has failed. `until_applied(index, timeout_ms)` waits for a log entry.
+    `wake` is called when an append is queued or has failed. `until_applied(index, timeout_ms)` waits until the log
+    entry at `index` is applied.
     """
 
     def __init__(
@@ -54,12 +55,15 @@ class Conditions:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def enqueue(self, pending: Pending, limit: int) -> None:
-        """Queue an append with a condition. It is proposed only after the search in the database. Raises TooBusy."""
+        """Queue a conditional append. Raises TooBusy.
+
+        The append is proposed to the log only after the store has been searched for events that match the condition.
+        """
         memory = self._stores.get(pending.command.store)
         after = _condition(pending).after
         if memory is None or not self._consensus.serves:
-            # Only the leader checks conditions against the database. Record a dummy result that counts as outdated. If
-            # this node becomes leader, that forces a real check before the append is proposed.
+            # Only the leader checks conditions against the database, so record a placeholder result that is always
+            # outdated. If this node becomes the leader, it then has to run a real check before proposing the append.
             pending.checked = Checked(None, 0, after, _NO_STORE)
             self._lanes.put(pending, limit)
         elif memory.base <= after <= memory.state.position:  # only events in memory can match
@@ -70,7 +74,10 @@ class Conditions:
             self._search(pending)
 
     def is_current(self, pending: Pending) -> bool:
-        """Return whether the database search for the append's condition is still valid. If not, search again."""
+        """Return whether the result of checking an append's condition in the database is still valid.
+
+        If the result is outdated, also start a new check.
+        """
         memory = self._stores.get(pending.command.store)
         checked = pending.checked
         if memory is None or checked is None:
@@ -80,7 +87,7 @@ class Conditions:
         elif checked.hit is None:
             holds = checked.after >= memory.base
         elif checked.hit.stream_id is None:
-            # The condition matched an event that is already removed, so no later delete can change the result.
+            # The matching event was already removed and still counts as a match, so later deletes change nothing.
             holds = True
         else:
             holds = memory.is_readable(checked.hit.stream_id, checked.hit.version, checked.deletes)
@@ -118,7 +125,8 @@ class Conditions:
         command, condition = pending.command, _condition(pending)
         memory = self._stores.get(command.store)
         if memory is not None and condition.after > memory.state.position:
-            # The client may have read `condition.after` from a follower that applied the entry before this leader did.
+            # `condition.after` may be valid even so: the client may have got that position from a follower that has
+            # applied more entries than this leader. Catch up before checking it.
             index = await self._consensus.read_index(confirmed=True)
             await self._until_applied(index, DECIDE_MS)
             memory = self._stores.get(command.store)
@@ -139,7 +147,7 @@ class Conditions:
 
 
 def proposed_command(pending: Pending) -> Command:
-    """Return the command to propose, with its append condition narrowed to the positions not yet searched."""
+    """Return the command to propose. Its append condition is reduced to the events that the leader has not checked."""
     command, checked = pending.command, pending.checked
     if checked is None or not isinstance(command, Append) or command.condition is None:
         return command
@@ -147,9 +155,9 @@ def proposed_command(pending: Pending) -> Command:
 
 
 async def look_up(stores: Mapping[str, StoreMemory], fetcher: Fetcher, command: Append) -> Checked | None:
-    """Search the database for an event that matches the condition of `command`, a committed append.
+    """Search the database for an event that matches the append condition of `command`.
 
-    A search that fails is retried until it succeeds.
+    `command` is already committed to the Raft log, so a search that fails is retried until it succeeds.
     """
     condition = command.condition
     while condition is not None and (memory := stores.get(command.store)) is not None:

@@ -62,7 +62,10 @@ class Leadership(Protocol):
 
 
 _FREQUENT = (Append, Settle)
-"""Commands that skip `check_decodable`, because they are frequent. The code that creates them checks every field."""
+"""Commands that are so frequent that they skip `check_decodable`.
+
+Skipping is safe, because the code that creates these commands validates every field.
+"""
 
 
 class StoreContext:
@@ -97,7 +100,7 @@ class StoreContext:
         """Returns the monotonic time in milliseconds."""
         self.leadership = leadership
         self.parked = parked
-        """Returns how many parked events the database has for each subscription."""
+        """A function that returns each subscription's number of parked events in the database."""
         self.history = history
         """Returns the current value of `Store.history`, an id that changes whenever the store may have lost events."""
         self.archives = archives
@@ -106,9 +109,9 @@ class StoreContext:
         self.folds = ReadLimiter(
             "aggregates", running=CONCURRENT_FOLDS, waiting=WAITING_FOLDS, timeout_ms=timeout_ms
         )
-        """Limits concurrent aggregations to save memory.
+        """Limits concurrent aggregations, to save memory.
 
-        An aggregation holds its slot for one page at a time, so short aggregations can overtake long ones.
+        An aggregation takes a new turn for each page of events, so a long one does not hold up short ones.
         """
         self.timeout_ms = timeout_ms
         self._partitions = writer_partitions
@@ -117,7 +120,7 @@ class StoreContext:
         self.is_inherited = False
         """Whether this process was forked from the one that opened the store."""
         self._was_current = True
-        """Whether this node had already applied the read index of the previous read, so that the read did not wait."""
+        """True if the previous read did not have to wait for this node to apply the log up to the read index."""
         self._moved = asyncio.Event()
         sequencer.decider.listeners[name] = self._wake
         own(self)
@@ -167,7 +170,7 @@ class StoreContext:
         )
 
     async def read_applied(self, query: Callable[..., T], *arguments: Any) -> T:
-        """Run a query on the writer's connection, which sees all entries applied so far.
+        """Run a query on the writer thread's SQLite connection, which sees all log entries applied so far.
 
         Raises ShuttingDown if the store is closed, and NotFound if it was dropped.
         """
@@ -194,9 +197,11 @@ class StoreContext:
     ) -> T:
         """Call `read` at the given consistency level. Raises the errors of `read_barrier` and of `read`.
 
-        To save time, `read` normally runs while the read index is being requested. It runs again if the index shows
-        that this node was behind. The read index is awaited first in two cases: this node was behind on the previous
-        read, or `in_memory` says that `read` is fast.
+        To save time, `read` normally runs in parallel with the request for Raft's read index. If the index shows that
+        this node was behind, the node catches up and calls `read` again.
+
+        If this node was behind on the previous read, it waits for the index before calling `read`. It also waits first
+        if `in_memory` is set, because `read` is then too fast to gain from running in parallel.
         """
         if self._needs_no_barrier(consistency):
             return await read()
@@ -266,7 +271,8 @@ class StoreContext:
     async def wait_beyond(self, position: int, deletes: int | None = None) -> None:
         """Wait until the store has an event after `position`.
 
-        To also return when a stream is deleted, pass the last seen value of the counter `memory.deletes` as `deletes`.
+        If `deletes` is given, also return as soon as the store's deletion counter, `memory.deletes`, differs from it.
+
         Raises ShuttingDown if the store closes, and NotFound if it is dropped.
         """
         while self.memory.state.position <= position and deletes in (None, self.memory.deletes):
@@ -274,7 +280,7 @@ class StoreContext:
             await self._moved.wait()
 
     async def wait_for(self, position: int, timeout_ms: int) -> None:
-        """Wait until the head is at `position` or past it. Raises Timeout."""
+        """Wait until the store's last position is at least `position`. Raises Timeout."""
         try:
             async with asyncio.timeout(timeout_ms / 1_000):
                 await self.wait_beyond(position - 1)
@@ -286,7 +292,7 @@ class StoreContext:
         self._closed = self.is_inherited = True
 
     def close(self, *, dropped: bool = False) -> None:
-        """End all waits and refuse new calls. Pass `dropped` if the store was dropped rather than closed."""
+        """Wake all waiting calls, and refuse new ones. Set `dropped` if the store is closing because it was deleted."""
         self._closed, self._dropped = True, dropped
         self._moved.set()
 

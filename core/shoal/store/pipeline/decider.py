@@ -1,7 +1,7 @@
-"""Evaluates log entries in order with the state machine, and collects the resulting changes for the database.
+"""Applies log entries to the state machine in order, and collects the resulting changes for the database.
 
-Every member gets the same results, because they depend only on the entry, the state in memory, and the data that was
-read from the database for the entry (the *read set*).
+Every member gets the same results. They depend only on the entry, the in-memory state, and the data fetched from the
+database for that entry (its *read set*).
 """
 
 from __future__ import annotations
@@ -79,9 +79,10 @@ class Decidable(msgspec.Struct, gc=False, eq=False):
 
 
 def size_of(entry: Entry) -> int:
-    """Return an entry's size for memory limits.
+    """Return the size that an entry counts for in memory limits.
 
-    An empty entry has a nominal size, because reads can append an unlimited number of empty entries.
+    An empty entry counts as `EMPTY_ENTRY_BYTES`. Otherwise the empty entries that reads add to the log could pile up
+    without limit.
     """
     return len(entry.data) or EMPTY_ENTRY_BYTES
 
@@ -89,9 +90,9 @@ def size_of(entry: Entry) -> int:
 def committed_entry(
     entry: Entry, take_applied: Callable[[Sequence[Origin]], Mapping[int, Pending]]
 ) -> tuple[Decidable, Sequence[Pending]]:
-    """Decode a committed entry. Raises CodecError.
+    """Decode a committed log entry so that it can be applied. Raises CodecError.
 
-    Also return the entry's commands that this node forwarded to the leader and whose results it still awaits.
+    Also return this node's pending forwarded commands that the entry contains.
     """
     proposal = decode(entry.data) if entry.kind == Kind.NORMAL else Proposal(0, 0, [])
     waiting = take_applied(proposal.origins) if proposal.origins else {}
@@ -103,7 +104,7 @@ def committed_entry(
 
 
 class _View:
-    """The state of a store as the next command sees it: memory first, then the data read from the database."""
+    """The store state that the next command sees. Lookups try memory first, then rows prefetched from SQLite."""
 
     __slots__ = ("_fetched", "changes", "checked", "memory")
 
@@ -148,9 +149,9 @@ class _View:
 
 
 class Decider:
-    """Applies committed log entries to the in-memory state of all stores, and holds that state.
+    """Holds the in-memory state of all stores, and applies committed log entries to it.
 
-    Calls `catalog_changed` for each command that changes the catalogue.
+    Calls `catalog_changed` for each command that creates or drops a store, or changes the access tokens.
     """
 
     def __init__(self, applier: Applier) -> None:
@@ -169,12 +170,15 @@ class Decider:
         self.digested_index = 0
         """The index of the last entry that carried a state digest. Initially, the applied index at startup."""
         self.time_us = 0
-        """When the last applied entry was proposed. At startup, the time of the last stored event."""
+        """The time at which the last applied entry was proposed. Initially, the time of the last stored event."""
         self.committed: tuple[int, dict[str, int]] | None = None
         """The index of the last entry that SQLite has committed, and each store's position at that entry."""
 
     def begin_after(self, index: int, term: int, level: int, time_us: int) -> None:
-        """Resume after entry `index`, the last entry in the database. `time_us` is the time of the last event."""
+        """Resume applying after `index`, the last log entry in the database.
+
+        `time_us` is the last event's timestamp.
+        """
         self.time_us = time_us
         self.applied_index = self.digested_index = index
         self.applied_term = term
@@ -183,7 +187,8 @@ class Decider:
     def forget(self) -> None:
         """Drop from memory the data that has been committed to SQLite.
 
-        Never call this after an entry's database reads and before that entry is applied.
+        Applying a log entry has two steps: read from the database, then compute the changes. Never call this between
+        them.
         """
         for memory in self.stores.values():
             memory.trim()
@@ -201,7 +206,7 @@ class Decider:
     # -- read sets -------------------------------------------------------------------------------
 
     def needs(self, commands: Sequence[Command]) -> list[Need]:
-        """Return what must be read from the database before these commands can be evaluated."""
+        """Return the data to prefetch from SQLite before these commands can be applied."""
         needs: dict[str, Need] = {}
         for store, some in groupby(commands, _store_of):
             if store in self.stores:
@@ -259,7 +264,10 @@ class Decider:
             self.listeners[name]()
 
     def _view(self, store: str, views: dict[str, _View], fetched: Mapping[str, ReadSet]) -> _View | None:
-        """Return the `_View` through which the current log entry reads a store, or None if there is no such store."""
+        """Return the view of a store's state that is used to apply the current log entry.
+
+        Returns None if the store does not exist.
+        """
         if store not in self.stores:
             return None
         if store not in views:
@@ -308,14 +316,16 @@ class Decider:
 
     @property
     def has_full_batch(self) -> bool:
-        """Whether there are enough collected entries to wake the writer thread."""
+        """Whether enough applied entries are waiting for SQLite to justify waking the writer thread."""
         return self._held_commands >= HELD_COMMANDS or self._held_bytes >= HELD_BYTES
 
     def flush(self) -> None:
-        """Pass the evaluated entries to the writer thread. Call this before reading on the writer's connection.
+        """Pass the buffered log entries to the SQLite writer thread.
 
-        Small entries are batched for speed. Waking the writer for each entry would cost a fifth of a single client's
-        latency, and bulk writes are four times as fast per row.
+        Call this before reading on the writer's connection.
+
+        Small entries are buffered for speed. Waking the writer for each one would add about a fifth to a single
+        client's latency, and bulk writes are four times as fast per row.
         """
         if self._decided:
             self._applier.apply(self._decided)
@@ -324,7 +334,7 @@ class Decider:
 
 
 def _decide_plain(view: _View, entry: Decidable, start: int, index: int, responses: list[Response]) -> int:
-    """Evaluate the run of simple appends that starts at command `start`, and return its length."""
+    """Apply consecutive simple appends, starting at command index `start`, and return how many were applied."""
     change, placed = decide_plain(view.memory.state, view, entry.proposal, start)
     if placed:
         view.apply(index, change)

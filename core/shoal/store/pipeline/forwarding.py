@@ -3,8 +3,9 @@
 The log entry records which follower sent each command. That follower responds to its caller when it applies the entry,
 so a client can read its own write on the same node.
 
-No command is applied twice. A leader accepts each command once, and only for its own term. A command is sent to a new
-leader only after an entry of a later term is applied, which proves that the first attempt was lost.
+No command is applied twice. A leader accepts each command only once, and only if it was sent for the leader's term.
+Before a follower resends a command to a new leader, it waits until it has applied an entry of a later term. If the
+command has not appeared by then, it can never commit.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ SLICE_BYTES = 1024 * 1024
 """The maximum size of the commands that are resent in one message. Messages between nodes have a size limit."""
 WAITING_MAX = 8_192
 WAITING_BYTES = 16 * 1024 * 1024
-"""Forwarding pauses while this many commands or bytes are in flight. A single command may exceed the byte limit."""
+"""Forwarding to the leader pauses while `WAITING_MAX` commands or `WAITING_BYTES` bytes are in flight.
+
+A single command may exceed the byte limit.
+"""
 INSTANCES_MAX = 64
 ACCEPTED_MAX = 100_000
 """How many command numbers a leader remembers per follower process, to detect duplicates.
@@ -47,7 +51,11 @@ A follower never has more commands than this in flight.
 
 
 class ForwardedCommand(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A command as it is forwarded, with its sequence number, lane, size in bytes and remaining timeout."""
+    """A command that a follower forwards to the leader.
+
+    `number` is its sequence number, `lane` its write queue, `size` its size in bytes, and `timeout_ms` the time that
+    remains.
+    """
 
     number: int
     command: Command
@@ -61,12 +69,15 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False, fo
 
     term: int
     instance: int
-    """Identifies one run of the follower's process. Command numbers from different runs never overlap."""
+    """Identifies the follower's process, and changes when it restarts.
+
+    Different processes never use the same command numbers.
+    """
     items: bytes
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False, forbid_unknown_fields=True):
-    """Tells a follower that the leader refused a forwarded command, and will not accept that command in `term`."""
+    """Tells a follower that the leader refused a forwarded command. The refusal is final for this `term`."""
 
     term: int
     number: int
@@ -78,9 +89,12 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False, fo
 _encode = msgspec.msgpack.encode
 _items = msgspec.msgpack.Decoder(list[ForwardedCommand])
 REFUSALS = (Unavailable, NotFound, InvalidRequest, InternalError)
-"""The errors that can occur before a forwarded command reaches the log. The leader must send them to the follower."""
+"""The errors with which the leader can refuse a forwarded command before logging it.
+
+The leader must report these errors to the follower that forwarded the command.
+"""
 _RETRIED = (NoLeader, ShuttingDown)
-"""Errors that concern the leader and not the command. The follower sends such a command again to the next leader."""
+"""Errors that mean the leader could not take a forwarded command. The follower resends it to the next leader."""
 
 
 class _Sent(msgspec.Struct, gc=False, eq=False):
@@ -142,7 +156,10 @@ class Forwarding:
         return pending
 
     def resend(self, leader: str, term: int, now_ms: int) -> bool:
-        """Resend the commands that may have been lost (duplicates are ignored). Returns false if sending failed."""
+        """Resend to the leader the commands that may have been lost. Returns false if sending failed.
+
+        The leader ignores any command that it has already received.
+        """
         late_ms = now_ms - RESEND_MS
         due = [
             (number, sent)
@@ -165,9 +182,9 @@ class Forwarding:
         return Forward(term, self._instance, _encode(items))
 
     def take_applied(self, origins: Sequence[Origin]) -> dict[int, Pending]:
-        """Remove and return the commands that this node forwarded and that appear in an entry's `origins`.
+        """Stop tracking this node's forwarded commands that an applied log entry contains, and return them.
 
-        The result maps each command's index within the entry to the command.
+        `origins` says which node forwarded each command of the entry. The result is keyed by index within the entry.
         """
         found: dict[int, Pending] = {}
         for origin in origins:
@@ -176,9 +193,9 @@ class Forwarding:
         return found
 
     def take_unapplied(self, term: int) -> list[Pending]:
-        """Remove and return the commands forwarded in terms before `term`.
+        """Remove and return the commands that were forwarded in terms before `term`.
 
-        Call this once an entry of `term` is applied, because older commands can then no longer be applied.
+        Call this once an entry of `term` has been applied. From then on, those commands can never be applied.
         """
         numbers = [number for number, sent in self._sent.items() if sent.term < term]
         return [self._pop(number) for number in numbers]
@@ -234,7 +251,7 @@ class _AcceptedNumbers:
 
 
 class AcceptedCommands:
-    """The commands that a leader has accepted from followers in its term, so that it accepts each only once."""
+    """Remembers the forwarded commands that the leader has accepted in its term, so that it can ignore duplicates."""
 
     def __init__(self) -> None:
         self._term = 0
@@ -250,7 +267,7 @@ class AcceptedCommands:
             self._term = forward.term
             self._instances.clear()
         accepted = self._instances.setdefault((sender, forward.instance), _AcceptedNumbers())
-        # Keep the follower processes in LRU order, so that the one that has been silent longest is evicted first.
+        # Mark this follower process as the most recently heard from. The longest silent process is evicted first.
         self._instances.move_to_end((sender, forward.instance))
         while len(self._instances) > INSTANCES_MAX:
             self._instances.popitem(last=False)

@@ -24,9 +24,8 @@ QUEUED_BYTES = 64 * 1024 * 1024
 class Checked(msgspec.Struct, frozen=True, gc=False):
     """The result of searching the database for events that match an append condition.
 
-    - `hit` is the first match, or None.
-    - `after` is a position up to which no event matches.
-    - `deletes` and `since` are copied from `StoreMemory` at the time of the search, to detect a stale result.
+    `hit` is the first match, or None. No event up to position `after` matches. `deletes` and `since` hold the values
+    that `StoreMemory` had during the search, so that an outdated result can be detected.
     """
 
     hit: Hit | None
@@ -36,7 +35,11 @@ class Checked(msgspec.Struct, frozen=True, gc=False):
 
 
 class ForwardedFrom(msgspec.Struct, frozen=True, gc=False):
-    """The origin of a forwarded command: the follower, the command's number, and the accepting leader's term."""
+    """Identifies a command that a follower forwarded to the leader.
+
+    `node_id` is the follower, and `number` its number for the command. `term` is the term in which the leader accepted
+    the command.
+    """
 
     node_id: str
     number: int
@@ -69,14 +72,15 @@ class Pending(msgspec.Struct, gc=False, eq=False):
 
     @property
     def key(self) -> tuple[str, int]:
-        """Identifies the lane of the command."""
+        """Identifies the queue (lane) in which the command waits: the store's name and the lane number."""
         return (self.command.store, self.lane)
 
 
 class Lanes:
     """The command queues (lanes) of all stores. A lane is identified by its store and a number.
 
-    A command is *held* while its condition is looked up. It counts towards its lane's limit, but `take` skips it.
+    An append is *held* while the database is searched to check its condition. A held append counts towards its lane's
+    limit, but cannot be taken for a log entry yet.
     """
 
     def __init__(self) -> None:
@@ -87,7 +91,7 @@ class Lanes:
 
     @property
     def waiting(self) -> int:
-        """How many commands are queued or held."""
+        """How many commands are waiting, whether they are in a queue or temporarily held back."""
         return sum(map(len, self._queues.values())) + sum(map(len, self._held.values()))
 
     def put(self, pending: Pending, limit: int) -> None:
@@ -109,7 +113,7 @@ class Lanes:
         queue.append(pending)
 
     def hold(self, pending: Pending, limit: int) -> None:
-        """Add a command as held, so that `take` skips it until `release` is called. Raises TooBusy."""
+        """Add a command, but hold it back: `take` skips the command until `release` is called. Raises TooBusy."""
         self.put(pending, limit)
         self._queues[pending.key].pop()
         self._hold(pending)
@@ -125,7 +129,7 @@ class Lanes:
             self._queues.setdefault(pending.key, deque()).append(pending)
 
     def drop(self, pending: Pending) -> bool:
-        """Remove a command that is being held back. Returns false if it is no longer held back."""
+        """Remove a command that is waiting to be proposed. Return False if it is no longer waiting."""
         held = self._held.get(pending.key, {})
         if pending not in held:
             return False
@@ -136,10 +140,10 @@ class Lanes:
         return True
 
     def take(self, is_current: Callable[[Pending], bool] | None) -> list[Pending]:
-        """Take commands for the next log entry from every lane in turn.
+        """Take commands for the next log entry, from each lane's queue in turn.
 
-        `is_current` tells whether the check of an append's condition is still valid. If it is not, the append is held
-        back.
+        An append's condition is checked in advance. If `is_current` reports that the check is out of date, the append
+        is held back.
         """
         batch: list[Pending] = []
         size = 0
@@ -178,7 +182,8 @@ class Lanes:
         mixed: set[tuple[str, int]] = set()
         for pending in reversed(batch):
             queue = self._queues.setdefault(pending.key, deque())
-            # The lane already starts with an older command, so prepending this command breaks the order. Sort later.
+            # If the queue starts with an older command, prepending this one breaks the order. Sort that queue
+            # afterwards.
             if queue and queue[0].place < pending.place:
                 mixed.add(pending.key)
             queue.appendleft(pending)
@@ -192,7 +197,7 @@ class Lanes:
             overdue = [pending for pending in queue if pending.deadline_ms <= now_ms]
             if overdue:
                 self._queues[key] = deque(pending for pending in queue if pending.deadline_ms > now_ms)
-            # Deadlines in a lane are not sorted, so `overdue` had to be collected from the whole lane.
+            # Any command in the lane may be overdue, because lanes are not sorted by deadline.
             for pending in overdue:
                 self._bytes -= pending.size
                 pending.fail(late())
@@ -233,7 +238,7 @@ class Lanes:
 
 
 def _note(command: Command, deleting: set[str], remade: set[str]) -> None:
-    """Add the command's store to `deleting` or `remade` if applicable. `_must_wait` reads these sets."""
+    """Record the command's store in `deleting` for a stream delete, or in `remade` for a store create or drop."""
     if isinstance(command, DeleteStream):
         deleting.add(command.store)
     elif isinstance(command, CreateStore | DropStore):
@@ -241,12 +246,15 @@ def _note(command: Command, deleting: set[str], remade: set[str]) -> None:
 
 
 def _must_wait(command: Command, deleting: set[str], remade: set[str]) -> bool:
-    """Return whether a command must wait for the next entry, so that replaying this entry gives the same result.
+    """Return whether a command must be left out of the log entry being built, and go into the next one.
 
-    `remade` lists the stores that this entry creates or drops. A command for such a store waits, because it would
-    otherwise be evaluated against the store as it was before the entry. `deleting` lists the stores in which this entry
-    deletes a stream. A conditional append to such a store waits, because the delete could hide the event that matched
-    the condition.
+    This ensures that replaying the entry gives the same result.
+
+    `remade` lists the stores that the entry creates or drops. Any command for these stores waits, because it would be
+    checked against the store's old state.
+
+    `deleting` lists the stores in which the entry deletes a stream. A conditional append to these stores waits, because
+    the delete could remove an event that matched the condition.
     """
     if command.store in remade:
         return True

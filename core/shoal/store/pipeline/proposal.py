@@ -1,4 +1,7 @@
-"""Builds a leader's proposals. Each has commands and a timestamp, and some have a digest of the leader's state."""
+"""Builds the log entries that a leader proposes.
+
+Each entry holds commands and a timestamp. Some entries also hold a digest of the leader's state.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +37,14 @@ from shoal.types import timestamp
 _log = logging.getLogger("shoal.store")
 
 DIGEST_ENTRIES = 1_000
-"""Once in this many entries, an entry carries a digest of the state that precedes it."""
+"""Every Nth log entry carries a digest of the state before that entry. This is N."""
 
 
 class InFlight(msgspec.Struct, eq=False):
-    """The log entry that the sequencer is processing.
+    """The log entry that the sequencer is processing. `own` is true if this node proposed it.
 
-    `own` is true if this node proposed the entry, and `waiting` then lists all of the entry's commands. Otherwise
-    `waiting` lists only the commands that this node forwarded to the leader.
+    `waiting` lists the commands whose results this node must report. For an entry that this node proposed, these are
+    all its commands. For any other entry, they are the commands that this node forwarded to the leader.
     """
 
     entry: Decidable
@@ -55,8 +58,9 @@ class InFlight(msgspec.Struct, eq=False):
 def needs_space(command: Command) -> bool:
     """Return whether the command must be refused while the disk is full.
 
-    Acks, nacks and commands that free space are still accepted. So are appends to system streams, because they record
-    removals. The leader may also save its internal documents, because alarms need them to report the full disk.
+    Acks, nacks and commands that free space are still accepted. Appends to system streams are accepted because they
+    record the removal of events. Saves of internal documents are accepted because an alarm must save its state to
+    report the full disk.
     """
     if isinstance(command, AppendAndSave):
         return not command.urgent
@@ -118,7 +122,10 @@ _DISAGREEMENTS: Final[Mapping[Disagreement, str]] = {
 
 
 def storable(batch: Sequence[Pending], decider: Decider) -> list[Pending]:
-    """Return the commands that can be stored. Fail the others, which validation should have refused earlier."""
+    """Return the commands of `batch` that can be encoded for the log, and fail the others.
+
+    Such a failure is a bug, because validation should have refused the command earlier.
+    """
     good: list[Pending] = []
     for pending in batch:
         try:

@@ -45,7 +45,10 @@ Until then, reads are served from memory.
 
 
 class Committed:
-    """A queue of committed entries from other nodes that are not applied yet, limited to `COMMITTED_BYTES`."""
+    """A queue of committed entries that other nodes proposed and that this node has yet to apply.
+
+    Its size is limited to `COMMITTED_BYTES`.
+    """
 
     def __init__(self) -> None:
         self._entries: deque[Entry] = deque()
@@ -118,7 +121,7 @@ class Sequencer:
         """Accepts the commands that followers forward."""
         self.decider.catalog_changed = self._on_catalog
         self.catalog_changed: Callable[[CatalogCommand], None] = lambda _command: None
-        """Called for each applied command that changes the catalogue."""
+        """Called for each applied command that changes the list of stores or the access tokens."""
         self.term_began: Callable[[], None] = lambda: None
         """Called when the first entry of a term has been applied."""
         self.disk_full: DiskFull | None = None
@@ -215,7 +218,8 @@ class Sequencer:
             self.decider.flush()
             return
         if self.committed_entries:
-            if self.decider.has_full_batch:  # flush now: during catch-up, the queue may never become empty
+            # Flush now, because a node that is catching up may never run out of entries.
+            if self.decider.has_full_batch:
                 self.decider.flush()
             self._begin(self.committed_entries.take())
             return
@@ -228,8 +232,8 @@ class Sequencer:
         if self.decider.has_full_batch or (not batch and self._consensus.serves):
             self.decider.flush()
         elif not batch and not self._flush_scheduled:
-            # Delay the flush. A follower goes idle after every entry, even under load, and waking the writer thread
-            # each time would double the follower's CPU time.
+            # Flush later, so that one flush covers several entries. Even under load, a follower is idle after every
+            # entry. Waking the writer thread each time would double the follower's CPU time.
             self._flush_scheduled = True
             self._loop.call_later(FOLLOWER_FLUSH_MS / 1_000, self._flush_late)
 
@@ -256,9 +260,10 @@ class Sequencer:
             self._fetcher.fetch(needs, partial(self._on_fetched, in_flight))
 
     def _propose_storable(self, batch: list[Pending], *, use_reserve: bool) -> None:
-        """Propose the batch without the commands that cannot be stored, so that the others are not affected."""
+        """Propose a batch without its invalid commands, so that they do not make the valid ones fail."""
         good = storable(batch, self.decider)
-        if len(good) == len(batch):  # No single command causes the error, so the node cannot continue.
+        # Proposing the batch failed, yet every command in it is valid. Dropping commands cannot help, so stop the node.
+        if len(good) == len(batch):
             self._in_flight = InFlight(Decidable(Proposal(0, 0, []), 0, [], []), batch, own=True)
             self._fail(RuntimeError("an entry cannot be proposed, although each of its commands is valid"))
         elif good:
@@ -279,7 +284,7 @@ class Sequencer:
         try:
             decidable, waiting = committed_entry(entry, self._forwarding.take_applied)
         except CodecError as error:
-            self._fail(RuntimeError(f"entry {entry.index}: {error}. Install the release that wrote it"))
+            self._fail(RuntimeError(f"log entry {entry.index}: {error}. Install the release that wrote it"))
             return
         needs = self.decider.needs(decidable.proposal.commands)
         in_flight = self._in_flight = InFlight(decidable, waiting, own=False, fetched=None if needs else {})
@@ -294,7 +299,7 @@ class Sequencer:
         self._decide_when_ready(in_flight)
 
     async def _search(self, in_flight: InFlight) -> None:
-        """Before the entry is applied, search the database for events that match its append conditions."""
+        """Search the database for events that match the append conditions in a log entry, before applying it."""
         try:
             for place, command in enumerate(in_flight.entry.proposal.commands):
                 if isinstance(command, Append) and command.condition is not None:
@@ -317,7 +322,7 @@ class Sequencer:
         self._keep_sweeping()
 
     def connection_broke(self) -> None:
-        """Note that forwarded commands may have been lost, so that they are resent."""
+        """Handle a broken connection to the leader: commands forwarded on it may be lost, so they are resent."""
         self._forwarding.connection_broke()
 
     def receive_refusal(self, refused: Refused) -> None:

@@ -17,9 +17,9 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def digest_of(stores: Mapping[str, StoreMemory]) -> int:
-    """Return a digest of each store's position, latest timestamp, subscriptions and count of deleted ids.
+    """Return a digest of each store's position, latest timestamp, subscriptions and count of deleted event ids.
 
-    A count of zero is left out, so that the digest matches that of older nodes, which do not track deleted ids.
+    That count is omitted when it is zero, so that the digest matches on older releases, which have no such count.
     """
     whole = [
         (

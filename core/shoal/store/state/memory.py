@@ -1,7 +1,7 @@
 """A store's in-memory state: its stream heads, and its tail (the events not yet committed to SQLite).
 
-A read takes the positions up to `base` from SQLite, and later positions from the tail. The tail is not trimmed while a
-log entry is being applied, because that entry may have read SQLite before the latest SQLite commit.
+Reads get events up to position `base` from SQLite, and later events from the tail. The tail is never trimmed while a
+log entry is being applied. That entry may use an older view of SQLite, which lacks the events that would be trimmed.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Feed(Protocol):
     """A listener for a store's changes. It is called on the event loop, before the writers get their responses."""
 
     def appended(self, rows: list[Row]) -> None:
-        """Handle the rows that an entry appended. The entry's other changes have already been reported."""
+        """Handle the rows that a log entry appended. This is called after the entry's other changes are reported."""
 
     def deleted(self, stream_id: str) -> None:
         """Handle the deletion of a stream, or the removal of its oldest events."""
@@ -72,7 +72,7 @@ class StoreMemory:
         self.since = since
         self.base = state.position
         self.greatest_uuid = greatest_uuid
-        """An upper bound on the UUID ids of the events up to position `base`, or None if no bound is known."""
+        """No event up to position `base` has a UUID greater than this one as its id. None if no such bound is known."""
         self.events_appended = 0
         self.bytes_appended = 0
         self.tail = MemoryTail()
@@ -81,13 +81,13 @@ class StoreMemory:
         """The cached heads of streams. None means that the stream never existed. Only this class changes them."""
         self.times_trimmed = 0
         self._deleted: dict[str, int] = {}
-        """Maps each stream with an uncommitted delete to the index of the entry with its latest delete."""
+        """For each stream whose deletion is not yet committed to SQLite, the log index of its latest delete."""
         self._hidden: dict[str, int] = {}
         self.deletes = 0
         """The number of deletes applied since the node started. Removing a stream's oldest events also counts."""
         self._cuts: list[tuple[int, Removed]] = []
         self.removed = NOTHING_REMOVED
-        """The types and tags of removed events, for checking append conditions until SQLite commits the removal."""
+        """The types and tags of events whose removal is not yet committed to SQLite. Append conditions need them."""
         self.revisions: dict[str, int] = {}
         """Maps each document that was saved since the node started to its latest revision (shoal.store.documents)."""
 
@@ -98,15 +98,16 @@ class StoreMemory:
         self.heads.setdefault(stream_id, head)
 
     def cache_head_from_read(self, stream_id: str, head: Head | None, times_trimmed: int) -> None:
-        """Cache a stream head that a client's read has fetched, if the cache is less than half full.
+        """Cache a stream head that was read for a client, if the cache is less than half full.
 
-        Pass `self.times_trimmed` as it was before the read. If it has changed, `head` may be stale and is ignored.
+        `times_trimmed` is the value of `self.times_trimmed` before the read. If the counter has changed since then,
+        `head` may be stale and is not cached.
         """
         if times_trimmed == self.times_trimmed and len(self.heads) < HEADS_CACHED // 2:
             self.heads.setdefault(stream_id, head)
 
     def trim(self) -> None:
-        """If the cache is full, evict the stream heads that SQLite has committed.
+        """If the cache is full, evict the stream heads that are already committed to SQLite.
 
         Do not call this while a log entry is in flight, because that entry may rely on the cached heads.
         """
@@ -170,7 +171,10 @@ class StoreMemory:
             self._unreported.extend(change.rows)
 
     def forget(self, index: int, position: int) -> None:
-        """Free the memory of changes committed to SQLite: deletes up to entry `index`, and rows up to `position`."""
+        """Drop the changes that are now committed to SQLite from memory.
+
+        These are the stream deletions up to log index `index`, and the event rows up to `position`.
+        """
         if self.greatest_uuid is not None:
             ids = map(_id_of, self.tail.between(0, position, backward=False))
             self.greatest_uuid = max([self.greatest_uuid, *[each for each in ids if type(each) is bytes]])
@@ -185,29 +189,31 @@ class StoreMemory:
         self.base = max(self.base, position)
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
-        """Look up an event id among the stream's uncommitted rows. Returns None if the id is not there."""
+        """Look up an event id among the stream's events not yet committed to SQLite. Returns None if it is absent."""
         row = self.tail.of_id(stream_id, event_id)
         return None if row is None else stored_id_of(row)
 
     def may_have_committed(self, stream_id: str, event_id: bytes | str) -> bool:
         """Whether the event id may already be in SQLite, and so must be looked up there.
 
-        Time-ordered UUIDs rarely need the lookup, because a new one is greater than every stored UUID.
+        A new time-ordered UUID is usually greater than every stored UUID, which proves without a lookup that it is
+        absent.
         """
         head, greatest = self.heads.get(stream_id), self.greatest_uuid
-        # The ids of removed events are kept in another table, which `greatest_uuid` does not cover.
+        # `greatest_uuid` ignores the ids of removed events, so always look up the id if the stream has had events
+        # removed.
         if head is None or head.visible_from or greatest is None:
             return True
         return isinstance(event_id, str) or event_id <= greatest
 
     def hides(self, row: Row) -> bool:
-        """Whether the row is hidden by a delete that SQLite has not committed."""
+        """Whether the row's event has been deleted, by a delete that is not yet committed to SQLite."""
         return row[VERSION] < self._hidden.get(row[STREAM_ID], 0)
 
     def readable_now(self) -> Callable[[list[Row]], list[Row]]:
-        """Return a function that filters out the rows hidden by the currently uncommitted deletes.
+        """Return a function that filters out deleted rows, for the deletes not yet committed to SQLite.
 
-        The function keeps working after SQLite has committed those deletes.
+        The function remembers these deletes, so it keeps working after SQLite has committed them.
         """
         hidden = self._hidden
         if not hidden:
@@ -215,14 +221,14 @@ class StoreMemory:
         return lambda rows: [row for row in rows if row[VERSION] >= hidden.get(row[STREAM_ID], 0)]
 
     def changed_heads(self) -> dict[str, Head]:
-        """Return the heads of the streams with changes that SQLite has not committed yet."""
+        """Return the current state (`Head`) of each stream that has changes not yet committed to SQLite."""
         heads = {name: self.heads[name] for name in (*self.tail.streams, *self._deleted)}
         return {name: head for name, head in heads.items() if head is not None}
 
     def hidden(self) -> Mapping[str, int]:
-        """Map each stream with an uncommitted delete to its first readable version.
+        """Map each stream with a deletion not yet committed to SQLite to its first readable version.
 
-        The result is not a copy, so later deletes may add to it.
+        The result is not a copy, so later deletions may add to it.
         """
         return self._hidden
 
@@ -267,10 +273,9 @@ class StoreMemory:
         return found[0][POSITION] if found else None
 
     def removed_match(self, query: Query, after: int) -> int | None:
-        """Return the last position at which a removed event may have matched `query`.
+        """Return the last position greater than `after` at which a removed event may have matched `query`, or None.
 
-        Returns None unless that position is greater than `after`. Only removals that SQLite has not committed yet are
-        considered.
+        Considers only the removals that are not yet committed to SQLite.
         """
         position = last_match(query, self.removed.last_of)
         return position if position > after else None

@@ -84,7 +84,7 @@ class MemoryTail:
                 continue
             if stream.ids is not None:
                 for row in islice(stream.rows, gone):
-                    # A later event may have reused the id, and its index entry must stay.
+                    # If a later event has reused this id, the entry in `ids` belongs to that event and must stay.
                     if stream.ids.get(row[EVENT_ID]) is row:
                         del stream.ids[row[EVENT_ID]]
             del stream.rows[:gone]
@@ -108,7 +108,7 @@ class MemoryTail:
         return self._streams
 
     def __contains__(self, stream_id: str) -> bool:
-        """Return whether the stream has rows in the tail."""
+        """Return whether the stream has rows that are not yet committed to SQLite."""
         return stream_id in self._streams
 
     def first_version(self, stream_id: str) -> int | None:

@@ -94,7 +94,7 @@ class Aggregation:
     async def snapshot_among(self, snapshots: Snapshots, stream_id: str, last: int) -> Snapshot | None:
         """Return the latest snapshot at or before version `last`, using only the public store interface.
 
-        A snapshot that was saved before its version existed is ignored, because it cannot reflect that version's event.
+        Ignores a snapshot that is older than the event at its version, because that snapshot cannot include the event.
         """
         for snapshot in reversed(await snapshots.list(stream_id, consistency=self._consistency)):
             if snapshot.version <= last:
@@ -106,9 +106,9 @@ class Aggregation:
         return None
 
     async def _versions(self) -> tuple[int, int]:
-        """Return the last version to fold, and the highest version that a starting snapshot may have.
+        """Return two stream versions: the last one to aggregate, and the highest one whose snapshot may be used.
 
-        A snapshot with a higher version would include an event that happened after `until`.
+        The snapshot of a higher version would include an event that happened after the requested time `until`.
         """
         stream_id, at, until_us = self._request.stream_id, self._request.at, self._until_us
         read, consistency = self._streams.read, self._consistency
@@ -117,8 +117,8 @@ class Aggregation:
         if until_us is None:
             return last, last
         begins_at = first.begins_at
-        # The times of removed events are unknown. But all removed events must have happened by `certain_us`, when the
-        # first remaining event had arrived.
+        # The start of the stream may have been removed, along with its timestamps. We only know that the removed events
+        # happened no later than `certain_us`, which comes from the oldest remaining event.
         certain_us = max((max(event.epoch_us, event.clock_us) for event in first.events), default=until_us)
         if begins_at is not None and until_us < certain_us:
             raise BeginningRemoved(
@@ -129,10 +129,11 @@ class Aggregation:
             )
         latest = await read(stream_id, last, 1, "backward", until=until_us, consistency=consistency)
         if not latest and begins_at is not None:
-            return last, last  # All requested events were removed, but a snapshot may still cover them.
+            return last, last  # All requested events were removed, but a snapshot may still include them.
         if not latest:
             raise NotFound(
-                f"no event of {stream_id!r} had happened by {timestamp(until_us)}", stream_id=stream_id
+                f"stream {stream_id!r} has no event that occurred at or before {timestamp(until_us)}",
+                stream_id=stream_id,
             )
         last = latest[0].version
         if until_us == LATEST_US:
@@ -184,8 +185,8 @@ class Aggregation:
         page = await self._streams.read_page(
             stream_id, at, FOLD_PAGE, direction, consistency=self._consistency
         )
-        # A fold that does not start from a snapshot needs the stream's first events. A right (backward) fold never uses
-        # a snapshot.
+        # Without a snapshot to start from, the aggregate needs the stream's first events, so fail if they were removed.
+        # Backward aggregation never uses a snapshot.
         if at is None or direction == "backward":
             if page.begins_at is not None:
                 raise BeginningRemoved(stream_id, page.begins_at)

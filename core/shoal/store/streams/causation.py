@@ -1,4 +1,4 @@
-"""Causes, effects and correlations in a local store."""
+"""Finds an event's causes, its effects and its correlated events, for a store in this process."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from shoal.types import MAX_VERSION, Consistency, Event, EventFilter, Limits
 
 T = TypeVar("T")
 Page = tuple[list[Event], int | None]
-"""Events, and the position after which the next page begins, or None on the last page."""
+"""(events, cursor). The next page starts after the position `cursor`, which is None on the last page."""
 
 CONCURRENT_TRACES: Final = 2
 WAITING_TRACES: Final = 1_024

@@ -114,10 +114,10 @@ class InProcessStreams(Streams):
         history: str | None = None,
         consistency: Consistency | None = None,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
-        """Like `tail`, but yield small pages as pairs of (events, head). The caller may clear each `events` list.
+        """Like `tail`, but yield small pages as (events, head) pairs. The caller may clear each `events` list.
 
-        `head` is the store's last position if the page reaches that position, and None otherwise. `consistency` applies
-        only to the read that validates `selection.since`.
+        `head` is the store's last position once the tail has caught up, and None before that. `consistency` is used
+        only for the initial read that validates `selection.since`.
         """
 
     async def read_event(

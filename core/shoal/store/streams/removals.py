@@ -18,9 +18,9 @@ from shoal.types import MAX_VERSION, Moment, Snapshot
 STREAMS_AT_ONCE: Final = 200
 """The most streams that one `scavenge_matching` call with a `limit` visits. This bounds the call's duration."""
 ARCHIVED_STREAMS_AT_ONCE: Final = 10
-"""The most streams that `scavenge_matching` archives when given a `limit`.
+"""The maximum number of streams that one `scavenge_matching` call with a `limit` archives.
 
-Each stream needs several syncs, which are slow on USB sticks.
+It is low because archiving a stream takes several syncs, which are slow on USB sticks.
 """
 
 MAX_CLOCK_LAG_US: Final = 365 * 86_400_000_000
@@ -28,7 +28,7 @@ MAX_CLOCK_LAG_US: Final = 365 * 86_400_000_000
 
 
 class NotCovered(InvalidRequest):
-    """No snapshot covers the events that would be removed."""
+    """The events cannot be removed, because no snapshot of the stream includes them."""
 
 
 def check_removal(
@@ -54,15 +54,15 @@ def check_removal(
 def first_recent(rows: Iterable[Row], before_us: int, clock: ClockState) -> int | None:
     """Return the version of the first event that happened at or after `before_us`, or None.
 
-    If a client gave an event a time after its arrival, and the node's clock is trusted, the arrival time is used
-    instead.
+    A client may date an event later than its arrival at the node. If the node's clock is trusted, such an event counts
+    as having happened when it arrived.
     """
     now_us, quality = clock.reading
     trust: tuple[int | None, int]
     if clock.steady_us is not None:
         trust = now_us, clock.since_us
-    # This node's clock is not trusted. Use each event's time as the client gave it, unless that time is far in the
-    # future.
+    # This node's clock is not trusted, so arrival times are unreliable. Use the timestamp that the client supplied,
+    # unless it is far in the future.
     else:
         trust = None if quality == "unknown" else max(now_us, before_us) + MAX_CLOCK_LAG_US, MAX_VERSION
     return next(
@@ -85,7 +85,10 @@ def end_of_removal(
 
 
 def require_cover(stream_id: str, latest: Snapshot | None, end: int) -> None:
-    """Raise NotCovered if no snapshot covers the events before version `end`. System streams are exempt."""
+    """Raise NotCovered unless the snapshot `latest` includes all events before version `end`.
+
+    System streams need no snapshot.
+    """
     if stream_id.startswith(SYSTEM_PREFIX):
         return
     if latest is None or latest.version < end - 1:

@@ -23,17 +23,17 @@ LOSSES: Final = "$retention"
 """The stream that records which events were removed before a subscription had finished with them."""
 LOST: Final = "unsettled-events-removed"
 RECORDED_AT_ONCE: Final = 1_000
-"""The maximum number of events that one command appends to the `LOSSES` stream."""
+"""The maximum number of events that one command appends to `$retention`, the stream that records lost events."""
 
 _log = logging.getLogger("shoal.store")
 
 
 class Backlog(NamedTuple):
-    """The events of a stream that a subscription has yet to process.
+    """The events of one stream that a subscription has not yet processed.
 
-    `first` is the version of the first such event. A subscription protects its events from removal only for a limited
-    time, and `held` is the first version that is still protected. For an output connector, `parked` counts the earlier
-    events that were parked and are about to be removed too.
+    `first` is the version of the first unprocessed event. `held` is the first version that the subscription still
+    protects from removal; that protection has a time limit. `parked` is set for output connectors: it counts the parked
+    events before `first` that the removal would also delete.
     """
 
     subscription: str
@@ -43,10 +43,10 @@ class Backlog(NamedTuple):
 
 
 def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | None:
-    """Return the current time if the subscription's protection of old events has expired, and otherwise None.
+    """If the subscription no longer protects its unacked events from removal, return the current time, else None.
 
     The protection expires when the subscription has stalled for too long. It never expires while the clock is
-    untrusted, so that a clock jump cannot end it.
+    untrusted, because the clock may have jumped.
     """
     now_us = context.steady_us()
     if now_us is None:
@@ -58,7 +58,10 @@ def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | No
 async def backlogs(
     context: StoreContext, stream_id: str, first: int, end: int, *, only_outputs: bool = False
 ) -> list[Backlog]:
-    """Return a `Backlog` for each subscription that may still need any of the versions `first` to `end - 1`."""
+    """Return a `Backlog` for each subscription that may still need events in a range of the stream's versions.
+
+    The range is `first` to `end - 1`.
+    """
     found: list[Backlog] = []
     removed: Removed | None = None
     for each in list(context.memory.subscriptions.values()):
@@ -87,9 +90,9 @@ async def backlogs(
 async def with_parked(
     context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int
 ) -> list[Backlog]:
-    """Return `lost` with each output's count of parked events below version `end` added.
+    """Return the backlogs in `lost`, extended with each output connector's parked events below version `end`.
 
-    Parked events were never delivered, so removing them loses them too.
+    A parked event never reached the remote system, so removing it also counts as a loss.
     """
     found = {each.subscription: each for each in lost}
     for name in [name for name, state in context.memory.subscriptions.items() if output_of(state)]:
@@ -118,7 +121,7 @@ def selects_stream(selector: Selector, stream_id: str) -> bool:
 
 
 def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
-    """Whether the selector may match any of the `removed` events at a position greater than `after`."""
+    """Whether the subscription's selector may match any of the removed events after position `after`."""
     selection = selector.selection
     if selection.types:
         return any(removed.last_of("type", name) > after for name in selection.types)
@@ -131,8 +134,8 @@ def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
 async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int) -> None:
     """Durably record in a system stream that subscriptions will miss the versions below `end`.
 
-    If the disk is full, the record uses the space kept in reserve. Raises DiskFull if that is not enough, in which case
-    the caller must not remove the events.
+    If the disk is full, this write uses the disk space kept in reserve. Raises DiskFull if the reserve is too small.
+    The caller must then not remove the events.
     """
     for start in range(0, len(lost), RECORDED_AT_ONCE):
         part = lost[start : start + RECORDED_AT_ONCE]
@@ -152,7 +155,7 @@ async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Ba
 
 
 def lost_events(record: Event, subscription: str) -> int:
-    """Return how many events a subscription has lost according to an event of the `LOSSES` stream."""
+    """Return how many events `subscription` has lost according to `record`, an event from the `LOSSES` stream."""
     loss = record.data
     if record.event_type != LOST or loss["subscription"] != subscription:
         return 0

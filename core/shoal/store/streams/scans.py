@@ -18,25 +18,34 @@ from shoal.store.pipeline.context import StoreContext
 from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
 
 CONCURRENT_SCANS: Final = 2
-"""How many scans run at once. Others wait without a thread, so that a large dashboard cannot block other requests."""
+"""How many scans run at once.
+
+Further scans wait without occupying a thread, so that a dashboard with many charts cannot block other requests.
+"""
 WAITING_SCANS: Final = 64
 _LOOK_BACK_US: Final = (60 * 10**6, 3_600 * 10**6, 3 * 86_400 * 10**6, 200 * 86_400 * 10**6, 2**62)
-"""How far back each attempt searches for the last value before a time range. Short spans come first, to read less."""
+"""The successively longer periods in which to look for the last value before a queried time range.
+
+Short periods come first, because they read fewer events.
+"""
 
 
 class Summaries(Protocol):
     """Computes large time series from pre-aggregated summaries, which it builds on demand."""
 
     async def series(self, view: Callable[[], ScanView], query: SeriesQuery) -> Series | None:
-        """Return the exact time series, computed from cached summaries.
+        """Return the time series, computed from cached summaries rather than by sampling.
 
-        Returns None if the series is small, or if its summaries are still being built in the background. `view` returns
-        the store's current state.
+        `view` returns the store's current state. Returns None if the series is too small to have summaries, or if they
+        are still being built.
         """
 
 
 class LocalScans:
-    """Runs the scans of one store. Scans read local data, so the caller must await the read barrier first."""
+    """Runs one store's long queries, such as time series.
+
+    They read this node's data, so the caller must first await the read barrier to get current results.
+    """
 
     def __init__(self, context: StoreContext, summaries: Summaries) -> None:
         self._context = context
@@ -64,13 +73,14 @@ class LocalScans:
                 found = await context.reader.run(
                     context.queries.series, view(), query._replace(only_sample=True)
                 )
-            # If the summaries had no points, the scan only added hints about why, so the result is not a sample.
+            # The summaries showed that the series is empty, and the scan ran only to explain why. That result is exact,
+            # so do not mark it as sampled.
             return found if exact is None or found.points else found._replace(sampled=False)
 
     async def preceding(self, query: SeriesQuery, scope: Scope) -> Series:
         """Find the last value before the query's time range.
 
-        Return a series with a single point whose last value is that value, or an empty series if none is found.
+        Return a series with one point that holds the value. If no value is found, the series is empty.
         """
         found = Series({}, 1, sampled=False)
         end_us = start_us = EARLIEST_US if query.since_us is None else query.since_us
@@ -121,7 +131,7 @@ class LocalScans:
 def scan_view(
     context: StoreContext, scope: Scope, selection: EventFilter, stream_id: str | None = None
 ) -> ScanView:
-    """Return what a reader thread needs to see the current state: the selected rows in memory, and recent deletes."""
+    """Return the state that a reader thread cannot find in SQLite yet: the newest matching rows, and deletes."""
     memory = context.memory
     if stream_id is None:
         rows = memory.matching(selection, memory.base + 1, memory.state.position, MAX_VERSION, backward=False)

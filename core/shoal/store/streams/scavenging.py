@@ -19,12 +19,12 @@ from shoal.store.streams.retention_holds import SCAN_LIMIT, Backlog, record_loss
 from shoal.store.streams.stream_reads import live_head, read_page
 
 NAMES_BYTES: Final = 256 * 1024
-"""The maximum size of the event type and tag names in one `CutStream` command. A larger removal is split."""
+"""The most bytes of event type names and tags in one `CutStream` command. More need several commands."""
 ARCHIVED_EVENTS: Final = 10_000
 ARCHIVED_BYTES: Final = 2 * 1024 * 1024
-"""Events are archived and removed in batches within these limits, which bound the memory that is needed."""
+"""The maximum size of a batch of events that is archived and then removed. This limit bounds memory use."""
 ARCHIVING_MS: Final = 3_000
-"""A removal with a `limit` starts no new archive batch after this time, so that its request does not time out."""
+"""How long a removal request with a `limit` may keep starting archive batches, so that it does not time out."""
 
 
 async def first_retained(context: StoreContext, stream_id: str, head: Head, before_us: int) -> int | None:
@@ -38,7 +38,7 @@ async def first_retained(context: StoreContext, stream_id: str, head: Head, befo
         )
         if (found := first_recent(rows, before_us, context.clock_state())) is not None:
             return found
-        # Double the page size. It starts at one row, because the first row is nearly always the event sought.
+        # Double the page size. It starts at one row, because the first row nearly always qualifies.
         count = min(2 * count, context.limits.page_events)
     return None
 
@@ -54,7 +54,7 @@ async def size_before(context: StoreContext, stream_id: str, head: Head, end: in
 
 
 def require_archive(context: StoreContext, name: str, *, everywhere: bool = False) -> None:
-    """Raise InvalidRequest if the feature level is too low for archives. Then call `Archives.require`."""
+    """Check that the feature level supports archives, then call `Archives.require`. Raises InvalidRequest."""
     require_level(context.leadership.feature_level, ARCHIVES, "an archive", pointer="archive")
     context.archives.require(name, everywhere=everywhere)
 
@@ -89,7 +89,10 @@ async def remove_before(
 async def _archive(
     context: StoreContext, stream_id: str, head: Head, start: int, end: int, names: Sequence[str]
 ) -> int:
-    """Archive one batch of events from versions `start` to `end - 1`, and return the next version to archive."""
+    """Archive one batch of events, starting at version `start` and stopping before version `end`.
+
+    Return the next version to archive.
+    """
     for name in names:
         await context.archives.check(name)
     count = min(end - start, ARCHIVED_EVENTS)
@@ -100,9 +103,7 @@ async def _archive(
     # A concurrent removal may have deleted some or all of the requested events.
     if not (events := [event for event in page.events if event.version < end]):
         if (first := (await live_head(context, stream_id)).visible_from) < end:
-            raise Unavailable(
-                f"version {first} of {stream_id!r} could not be read for its archive: try again"
-            )
+            raise Unavailable(f"version {first} of {stream_id!r} could not be read for archiving: try again")
         return end
     for name in names:
         await context.archives.write(

@@ -1,6 +1,6 @@
-"""Snapshots of stream state in a local store.
+"""Saves and loads snapshots of stream state in a local store.
 
-They are written through the replicated log, and read on the SQLite connection of the writer thread.
+A snapshot is written through the replicated log. Reads use the writer thread's SQLite connection.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class InProcessSnapshots(Snapshots):
 
     @abstractmethod
     async def _submit(self, command: SaveSnapshot | DeleteSnapshots, size: int, /) -> None:
-        """Run a command of `size` bytes."""
+        """Submit a snapshot command to the store and wait for it. `size` is the command's size in bytes."""
 
     @abstractmethod
     async def _read(

@@ -64,10 +64,10 @@ async def read_backward(
 async def tail_all(
     context: StoreContext, selection: EventFilter, at: int
 ) -> AsyncIterator[tuple[list[Event], int | None]]:
-    """Yield (events, head) pairs indefinitely, with the selected events after position `at`.
+    """Yield the selected events after position `at`, page by page and without end, as (events, head).
 
-    `head` is the store's last position if the page reaches it, and None otherwise. After a page with a `head`, the
-    caller must wait for new events.
+    `head` is None while more pages remain. Once the read has caught up, `head` is the store's last position, and the
+    caller must wait for new events before continuing.
     """
     limits = context.limits
     count, page_bytes = min(TAIL_PAGE, limits.page_events), min(TAIL_BYTES, limits.page_bytes)

@@ -143,9 +143,9 @@ async def find_head(context: StoreContext, stream_id: str) -> Head | None:
 async def tail_stream(
     context: StoreContext, stream_id: str, at: int, when: Span, matches: Matches | None
 ) -> AsyncIterator[tuple[list[Event], int | None]]:
-    """Yield pages of a stream's events after position `at`, without ever finishing.
+    """Yield pages of a stream's events after position `at`, and keep yielding as new events arrive.
 
-    This is the single-stream counterpart of `store_reads.tail_all`.
+    `store_reads.tail_all` does the same for all streams.
     """
     version = await context.reader.run(context.queries.version_after, stream_id, at)
     if version is None:
@@ -205,7 +205,8 @@ def _join(
 ) -> list[Row]:
     """Join the rows from SQLite and from memory, in reading order.
 
-    If the byte limit cut a forward read from SQLite short, the rows from memory are left out to avoid a gap.
+    In a forward read, the byte limit may stop the SQLite rows early. The rows from memory are then left out, to avoid a
+    gap.
     """
     if backward:
         return in_tail + stored

@@ -143,8 +143,8 @@ class LocalStreams(InProcessStreams):
         timed = False
         for write in writes:
             stream_id, expected = write.stream_id, write.expected_version
-            # A stream with rows in memory has a valid id, so skip the check. System streams are always checked, because
-            # clients may not append to them.
+            # To save time, skip validating the id of a stream that already has events in memory. Never skip a system
+            # stream, because the check is what stops clients from appending to it.
             if type(stream_id) is not str or stream_id not in stored or stream_id[0] == SYSTEM_PREFIX:
                 check_writable_stream_id(stream_id, limits)
             if type(expected) is not int or not ANY_VERSION <= expected <= MAX_VERSION:
@@ -156,7 +156,8 @@ class LocalStreams(InProcessStreams):
                     timed = True
         if count > limits.events_per_append:
             check_event_count(count, limits, "/events")
-        # The encoded size is less than eight times the estimate, so only large appends need to be measured exactly.
+        # `size` is an estimate, and the encoded size is less than eight times `size`. So measure the encoded size only
+        # if it could exceed the limit.
         if 8 * size > limits.body_bytes:
             encoded = entry_bytes(writes)
             # Allow a margin above the HTTP body limit, because a log entry may be larger than the request body.
@@ -185,14 +186,14 @@ class LocalStreams(InProcessStreams):
         await context.submit(
             DeleteStream(context.name, stream_id, expected_version, hard), stream_id, EVENT_OVERHEAD
         )
-        # Record the events that outputs lost only now, because the delete could have been refused. If recording fails,
-        # only warn: the delete has succeeded.
+        # Record which deleted events the output connectors had not sent yet. Do this after the delete, which could have
+        # been refused. A failure here is only a warning, because the delete has already succeeded.
         try:
             await record_losses(context, stream_id, lost, end)
         except Unavailable as error:
             _log.warning(
                 "deleting %r removed events that outputs had not sent yet, "
-                "which could not be recorded as a loss: %s",
+                "which is a loss that could not be recorded: %s",
                 stream_id,
                 error,
             )
@@ -334,7 +335,7 @@ class LocalStreams(InProcessStreams):
         check_stream_texts(context.limits, prefix=prefix or None, pattern=pattern, after=after)
         await context.read_barrier(consistency)
         changed = context.memory.changed_heads()
-        # Fetch extra rows, because streams with uncommitted deletes are filtered out below.
+        # Fetch extra rows, because SQLite may still list streams that were just deleted. Those are filtered out below.
         limit = count + sum(not head.live for head in changed.values())
         stored = await context.reader.run(context.queries.streams, prefix, pattern, after, limit, system)
         found = [stream for stream in stored if stream.stream_id not in changed]
@@ -402,7 +403,10 @@ class LocalStreams(InProcessStreams):
         return [Event.of_row(row) for row in rows]
 
     async def versions_of(self, writes: Sequence[Write]) -> list[tuple[str, bytes | str, int]]:
-        """Return (stream id, event id, version) for each event in `writes` that is or once was stored on this node."""
+        """Return (stream id, event id, version) for each event in `writes` that this node has already stored.
+
+        Events that have since been deleted are included.
+        """
         find = self._context.queries.stored_ids
         return await self._context.read_applied(
             lambda connection: [
@@ -415,7 +419,7 @@ class LocalStreams(InProcessStreams):
         )
 
     async def _page_consistency(self, consistency: Consistency | None) -> Consistency | None:
-        """Await the read barrier once, so that all pages can then be read with `local` consistency."""
+        """Wait once for the requested consistency, and return "local", which is then enough for reading each page."""
         await self._context.read_barrier(consistency)
         return "local"
 

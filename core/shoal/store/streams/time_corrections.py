@@ -9,7 +9,7 @@ from shoal.store.pipeline.context import StoreContext
 
 
 class LocalCorrections:
-    """The corrections of event times in a store. Every read that begins after a change sees its effect."""
+    """Manages the corrections to a store's event times. A read that begins after a change sees that change."""
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
@@ -31,8 +31,8 @@ class LocalCorrections:
         context = self._context
         require_level(context.leadership.feature_level, TIMES_CORRECTED, "a correction")
         await context.submit(command, "", 0)
-        await context.read_applied(_nothing)  # waits until this node's database has the change
+        await context.read_applied(_nothing)  # An empty read waits until this node has applied the command.
 
 
 def _nothing(_connection: object) -> None:
-    """An empty query, which completes after all earlier work of the writer thread."""
+    """A query that does nothing. Awaiting it waits for all work queued earlier on the writer thread."""

@@ -26,7 +26,7 @@ class AckWriter:
         self._name = name
         self._generation = generation
         self.requested: asyncio.Future[int] | None = None
-        """The future for the next command to be submitted. All callers that wait for that command share it."""
+        """The future for the next `Settle` command, which is not submitted yet. All waiting callers share it."""
         self.in_flight: asyncio.Future[int] | None = None
         """The future for the command that was submitted and is not applied yet."""
 
@@ -36,7 +36,7 @@ class AckWriter:
         return self.requested is None and self.in_flight is None
 
     def request(self) -> asyncio.Future[int]:
-        """Request another `Settle` command, and return a future for the checkpoint that it will store."""
+        """Ask for the pending acks to be replicated, and return a future for the resulting checkpoint."""
         if self.requested is None:
             self.requested = asyncio.get_running_loop().create_future()
         return self.requested
@@ -60,7 +60,7 @@ class AckWriter:
         return self._context.submit(command, self._name, _size(settlement))
 
     def finish(self, checkpoint: int, error: BaseException | None) -> None:
-        """Complete the future of the `Settle` command in flight, with `error` if given and else with `checkpoint`."""
+        """Complete the future of the `Settle` command in flight: fail it with `error`, or else return `checkpoint`."""
         waiting, self.in_flight = self.in_flight, None
         if waiting is None:
             return
@@ -72,7 +72,7 @@ class AckWriter:
             fail(waiting, error)
 
     def stop(self, error: ShoalError) -> None:
-        """Cancel the `Settle` command that is not submitted yet, and fail its waiting callers with `error`."""
+        """Discard the acks not yet submitted to the log, and fail their waiting callers with `error`."""
         waiting, self.requested = self.requested, None
         if waiting is not None:
             fail(waiting, error)

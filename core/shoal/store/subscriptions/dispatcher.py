@@ -77,7 +77,7 @@ class Dispatcher:
         )
 
     def _begin(self, state: SubscriptionState, delivery: Delivery) -> None:
-        """Initialise the delivery state, on creation or after a reset."""
+        """Initialise the delivery state when the dispatcher is created or the subscription is reset."""
         self.delivery = delivery
         self._writer = AckWriter(self._context, self._name, delivery.generation)
         self._source = Source(self._context, self._wakeups, self._selector, state.checkpoint)
@@ -101,9 +101,10 @@ class Dispatcher:
                 self._set_timer()
 
     async def keep_alive(self, consumer: str, wait_ms: int) -> str | None:
-        """Keep a consumer registered for `wait_ms`. With strategy `single`, returns the name of the active consumer.
+        """Keep a consumer registered for `wait_ms`. With the strategy `single`, return the active consumer's name.
 
-        Cancellation counts as a crash and removes the consumer, unless it has another keep-alive call open.
+        If this call is cancelled, the consumer is presumed to have crashed. It is then removed, unless it has another
+        keep-alive call open.
         """
         self._require_running()
         self._keep_alives[consumer] += 1
@@ -151,17 +152,17 @@ class Dispatcher:
         return self._calls.begin(consumer)
 
     def _begin_request(self) -> None:
-        """Raise if the dispatcher has ended. Otherwise process the timeouts that are due before the request."""
+        """Prepare to serve a request: raise if the dispatcher has stopped, otherwise process expired timeouts."""
         self._require_running()
         self._expire()
 
     def _expire(self) -> None:
-        """Handle the leases, retry delays and consumers that have timed out. Such consumers are removed."""
+        """Handle expired leases and retry delays, and remove the consumers that have timed out."""
         for consumer in self.delivery.expire(self._context.now_ms()):
             self._calls.end(consumer, timed_out=True)
         item, timeout_ms = self.delivery.last_expired, self.delivery.options.ack_timeout_ms
         if item is not None and not self._logged_overdue:
-            # Warn only once, because the problem recurs until an option or the consumer is changed.
+            # Warn only once: leases will keep expiring until the user changes the timeout or the consumer.
             self._logged_overdue = True
             _log.warning(
                 "subscription %r: consumer %r has not acked %s@%d within ack_timeout_ms (%d ms), so it may be "
@@ -220,7 +221,8 @@ class Dispatcher:
         """Lease up to `count` events to a consumer, without waiting for new ones."""
         await self._load_blocked()
         delivery = self.delivery
-        # Park here. If `_load_blocked` parked the blocked events, a skip command would discard them too.
+        # Park the blocked events here, not in `_load_blocked`. Otherwise a command to skip the parked events would also
+        # discard the blocked ones.
         if self._parking_wanted:
             self._parking_wanted = False
             delivery.park_blocked()
@@ -243,8 +245,8 @@ class Dispatcher:
                 break
             if not items:
                 if delivery.is_full or (delivery.unreplicated and delivery.waits_for_settlement):
-                    # Replicate the acks now even if `ack_durability` is `lazy`, because the consumer gets no more
-                    # events until they are stored.
+                    # The consumer gets no more events until its acks are stored, so replicate them now, even if
+                    # `ack_durability` is `lazy`.
                     self._replicate_soon()
                 break
             batch = await self._load_batch(delivery, items)
@@ -255,9 +257,8 @@ class Dispatcher:
     ) -> tuple[list[Delivered], list[Item]]:
         """Read events until some can be leased to `consumer`, and lease them.
 
-        Events that were leased together as one range are returned in the first list. Events that were leased
-        individually are returned in the second. Both lists are empty if there are no more events, or if too many are
-        outstanding.
+        Returns two lists: the events leased in bulk as one range of positions, and the events leased individually. Both
+        are empty if no events are left, or if too many are unsettled.
         """
         wanted = count - delivery.ready(consumer)
         while True:
@@ -307,7 +308,8 @@ class Dispatcher:
 
     def _advance(self, delivery: Delivery) -> None:
         if delivery.unreplicated:
-            # An event is parked automatically if an earlier event of its stream is parked. Replicate such changes.
+            # Replicate changes that no consumer requested. For example, an event is parked automatically if an earlier
+            # event of its stream is parked.
             self._replicate()
         if delivery.reached - delivery.checkpoint >= CHECKPOINT_LAG_POSITIONS:
             self._replicate_soon()
@@ -326,12 +328,13 @@ class Dispatcher:
             found, through = await self._context.read_applied(
                 self._context.queries.events_at, positions, max(AHEAD_BYTES, 1024 * len(positions))
             )
-            # The database read stopped early. Drop the rows found in memory, or they would overtake the unread rows.
+            # The database returned only some of the missing rows. Drop the cached rows, so that they are not delivered
+            # out of order.
             if through is not None:
                 rows.clear()
                 missing = [item for item in missing if item.position <= through]
             rows.update((row[POSITION], row) for row in found)
-            # A replayed parked event has no version until its row is loaded, so set the versions now.
+            # Fill in the versions. An event that is replayed after being parked has none until its row is loaded.
             for item in missing:
                 item.version = rows[item.position][VERSION] if item.position in rows else item.version
             lost = [item for item in missing if item.position not in rows]
@@ -348,11 +351,12 @@ class Dispatcher:
             try:
                 await self.flush()
             except NotFound:
-                if delivery is self.delivery:  # If `delivery` was replaced by a reset, ignore the error.
+                # NotFound is ignored if a reset replaced `self.delivery` during the flush.
+                if delivery is self.delivery:
                     raise
             revision = self._revision
             blocked = await blocked_streams(self._context, self._name)
-            # The stored counts are exact only if no event was parked or acknowledged meanwhile.
+            # Use the counts of parked events only if no event was parked or acknowledged during the query.
             if revision == self._revision and self._writer.idle and not self.delivery.unreplicated:
                 self.delivery.block(blocked if self.delivery.options.ordered else {})
                 self._blocked_wanted, self._parking_wanted = False, True
@@ -373,7 +377,8 @@ class Dispatcher:
             raise
         delivery.offer_parked(found)
         if len(found) == REPLAY_ROWS and not delivery.replays_wanted and delivery is self.delivery:
-            # No new replay was requested during the read, so the next load can continue after the last event found.
+            # The page is full, so more parked events may follow. Continue after this page next time. (A new replay
+            # request during the read would have required starting from the beginning.)
             self._replayed_through = found[-1][0]
             delivery.replays_wanted = True
 
@@ -509,15 +514,16 @@ class Dispatcher:
     ) -> int | set[tuple[str, int]]:
         """Acknowledge events given as (stream id, version), and return the checkpoint. Raises LeaseExpired.
 
-        For each event that is not awaiting an ack, the caller must supply its position in `positions`. If any are
-        missing, nothing is acknowledged, and those events are returned so that the caller can look them up.
+        `positions` must give the position of each event that is not awaiting an ack. If a needed position is missing,
+        nothing is acknowledged. The call then returns those events instead, so that the caller can look up their
+        positions and retry.
         """
         items = self.delivery.find(events)
         others = events - items.keys()
         if missing := others - positions.keys():
             return missing
         for stream_id, version in others:
-            # The event is not awaiting an ack. That is an error, unless the subscription has already finished with it.
+            # This event is not awaiting an ack. Accept the ack anyway if the event is already settled.
             if not self.delivery.is_settled(positions[stream_id, version]):
                 raise LeaseExpired(
                     f"event {version} of {stream_id!r} is not currently delivered to any consumer; nothing was settled"
@@ -550,7 +556,7 @@ class Dispatcher:
 
     async def _settle(self) -> int:
         delivery = self.delivery
-        # There may be room for more outstanding events now, or a stream may have been unblocked.
+        # Wake waiting consumers: settling events may have made room for more in flight, or unblocked a stream.
         self._wake()
         self._set_timer()
         if not delivery.unreplicated and not self._is_replicating:
@@ -576,7 +582,7 @@ class Dispatcher:
             return None
 
     def _was_reset(self, delivery: Delivery) -> bool:
-        """Return whether a reset has replaced `delivery`, and the subscription still exists."""
+        """Return whether the subscription still exists but was reset, which has replaced `delivery`."""
         return delivery is not self.delivery and self._end_error is None
 
     # -- replicating --------------------------------------------------------------------------------
@@ -614,10 +620,10 @@ class Dispatcher:
             self._lazy_timer = None
 
     def _submit(self, delivery: Delivery, writer: AckWriter) -> None:
-        """Submit the `Settle` command that was requested from `writer`.
+        """Submit the pending `Settle` command of `writer`, which replicates the subscription's acks.
 
         `delivery` is a parameter because a reset of the subscription may have replaced `self.delivery` since the
-        request.
+        command was scheduled.
         """
         if writer.requested is None:  # the writer was stopped
             return
@@ -648,7 +654,7 @@ class Dispatcher:
         self._set_timer()
 
     async def flush(self) -> None:
-        """Wait until all changes are replicated. If the `Settle` command fails, its error is raised."""
+        """Wait until the subscription's pending changes are replicated. Raises the error if replication fails."""
         if self._lazy_timer is not None or self._writer.requested is not None or self.delivery.unreplicated:
             await asyncio.shield(self._replicate_soon())
         elif self._writer.in_flight is not None:

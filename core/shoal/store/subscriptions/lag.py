@@ -15,9 +15,9 @@ from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 
 BLOCK_EVENTS: Final = 5_000
-"""The most matching events that one cached count (a `_Block`) covers.
+"""Lag is counted and cached in blocks (`_Block`), each with at most this many matching events.
 
-This is also the most positions that one search scans without an index.
+A search that cannot use an index also stops after this many positions.
 """
 INDEXED_POSITIONS: Final = 1_000_000
 PAYLOAD_ROWS: Final = 1_000
@@ -28,10 +28,10 @@ NEWEST_PAYLOADS: Final = 20
 
 @dataclass(slots=True)
 class _Block:
-    """The number of matching events with positions from `low` to `high`.
+    """A count of the subscription's matching events at positions `low` to `high`.
 
-    To save memory, the `positions` of the matches are kept only once a consumer has reached the block. `outdated` is
-    true if some of the events may have been deleted.
+    `positions` lists those events. To save memory, it is None until a consumer reaches this block. `outdated` is true
+    if some of the events may have been deleted since they were counted.
     """
 
     low: int
@@ -42,13 +42,13 @@ class _Block:
 
 
 class Lag:
-    """Counts the events that a subscription has yet to process. A reset of the subscription needs a new counter."""
+    """Counts the events that a subscription has yet to process. Create a new `Lag` if the subscription is reset."""
 
     def __init__(self, context: StoreContext, selector: Selector, generation: int) -> None:
         self.selector = selector
         self.generation = generation
         self.reached = 0
-        """The subscription has finished with every matching event up to this position."""
+        """The position up to which the subscription has settled every matching event."""
         self._context = context
         self._settled: Sequence[int] = ()
         self._searched = 0
@@ -63,7 +63,7 @@ class Lag:
 
     @property
     def events(self) -> int:
-        """An upper bound on the lag in events. Every position that was not searched yet is assumed to match."""
+        """An upper bound on the number of unsettled events. Events not yet checked count as matching the filter."""
         return self.uncounted + sum(
             block.matches if block.positions is None else len(self._unsettled(block.positions))
             for block in self._blocks
@@ -94,9 +94,9 @@ class Lag:
             block.outdated = True
 
     async def count(self, steps: int, payloads: int) -> None:
-        """Continue counting the lag. Raises Timeout.
+        """Continue counting the subscription's lag from where the previous call stopped. Raises Timeout.
 
-        The call runs at most `steps` searches, and decodes at most `payloads` payloads.
+        One call runs at most `steps` database searches, and decodes at most `payloads` event payloads.
         """
         async with self._lock:
             limit = None if self.selector.residual is None else self._searched + payloads
@@ -145,9 +145,13 @@ class Lag:
             last.positions = array("q", (*last.positions, *(block.positions or ())))
 
     def _replace(self, old: _Block, new: _Block) -> None:
-        """Replace the cached count `old` with the recount `new`, which may cover only the first positions of `old`."""
+        """Replace the cached event count `old` with the fresh count `new`.
+
+        Each counts the matching events in a range of positions. The range of `new` may be only the start of the range
+        of `old`.
+        """
         index = next((index for index, block in enumerate(self._blocks) if block is old), None)
-        if index is None:  # the subscription finished all events in `old` during the recount
+        if index is None:  # the subscription settled all events in `old` while they were being recounted
             return
         parts = [new] if new.matches else []
         if new.high < old.high:
@@ -190,7 +194,10 @@ class Lag:
 
 
 def _step(selector: Selector, low: int, high: int) -> Bounds:
-    """Return bounds that limit how much of the range `low` to `high` one database query searches."""
+    """Return the bounds for one database query that searches the positions `low` to `high`.
+
+    The bounds limit the query's work, so it may cover only the start of that range.
+    """
     if selector.residual is not None:
         return Bounds(low, high, "forward", PAYLOAD_ROWS, PAYLOAD_BYTES)
     indexed = selector.stream_id is not None or selector.selection.types or selector.selection.tags

@@ -12,10 +12,10 @@ MAX_EXTENDED: Final = 10_000
 
 
 class LeaseExtensions:
-    """Tracks the events whose leases were extended since their subscription was created or last reset.
+    """Tracks which events have had their leases extended, so that a new leader does not redeliver them too soon.
 
-    Leases exist only in the leader's memory. When the leader fails, a consumer with a long task cannot extend its lease
-    until there is a new leader. The new leader therefore reserves the event for one more `ack_timeout_ms`.
+    Leases exist only in the leader's memory, and cannot be extended while there is no leader. A new leader therefore
+    waits one more `ack_timeout_ms` before it redelivers these events. A reset of the subscription clears the record.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
@@ -23,7 +23,10 @@ class LeaseExtensions:
         self._extended: dict[str, tuple[int, dict[int, int]]] = {}
 
     def changed(self, change: SubscriptionChanged) -> None:
-        """Record when the leases in `change` were extended, and forget extensions older than two ack timeouts."""
+        """Record the current time for each lease that `change` extends.
+
+        Also forget extensions that are older than twice the ack timeout.
+        """
         if change.extended:
             state, now_ms = change.state, self._now_ms()
             known = self._of(state)
@@ -38,9 +41,10 @@ class LeaseExtensions:
         self._extended.pop(name, None)
 
     def deadlines(self, state: SubscriptionState) -> dict[int, int]:
-        """Map the position of each event with a recently extended lease to a deadline.
+        """Map the position of each event whose lease was recently extended to a new deadline.
 
-        A new leader does not redeliver the event before that deadline, so that the consumer can extend the lease again.
+        A new leader waits until that deadline before redelivering the event. This gives the consumer time to extend the
+        lease again.
         """
         now_ms, timeout_ms = self._now_ms(), state.options.ack_timeout_ms
         return {

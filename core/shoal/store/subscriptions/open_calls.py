@@ -8,9 +8,10 @@ from shoal.base.futures import resolve
 
 
 class OpenCall:
-    """A consumer's pull or push call that is in progress.
+    """A consumer's request for events (pull or push) that is in progress.
 
-    `left` is true once the consumer has left or was removed, and `timed_out` if it was removed for inactivity.
+    `left` is true once the consumer has left the subscription or was removed from it. `timed_out` is true if the
+    consumer was removed for inactivity.
     """
 
     __slots__ = ("consumer", "left", "timed_out", "woken")

@@ -34,9 +34,9 @@ REPLAY_BYTES: Final = 1024 * 1024
 
 
 class OutputFeed:
-    """Yields one output's unsent events in batches, and records their outcome.
+    """Supplies an output connector with batches of events to send, and records the outcome of each batch.
 
-    Replayed events come first, in batches of their own. Call `finish` after each batch.
+    Parked events that are being replayed come first, in separate batches. Call `finish` after each batch.
     """
 
     def __init__(self, context: StoreContext, wakeups: WakeupIndex, state: SubscriptionState) -> None:
@@ -51,10 +51,14 @@ class OutputFeed:
         self._woken = asyncio.Event()
 
     async def next(self, count: int) -> list[Row]:
-        """Return up to `count` events, or [] if there are none now. Raises Unavailable, NotFound."""
+        """Return up to `count` events for the connector to send, or [] if none is ready.
+
+        Raises Unavailable, NotFound.
+        """
         context = self._context
         while self._replays_wanted:
-            await self.saved()  # The last batch stays marked for replay until its progress is saved.
+            # Wait for the previous batch's progress to be saved, or its events would be replayed again.
+            await self.saved()
             self._replays_wanted = False
             found = await context.read_applied(context.queries.replaying, self._state.name, 0, count)
             self._replaying = {position: attempts for position, _, attempts in found}
@@ -65,16 +69,19 @@ class OutputFeed:
         if self._reading is not None:
             await self._reading
         rows = await self._source.next(count)
-        # Read the next batch of a backlog while this one is being sent.
+        # A full batch suggests that more events are waiting, so prefetch them while this batch is sent.
         self._reading = asyncio.create_task(self._source.fill(count)) if len(rows) == count else None
-        # The scan found only events that this output does not send. Save the checkpoint only when it lags far behind,
-        # so that an idle output does not wear out the SD card.
+        # No events were found to send. Save the checkpoint only if it is far behind the scanned position, so that an
+        # idle output does not wear out the SD card.
         if not rows and self._source.scanned - self._checkpoint >= CHECKPOINT_LAG_POSITIONS:
             await self.finish([], {})
         return rows
 
     async def finish(self, rows: list[Row], refused: Mapping[int, str]) -> None:
-        """Start saving the result of a sent batch: park the `refused` positions, and mark the rest as delivered."""
+        """Start saving the result of a batch that was sent to an external system.
+
+        The events at the `refused` positions are parked, and the rest are marked as delivered.
+        """
         await self.saved()
         attempts = self._replaying
         park = [
@@ -92,20 +99,23 @@ class OutputFeed:
         self._saving = context.submit(command, name, size)
 
     async def saved(self) -> None:
-        """Wait until the outcome of the last batch is replicated. Raises Unavailable, NotFound."""
+        """Wait until the output connector's progress through its last batch is replicated.
+
+        Raises Unavailable, NotFound.
+        """
         saving, self._saving = self._saving, None
         if saving is not None:
             await saving
 
     async def wait(self) -> None:
-        """Wait until there may be more events. No timer runs meanwhile."""
+        """Wait, without polling or a timeout, until there may be more events to send."""
         self._woken.clear()
         if self._source.at_head and not self._replays_wanted:
             self._source.listen_if_caught_up(self._woken.set)
             await self._woken.wait()
 
     def replay(self) -> None:
-        """Make `next` check for parked events to replay before it reads new events."""
+        """Make the next call of the `next` method look for parked events to replay before it reads new events."""
         self._replays_wanted = True
         self._woken.set()
 
@@ -152,7 +162,10 @@ class OutputProgress:
 
     @contextmanager
     def feed(self, name: str) -> Iterator[OutputFeed]:
-        """Open a reader of the events that the output must send, starting at its checkpoint. Call `prepare` first."""
+        """Open a reader of the events that the output connector `name` has yet to send. Call `prepare` first.
+
+        The reader starts at the output's checkpoint.
+        """
         state = self._context.memory.subscriptions[OUTPUT_PREFIX + name]
         feed = OutputFeed(self._context, self._wakeups, state)
         self._feeds[feed] = state.name
@@ -174,8 +187,8 @@ class OutputProgress:
         context, subscription = self._context, OUTPUT_PREFIX + name
         known = context.memory.subscriptions.get(subscription)
         if known is None or output_of(known):
-            # Submit the delete even if the subscription is not in memory yet, because a cancelled `prepare` may still
-            # be creating it.
+            # Delete even if the subscription is not in memory yet. A cancelled call of `prepare` may already have
+            # submitted the command that creates it.
             with suppress(NotFound):
                 await context.submit(
                     DeleteSubscription(context.name, subscription), subscription, COMMAND_BYTES

@@ -1,4 +1,4 @@
-"""Reads a subscription's events: old ones from the database, recent ones from memory, then new ones.
+"""Reads a subscription's events: first from the database, then from memory, then as they are appended.
 
 A single cursor covers all three sources, so no event is missed or repeated. Events are read on demand, so a backlog
 does not fill memory.
@@ -55,7 +55,7 @@ class Source:
 
     @property
     def listening(self) -> bool:
-        """Whether the source is waiting for new events and none has matched yet."""
+        """Whether this event source is waiting for new events, and has not received a matching one yet."""
         return self._received is not None and not self._received
 
     async def next(self, count: int) -> list[Row]:
@@ -114,7 +114,7 @@ class Source:
     # -- waiting for new events ------------------------------------------------------------------
 
     def listen_if_caught_up(self, wake: Callable[[], None]) -> None:
-        """If all stored events have been returned, listen for new ones. The first matching event triggers `wake`."""
+        """If the source has returned all stored events, call `wake` when the next matching event is appended."""
         if self._received is not None or not self.at_head:
             return
         self._received, self._received_bytes, self._missed_after = [], 0, None
@@ -123,7 +123,7 @@ class Source:
         self._wakeups.join(self._selector.routes, self)
 
     def receive(self, row: Row) -> None:
-        """Buffer a new row if it matches, and wake the dispatcher for the first such row."""
+        """Buffer a new row if the subscription selects it. Wake the dispatcher if the buffer was empty."""
         received = self._received
         if received is None or self._missed_after is not None:
             return
@@ -139,7 +139,10 @@ class Source:
             self._wake()
 
     def stop_listening(self) -> None:
-        """Switch from listening back to reading. The rows received while listening are returned first."""
+        """Stop receiving new events as they are appended, and go back to reading them from the store.
+
+        Events that were already received are still returned first.
+        """
         if self._received is None:
             return
         self._wakeups.leave(self._selector.routes, self)

@@ -1,4 +1,7 @@
-"""The subscriptions of a local store and their consumers. Each subscription with consumers has a dispatcher."""
+"""Manages the subscriptions of a store in this process.
+
+While a subscription has consumers, a `Dispatcher` delivers its events to them.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +78,7 @@ CONSUMER_BYTES = 128
 SCAN_LIMIT = 100_000
 """The maximum number of payloads that one call inspects while counting subscription lag."""
 COUNTING_STEPS = 200
-"""The maximum number of search steps that one call spends counting lag. Each step takes a few milliseconds."""
+"""The maximum number of database searches, each of a few milliseconds, that one call runs to count lag."""
 COUNTING_SECONDS = 3
 """The maximum time that `count_lags` spends counting subscription lag while metrics are being collected."""
 IDLE_DISPATCHERS = 16
@@ -193,10 +196,10 @@ class LocalSubscriptions(Subscriptions):
         return made, result.created
 
     def _as_stored(self, name: str, definition: Definition) -> Definition:
-        """Return the definition in the form in which it is stored.
+        """Return the subscription's definition as it will be stored.
 
-        Feature level 1 rounds the numbers in the selector. Later levels keep them exact, unless this subscription was
-        already created with the rounded numbers.
+        At feature level 1, the numbers in the event selector are rounded. At later levels they stay exact. However, an
+        existing subscription that was created with rounded numbers keeps them.
         """
         rounded = round_numbers(definition)
         known = self._context.memory.subscriptions.get(name)
@@ -244,7 +247,7 @@ class LocalSubscriptions(Subscriptions):
         return [found[name].subscription for name in self._client_names()]
 
     def _client_names(self) -> builtins.list[str]:
-        """The sorted names of all subscriptions, except those that hold the progress of outputs."""
+        """The sorted names of all subscriptions, except the internal ones that output connectors use."""
         return sorted(
             name for name, state in self._context.memory.subscriptions.items() if not output_of(state)
         )
@@ -272,15 +275,16 @@ class LocalSubscriptions(Subscriptions):
         return state
 
     async def _await_state(self, name: str) -> SubscriptionState:
-        """Return the subscription's state. If the name is unknown, first await a read barrier to catch up."""
+        """Return the subscription's state. If the name is unknown here, wait for this node to catch up first."""
         if type(name) is not str or name not in self._context.memory.subscriptions:
             await self._context.read_barrier(None)
         return self._state(name)
 
     async def _require_current(self, name: str, check: Check | None) -> SubscriptionState:
-        """Await a linearizable read barrier, and return the current state of a subscription.
+        """Return the up-to-date state of a subscription, after waiting for a linearizable read barrier.
 
-        Raises the errors of `read_barrier`, and of `check`, which verifies that the caller may use the subscription.
+        The callback `check` verifies that the caller may use the subscription. Raises the errors of `check` and of
+        `read_barrier`.
         """
         check_subscription_name(name, self._context.limits)
         await self._context.read_barrier("linearizable")
@@ -385,8 +389,8 @@ class LocalSubscriptions(Subscriptions):
         positions: dict[tuple[str, int], int] = {}
         created_us = (await self._await_state(name)).created_us
         while True:
-            # The dispatcher may ask for the positions of some events. Other tasks can change the delivery state while
-            # those positions are read, so repeat until the dispatcher asks for no more.
+            # `ack_events` returns the events whose positions it still needs. Look those up and try again. This can take
+            # several rounds, because other tasks may change the delivery state during the lookup.
             dispatcher = await self._dispatcher(name)
             self._require_same(name, created_us)
             outcome = await dispatcher.ack_events(wanted, positions)
@@ -435,7 +439,7 @@ class LocalSubscriptions(Subscriptions):
     async def keep_alive(self, name: str, consumer: str, wait_ms: int) -> str | None:
         """Keep a consumer registered for `wait_ms`. Cancelling the call removes the consumer at once.
 
-        With strategy `single`, returns the name of the active consumer.
+        If the subscription's strategy is `single`, returns the name of the one consumer that receives events.
         """
         check_text(consumer, CONSUMER_BYTES, "consumer")
         check_range("wait_ms", wait_ms, 0, MAX_WAIT_MS)
@@ -449,7 +453,10 @@ class LocalSubscriptions(Subscriptions):
             dispatcher.leave(consumer)
 
     def lead(self, *, leading: bool) -> None:
-        """Handle this node gaining or losing leadership. All leases end, because they exist only in memory."""
+        """Handle this node gaining or losing Raft leadership.
+
+        This ends all event leases, which exist only in memory.
+        """
         for dispatcher in self._dispatchers.values():
             dispatcher.end(_not_leading(self._context))
         self._dispatchers.clear()
@@ -500,7 +507,8 @@ class LocalSubscriptions(Subscriptions):
         """Discard the dispatchers of subscriptions that have no consumers and nothing left to save."""
         for name in [name for name, dispatcher in self._dispatchers.items() if dispatcher.idle]:
             self._counts[name] = self._delivered(name)
-            self._lag(self._state(name))  # copies the dispatcher's progress to the lag counter
+            # Called for its side effect: it updates the subscription's lag counter.
+            self._lag(self._state(name))
             self._dispatchers.pop(name).end()
         self._drop_at = 2 * len(self._dispatchers) + IDLE_DISPATCHERS
 
@@ -611,11 +619,14 @@ class LocalSubscriptions(Subscriptions):
                         await self._count(subscriptions[name], len(subscriptions))
 
     async def _count(self, state: SubscriptionState, sharing: int) -> None:
-        """Do one round of counting a subscription's lag. The work limit is split among `sharing` subscriptions."""
+        """Continue counting a subscription's lag, using its share of the work limit.
+
+        `sharing` is the number of subscriptions that share that limit.
+        """
         await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, SCAN_LIMIT // sharing))
 
     def _lag(self, state: SubscriptionState) -> Lag:
-        """The subscription's lag counter, updated without reading from the database."""
+        """Return the subscription's lag counter, after advancing it to the current checkpoint. Reads no database."""
         lag = self._lags.get(state.name)
         if lag is None or lag.generation != state.generation:
             lag = self._lags[state.name] = Lag(
@@ -658,7 +669,8 @@ class LocalSubscriptions(Subscriptions):
             *(dispatcher.close() for dispatcher in dispatchers), return_exceptions=True
         ):
             if isinstance(outcome, BaseException) and not isinstance(outcome, ShoalError):
-                # A ShoalError is ignored: it only means that some acks were lost and their events are redelivered.
+                # Raise only unexpected errors. A ShoalError just means that some acks were lost, so their events will
+                # be redelivered.
                 raise outcome
         self._dispatchers.clear()
 
@@ -685,7 +697,10 @@ def _check_count(values: Any, pointer: str) -> None:
 
 
 def _span(position: int | None) -> tuple[int, int]:
-    """Return the range (after, through) that covers only `position`, or everything if None. Raises InvalidRequest."""
+    """Return an (exclusive start, inclusive end) range that contains only `position`.
+
+    If `position` is None, the range contains every position. Raises InvalidRequest.
+    """
     if position is None:
         return 0, MAX_VERSION
     check_range("position", position, 1, MAX_VERSION)

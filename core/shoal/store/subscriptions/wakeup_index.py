@@ -20,22 +20,22 @@ class Listener(Protocol):
     """A subscriber that `WakeupIndex` notifies of new rows."""
 
     def receive(self, row: Row) -> None:
-        """Handle a new row that may match. The same row may be delivered more than once."""
+        """Handle a new event row that may match this listener's selector. The same row may arrive more than once."""
 
 
 MAX_CACHED: Final = 8_192
-"""The size limit of `PatternCache`, counting both stream ids and their matching patterns.
+"""The maximum size of `PatternCache`, in which each stream id and each pattern cached for it counts as one.
 
 The cache is cleared when it is full.
 """
 SPARE: Final = 64
-"""How many stream patterns stay compiled without a listener, since a consumer often reconnects soon."""
+"""How many unused stream patterns stay compiled, in case their consumers reconnect soon."""
 
 
 class PatternCache:
     """Caches, for each stream id, the stream patterns that match it.
 
-    `wanted` is a live view of the patterns that currently have a listener.
+    `wanted` holds the patterns for which a consumer is currently waiting. The caller keeps it up to date.
     """
 
     def __init__(self, wanted: Collection[str]) -> None:
@@ -45,7 +45,7 @@ class PatternCache:
         self._size = 0
 
     def add(self, pattern: str) -> None:
-        """Compile and add a stream pattern. It stays compiled at least as long as it has a listener."""
+        """Compile a stream pattern and cache it. Patterns that no subscription waits for may be evicted later."""
         if pattern in self._known:
             return
         if len(self._known) >= 2 * len(self._wanted) + SPARE:
@@ -54,7 +54,7 @@ class PatternCache:
         self._forget()
 
     def of(self, stream_id: str) -> Sequence[str]:
-        """Return the known patterns that match `stream_id`, including any that no longer have a listener."""
+        """Return the cached stream patterns that match `stream_id`. Some may no longer be used by any subscription."""
         found = self._found.get(stream_id)
         if found is None:
             found = [pattern for pattern, matches in self._known.items() if matches(stream_id)]
@@ -70,9 +70,9 @@ class PatternCache:
 
 
 class WakeupIndex:
-    """Finds the listeners to wake for a new event, by keys such as its stream, type or tags.
+    """Finds the listeners that wait for a new event, by looking up the event's stream, type and tags.
 
-    Do not call `join` or `leave` from a listener's `receive`.
+    A listener must not call `join` or `leave` from its `receive` method.
     """
 
     def __init__(self) -> None:
@@ -109,7 +109,7 @@ class WakeupIndex:
                     del self._lengths[len(key)]
 
     def appended(self, rows: Sequence[Row]) -> None:
-        """Call the listeners that wait for one of these new rows."""
+        """Notify each listener that is waiting for events of the kind found in these new rows."""
         if not self._count:
             return
         of_stream, of_type, of_tag = (self._listeners[kind] for kind in ("stream", "type", "tag"))

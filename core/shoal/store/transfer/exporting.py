@@ -1,4 +1,4 @@
-"""Reads the data for an export: the store's events up to one position, and the snapshots that go with them."""
+"""Reads the data for an export: the store's events up to a fixed position, and the snapshots of their streams."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from shoal.types import Consistency, Event, EventFilter, Snapshot, timestamp
 
 PAGE: Final = 1_000
 STREAMS_REMEMBERED: Final = 50_000
-"""The most streams that an export remembers. At this limit it forgets them all, to bound its memory use.
+"""The most streams for which an export remembers the last exported version.
 
-Each forgotten stream costs one more read if it appears again.
+At this limit the export forgets all of them, to bound its memory use. A forgotten stream costs one more read if it
+appears again.
 """
 
 
@@ -82,7 +83,7 @@ class Export:
             yield items
 
     async def _beginning(self, event: Event) -> Beginning | None:
-        """Return a `Beginning` if `event` is its stream's oldest remaining event after a removal, or else None."""
+        """If the events before `event` were removed from its stream, return a `Beginning` record, otherwise None."""
         try:
             page = await self._store.streams.read_page(
                 event.stream_id, None, 1, consistency=self._consistency
@@ -98,7 +99,7 @@ class Export:
         return Beginning(event.stream_id, event.version, await self._covering_snapshot(event, last))
 
     async def _covering_snapshot(self, first: Event, last: int) -> Snapshot | None:
-        """Return the latest snapshot, at or before version `last`, that can stand in for the events before `first`."""
+        """Return the latest snapshot that includes all events before `first`, and none after version `last`."""
         store, consistency = self._store, self._consistency
         for snapshot in reversed(await store.snapshots.list(first.stream_id, consistency=consistency)):
             if snapshot.version == first.version - 1:
@@ -107,13 +108,14 @@ class Export:
                 event = await store.streams.read_event(
                     first.stream_id, snapshot.version, consistency=consistency
                 )
-                # Skip a snapshot that was saved before the event at its version was appended, as aggregation does.
+                # A snapshot that is older than the event at its version cannot include that event, so skip it.
+                # Aggregation skips it too.
                 if event.position <= self.head and event.epoch_us <= snapshot.epoch_us:
                     return snapshot
         return None
 
     async def _forget_streams(self) -> None:
-        """Stop tracking the streams read so far.
+        """Clear the record of the last exported version of each stream, after checking that no event was missed.
 
         Raises Unavailable if events were removed from any of these streams before they could be exported.
         """
@@ -134,7 +136,7 @@ class Export:
     async def _require_next(self, stream_id: str, version: int) -> None:
         """Raise Unavailable if the stream's event at `version` was removed before it could be exported.
 
-        If the event still exists, nothing was lost: it was appended after `head`, the position where the export ends.
+        If the event exists, the export skipped it only because it lies after `head`, where the export ends.
         """
         page = await self._store.streams.read_page(stream_id, version, 1, consistency=self._consistency)
         if any(event.version != version for event in page.events):

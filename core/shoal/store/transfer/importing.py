@@ -62,7 +62,7 @@ class Import:
         self.left_out = 0
         """How many events were not imported, because their stream is a system stream or was refused."""
         self.refused: dict[str, str] = {}
-        """The reason for each stream that was refused."""
+        """Maps the id of each stream that could not be imported to the reason."""
         self.awaiting_snapshot: dict[str, Snapshot] = {}
         """Snapshots, by stream id, that wait to be saved until the event at their version has been imported."""
         self.in_flight = False
@@ -74,7 +74,7 @@ class Import:
         self._skip_known = True
         self._beginning: Beginning | None = None
         self._recreated_from: dict[str, int] = {}
-        """The version at which each archived stream began again after a deletion."""
+        """Maps the id of each archived stream that was deleted and recreated to its first version after recreation."""
         self._batch: dict[str, list[Event]] = {}
         self._lines: dict[tuple[str, int], int] = {}
 
@@ -129,9 +129,9 @@ class Import:
         return any(other.event_id == cause for stream_id in later for other in self._batch[stream_id])
 
     async def _begin(self, beginning: Beginning, first: Event) -> None:
-        """Check whether the existing stream can continue with `first`, the first event to import.
+        """Check that the imported events, starting with `first`, can be appended to their stream.
 
-        Also determine whether the stream needs the snapshot in `beginning`.
+        If the stream also needs the snapshot from `beginning`, note that in `awaiting_snapshot`.
         """
         stream_id, snapshot = beginning.stream_id, beginning.snapshot
         recreated_from = self._recreated_from.get(stream_id, 0)
@@ -146,7 +146,7 @@ class Import:
         if page is None or (known and page.begins_at is None and page.events[0].version == known.version):
             reason = _why_uncovered(beginning) if first.version != recreated_from else None
         elif known:
-            # No reason to refuse: the store already has the earlier events, or a snapshot of them.
+            # The import may go ahead: the store already has the events before `first`, or a snapshot of them.
             reason = None
             if known.version != first.version:
                 return
@@ -166,7 +166,8 @@ class Import:
     async def _save(self, snapshot: Snapshot, event: Event) -> None:
         """Save `snapshot`, converting its version from the file's numbering to the store's.
 
-        `event` has just been stored. Its versions in the file and in the store give the offset.
+        `event` is an event from the file that has just been stored. The conversion uses the difference between its
+        version in the file and its version in the store.
         """
         stream_id, store = event.stream_id, self._store
         stored = await store.streams.find_event(event.event_id, stream_id)
@@ -174,8 +175,8 @@ class Import:
         page = await store.streams.read_page(stream_id, None, 1)
         state = _value(snapshot.data_raw, snapshot.content_type)
         if page.begins_at is None and version < page.events[0].version:
-            # The snapshot's version would be before the stream's first event in this store. So apply `event` to the
-            # snapshot, and save the result at the version of `event`.
+            # In this store, the snapshot would come before the stream's first event, so it has no valid version. Fold
+            # `event` into the snapshot's state, and save the result at that event's version instead.
             saved = exact_value(snapshot.data_raw, snapshot.content_type)
             version, state = stored.version, aggregates.foldl([event], saved, exact=True)
         if version >= (page.begins_at or 0) and not await store.snapshots.exists_at(stream_id, version):
@@ -229,8 +230,8 @@ class Import:
             self.in_flight = error.outcome == "unknown"
             if not (isinstance(error, InvalidRequest) and self._skip_known and error.pointer == "skip_known"):
                 raise
-            # An older node does not support `skip_known`. Retry without it, and leave finding duplicates to
-            # `_without_known`.
+            # The node is too old for `skip_known`. Retry without that option. From now on, the importer finds
+            # duplicates itself.
             self._skip_known = False
             await self._append(batch, deletion)
             return
@@ -241,9 +242,9 @@ class Import:
         self.stored += count - known
 
     async def _without_known(self, events: list[Event], error: EventIdReused) -> list[Event]:
-        """Read one page of the stream, and return those of `events` that are not stored yet.
+        """Return those of `events` that are not stored yet, by comparing them with one page of their stream.
 
-        Unlike the node's check for duplicates, the comparison ignores timestamps.
+        This comparison ignores timestamps, whereas the node's own duplicate check does not.
         """
         stream_id = events[0].stream_id
         found = await self._find(stream_id, error.event_id) or await self._find(stream_id, events[0].event_id)
@@ -295,7 +296,7 @@ class Import:
 def _batches(reader: Reader) -> Iterator[list[_Line]]:
     """Yield batches of the file's items, with their line numbers.
 
-    In an archive, a `Beginning` is inserted before the first event of each stream.
+    For an archive, a `Beginning` item with the stream's first version is inserted before each stream's events.
     """
     lines: list[_Line] = []
     size, stream_id, is_archive = 0, None, reader.header.kind == "archive"
@@ -311,9 +312,9 @@ def _batches(reader: Reader) -> Iterator[list[_Line]]:
 
 
 def _why_uncovered(beginning: Beginning) -> str | None:
-    """Return why the stream cannot be imported without its events before `beginning`, or None if it can.
+    """Return why a stream whose oldest events are missing cannot be imported, or None if it can.
 
-    The import needs a usable snapshot in place of the missing events.
+    The import file must have a usable snapshot that replaces the events before `beginning`.
     """
     snapshot, lacking = beginning.snapshot, f"the file lacks its events before version {beginning.version}"
     if snapshot is None:
@@ -326,9 +327,9 @@ def _why_uncovered(beginning: Beginning) -> str | None:
 def _why_not_continued(last: Event, first: Event, held: int | None, recreated_from: int) -> str | None:
     """Return why the file's `first` event cannot directly follow the store's `last` event, or None if it can.
 
-    Versions can differ between the file and the store if either side deleted and recreated the stream, so event counts
-    are compared too. `held` is the stream's event count in the store, or None if old events were removed.
-    `recreated_from` is the version at which the exported stream began.
+    Deleting and recreating a stream shifts its versions, so event counts are compared as well as versions. `held` is
+    the number of events that the stream has in the store, or None if old events were removed. `recreated_from` is the
+    first version of the exported stream.
     """
     begins = f"the file has it from version {first.version}"
     if held != first.version - recreated_from:
@@ -339,8 +340,8 @@ def _why_not_continued(last: Event, first: Event, held: int | None, recreated_fr
             )
         if last.version != first.version - 1:
             return f"{begins}, but in the store it ends at {last.version}"
-    # The file does not say which event came before `first`, so compare timestamps: that event cannot be newer than
-    # `first`.
+    # The file does not identify the event that preceded `first`, so compare timestamps instead. If `last` is newer than
+    # `first`, it cannot be that event.
     if last.clock_us > max(first.epoch_us, first.clock_us):
         return f"{begins}, but the store has other, newer events before that version"
     return None

@@ -1,4 +1,4 @@
-"""The context of a scenario: its directory, its sizes, progress reporting, and the shared large store."""
+"""What a benchmark scenario works with: a directory, workload sizes, progress output and a large shared store."""
 
 from __future__ import annotations
 

@@ -172,7 +172,7 @@ async def _converse(ports: list[int], clients: list[Callable[[], bytes | None]])
 async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long_events: int) -> float:
     """Append `events` events in batches of 1,000 over 4 connections, and return the elapsed seconds.
 
-    `long_stream` gets the first `long_events` events. Evenly spread among all events are `rare` events of `RARE_TYPE`.
+    The first `long_events` events go to `long_stream`. `rare` of the events, evenly spaced, have the type `RARE_TYPE`.
     Runs in a child process.
     """
     blocks = iter(range(0, events, 1_000))
@@ -195,7 +195,7 @@ async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long
 
 
 async def append_for(store: Store, seconds: float, writers: int, batch: int, prefix: str) -> Load:
-    """Drive `writers` concurrent writers, each on its own stream. The rate counts events."""
+    """Run `writers` concurrent writers, each on its own stream. The returned rate is in events per second."""
     done = await drive([writer(store, f"{prefix}-{number}", batch) for number in range(writers)], seconds)
     return msgspec.structs.replace(done, rate=done.rate * batch)
 

@@ -19,7 +19,7 @@ _FILE_BYTES: Final = 16 * 1024 * 1024
 _BUSY_S: Final = 1.0
 _QUIET_PER_S: Final = 50_000
 _RECORD: Final = b"r" * 400
-"""About the size of a 200-byte event in the journal."""
+"""A test record, about as large as the journal record of a 200-byte event."""
 
 
 class Disk(msgspec.Struct, frozen=True):

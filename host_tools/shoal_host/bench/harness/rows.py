@@ -1,4 +1,4 @@
-"""Benchmark results: rows with a measured value, its baseline, and whether a target is met."""
+"""Rows of benchmark results. Each row has a measured value, a baseline and performance targets."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def at_least(text: str, measured: float, limit: float) -> Target:
 
 
 def at_most(text: str, measured: float, limit: float) -> Target:
-    """A target that is met at `limit` or below."""
+    """Return a benchmark target that is met if `measured` is at most `limit`."""
     return Target(text, measured, limit, measured <= limit)
 
 
@@ -96,7 +96,7 @@ class Row(msgspec.Struct, frozen=True):
         return self.must(at_least(f"at least {limit:g}x", self.ratio.value, limit))
 
     def ratio_at_most(self, limit: float) -> Self:
-        """Add an upper limit for the ratio to the baseline."""
+        """Add a performance target: the measured value may be at most `limit` times the baseline."""
         return self.must(at_most(f"at most {limit:g}x", self.ratio.value, limit)) if self.ratio else self
 
 
@@ -106,7 +106,10 @@ def measured(name: str, what: str, unit: str, values: Iterable[float], **details
 
 
 def compared(name: str, what: str, unit: str, pairs: Pairs, against: str, **details: Any) -> Row:
-    """Build a row in which each phase is compared with its own baseline, because the machine's speed varies."""
+    """Build a report row from `pairs` of (shoal's result, baseline's result).
+
+    The ratio is computed for each pair separately, because the machine's speed varies over time.
+    """
     ours, theirs = zip(*pairs, strict=True)
     ratios = Spread.of(one / other for one, other in zip(ours, theirs, strict=True))
     ratio = Ratio(ratios.median, against, statistics.median(theirs))

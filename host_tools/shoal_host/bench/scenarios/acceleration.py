@@ -1,4 +1,4 @@
-"""Compares each module of `shoal.accel` with its pure version, and measures the aggregate of a long stream."""
+"""Benchmarks the native modules of `shoal.accel` against pure Python, and times aggregating a long stream."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ _STREAM: Final = "meter"
 _FASTER: Final = 5
 _PURE: Final = {native.PURE_VARIABLE: "1"}
 _Timings = dict[str, tuple[str, bool, float]]
-"""For each row: what was measured, whether the code was native, and the CPU seconds of one call."""
+"""The timings by report row: a description, whether the code was native, and CPU seconds per call."""
 
 
 async def modules(bench: Bench) -> list[Row]:
-    """Time the same calls in processes with and without SHOAL_PURE, alternately."""
+    """Compare native code with pure Python (SHOAL_PURE) by timing the same calls in alternating processes."""
     phases = [
         [
             await call(_Timings, time_calls, bench.sizes.probe_s, environ=os.environ | variables)

@@ -39,7 +39,7 @@ _PULL: Final = 1_000
 
 
 async def acks(bench: Bench) -> list[Row]:
-    """Measure acks sent one at a time, on 64 subscriptions at once, in batches, and with lazy (delayed) persistence."""
+    """Measure acks in four modes: singly, on 64 subscriptions at once, in batches, and with delayed persistence."""
     found = await bench.run_phases(
         list[tuple[Phase, float]], ack_phase, bench.sizes.ack_s, bench.sizes.probe_s / 2
     )
@@ -53,9 +53,9 @@ async def acks(bench: Bench) -> list[Row]:
 
 
 async def ack_phase(directory: str, seconds: float, probe_s: float) -> list[tuple[Phase, float]]:
-    """Ack in each mode for `seconds`. Runs in a child process.
+    """Benchmark acknowledgements for `seconds` in each of `MODES`. Runs in a child process.
 
-    Returns the measurements and the journal bytes per ack for each mode.
+    For each mode, returns the measurements and the journal bytes written per ack.
     """
     place, results = Path(directory), []
     async with await Node.open(Config(data_dir=place / "data")) as node:
@@ -67,7 +67,7 @@ async def ack_phase(directory: str, seconds: float, probe_s: float) -> list[tupl
                 await store.subscriptions.create("all", None, name, ack_durability=mode.durability)
             before, already = probe_disk(place, probe_s), node.stats()["journal_bytes_total"]
             took = await _ack_all(store, names, mode.size, seconds)
-            if mode.durability == "lazy":  # one durable ack persists the buffered ones
+            if mode.durability == "lazy":  # send one durable ack, to flush the buffered lazy acks
                 await store.subscriptions.update(names[0], ack_durability="durable")
                 await store.subscriptions.ack_through(names[0], 0)
             acked = len(took) * mode.size

@@ -72,7 +72,10 @@ def read_backups(port: int, seconds: float, bytes_s: int | None) -> int:
 
 
 async def rows(bench: Bench) -> list[Row]:
-    """Compare a backup with a file copy. Also measure append latency during fast and slow backups, and without any."""
+    """Compare the speed of a backup with that of a plain file copy.
+
+    Also measure append latency in three cases: with no backup, during a fast download, and during a slow download.
+    """
     large, sizes = await bench.large(), bench.sizes
     async with shoald(large.data_dir) as node:
         await call(load.Load, load.run_load, [node.port], _CONNECTIONS, 0.3, "backup-warm")
@@ -101,7 +104,7 @@ async def rows(bench: Bench) -> list[Row]:
 
 
 async def _p99_s(port: int, seconds: float, stream: str, name: str) -> float:
-    """Return the p99 latency of appends. `name` selects the concurrent backup: "fast", "slow" or "alone" (none)."""
+    """Return the p99 latency of appends during a backup. `name` is "fast", "slow" or "alone" (no backup)."""
     appending = call(load.Load, load.run_load, [port], _CONNECTIONS, seconds, stream)
     if name == "alone":
         return (await appending).p99_s

@@ -27,7 +27,7 @@ async def chain(bench: Bench) -> list[Row]:
 
 
 async def chain_ms(directory: str, events: int, depth: int) -> list[list[float]]:
-    """Fill a small and a large store, reopen them, and time reads of the chain, alternating between them.
+    """Time the reading of a causation chain in a small store and in a large store.
 
     Runs in a child process.
     """

@@ -115,10 +115,9 @@ class _Node:
         return bool(msgspec.json.decode(await self.call("GET", "/v1/events?limit=1"))["head"] >= events)
 
     async def output_s(self, url: str, events: int) -> float:
-        """Define an output, and return the seconds that it needs for `events` events at its steady rate.
+        """Create an output connector, and return the seconds it takes to send `events` events at its steady rate.
 
-        Startup time (imports, connecting and creating tables) is excluded, because the baseline does not include it
-        either.
+        The connector's startup time is excluded, because the baseline that it is compared with excludes startup too.
         """
         progress = {0: time.perf_counter()}
 
@@ -155,7 +154,7 @@ def _lines(batch: range) -> bytes:
 
 
 def _append(batch: range) -> bytes:
-    """Return the body of an append with the events that `_lines` yields."""
+    """Return the body of an append request whose events equal the InfluxDB points from `_lines(batch)`."""
     streams: dict[int, list[Any]] = {}
     for n in batch:
         event = {"event_type": "weather", "data": {"celsius": n % 30 + 0.5, "count": n}}
@@ -170,7 +169,7 @@ async def _fill_s(node: _Node, events: int) -> float:
 
 
 async def write_points(directory: str, events: int) -> Seconds:
-    """Time writing the same events as InfluxDB points to one node, and as appends to another.
+    """Time storing the same events in two ways: as InfluxDB points, and as ordinary appends.
 
     Runs in a child process.
     """
@@ -219,9 +218,10 @@ async def send_rows(directory: str, events: int) -> Seconds:
 
     port, initdb = free_port(), Path(_initdb() or "").resolve()
     url = f"postgresql://bench@127.0.0.1:{port}/postgres"
-    # PostgreSQL refuses to run as root, and another user may be unable to enter `directory`.
+    # PostgreSQL refuses to run as root, so root runs it as `nobody`. That user may lack access to `directory`, so the
+    # data then goes to /var/tmp.
     user = _AS_NOBODY if os.geteuid() == 0 else ()
-    with TemporaryDirectory(dir="/var/tmp" if user else directory) as data:  # noqa: S108 - it is on a disk
+    with TemporaryDirectory(dir="/var/tmp" if user else directory) as data:  # noqa: S108 - /var/tmp is on disk
         if user:
             os.chown(data, 65534, 65534)
         creating = await asyncio.create_subprocess_exec(*user, initdb, "-NU", "bench", "-A", "trust", data)
@@ -247,11 +247,15 @@ def _mosquitto() -> str | None:
 
 
 async def receive(directory: str, events: int) -> Seconds:
-    """Time a plain paho client and then a node as each drains its queue at a broker. Runs in a child process."""
+    """Time how long a plain MQTT client and a node each take to receive a backlog from a broker.
+
+    Runs in a child process.
+    """
     from paho.mqtt import client as paho
     from paho.mqtt import enums, publish
 
-    # After its own clean disconnect, `publish` logs that it is not connected. Real failures raise or time out.
+    # Hide a harmless "not connected" log message that paho's `publish` emits after it disconnects. Real failures raise
+    # an exception or time out.
     logging.getLogger(paho.__name__).addFilter(
         lambda record: "MQTT_CS_DISCONNECTED" not in record.getMessage()
     )

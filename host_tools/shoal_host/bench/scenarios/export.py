@@ -22,7 +22,7 @@ _BATCH: Final = 1_000
 
 
 async def rows(bench: Bench) -> list[Row]:
-    """Move the events of one node to another node through a file."""
+    """Measure how fast events are exported from one node to a file, and imported into another node."""
     events = bench.sizes.catch_up_events
     phases = await bench.run_phases(dict[str, float], move, events)
     found = []

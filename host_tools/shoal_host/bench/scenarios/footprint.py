@@ -20,7 +20,7 @@ _IDLE_LIMIT_MB: Final = 60
 
 
 async def build_large(bench: Bench) -> Large:
-    """Build the large store through a new `shoald`, and measure that process's memory before and after appending."""
+    """Start `shoald`, fill a large store over HTTP, and measure the process's memory before and after."""
     data_dir, sizes = Path(mkdtemp(prefix="large-", dir=bench.directory), "data"), bench.sizes
     arguments = (sizes.large_events, sizes.rare_events, LONG_STREAM, sizes.long_stream_events)
     async with shoald(data_dir) as node:
@@ -55,7 +55,7 @@ async def resident(bench: Bench) -> list[Row]:
 
 
 async def first_append(bench: Bench) -> list[Row]:
-    """Measure the time to the first append, alternating between an empty directory and the large store."""
+    """Measure the time from process start to the first append, both for a new store and for a large store."""
     large, empty, again = await bench.large(), [], []
     for _ in range(bench.sizes.starts):
         with bench.scratch("start") as directory:

@@ -24,14 +24,14 @@ IDLE: Final = 1_000
 _ROUNDS: Final = 8
 _WAIT_MS: Final = 600_000
 _PAUSE_S: Final = 0.15
-"""How long to append before measuring resumes, so that the new subscriptions are written to the database first."""
+"""How long appends run unmeasured after subscriptions are created, so that those reach the database first."""
 
 
 class Idle(NamedTuple):
     """The measured cost of idle subscriptions.
 
-    `pairs` holds append rates with and without them. `collecting` is the extra share of time spent in garbage
-    collection, and `more_bytes` is the extra memory.
+    Each of the `pairs` holds the append rate with the subscriptions and the rate without them. `collecting` is the
+    additional fraction of time spent in garbage collection. `more_bytes` is the additional memory.
     """
 
     pairs: list[tuple[float, float]]
@@ -71,8 +71,8 @@ def selections() -> list[tuple[SubscriptionType, Any]]:
 async def idle_phases(directory: str, pairs: int) -> Idle:
     """Append alternately to two stores, one with idle subscriptions and one without.
 
-    Both stores are in one child process, so garbage collection slows them equally. The time spent in garbage collection
-    is therefore measured separately, before and after subscribing.
+    Both stores share one child process, so extra garbage collection would slow both and not show in the comparison.
+    Garbage collection time is therefore measured separately, before and after the subscriptions are created.
     """
     place, collector = Path(directory), Collector()
     async with (
@@ -124,7 +124,7 @@ class Collector:
 
 
 async def _slice_rate(store: LocalStore, prefix: str) -> float:
-    """Return the events per second while each writer makes `_ROUNDS` appends."""
+    """Let all writers make `_ROUNDS` appends concurrently, and return the total events per second."""
 
     async def write(stream_id: str) -> None:
         for number in range(_ROUNDS):
@@ -146,7 +146,7 @@ async def _begin(store: LocalStore) -> list[asyncio.Task[Any]]:
 
 
 async def _end(pulls: list[asyncio.Task[Any]]) -> None:
-    """Cancel the pulls. Raises RuntimeError if one of them has already returned."""
+    """Cancel the tasks that wait for subscription events. Raises RuntimeError if one has already finished."""
     if any(pull.done() for pull in pulls):
         raise RuntimeError("the pull of an idle subscription returned early")
     for pull in pulls:

@@ -29,7 +29,10 @@ from shoal_host.bench.harness.workload import COMMON_TYPE, payload_json, shape_l
 from shoal_host.local.cluster_layout import free_port
 
 _SHAPES: Final = {(1, 1, 0): None, (64, 1, 0): None, (1, 100, 0): 1.0, (1, 1, 5): 0.95}
-"""Maps (writers, events per append, ms added to each sync) to shoal's minimum speed relative to `eventsourcing`."""
+"""The workloads, each with the minimum speed that shoal must reach relative to `eventsourcing`.
+
+A workload is (writers, events per append, ms added to each sync). None means no minimum.
+"""
 _SERVE_UMADB: Final = "from umadb.umadb_server_cli import main; main()"
 
 Append = Callable[[int], None]
@@ -77,7 +80,10 @@ async def shoal_rate(directory: str, seconds: float, writers: int, batch: int, s
 
 
 def _threads_rate(appends: list[Append], batch: int, seconds: float) -> float:
-    """Warm up, then return the events per second with a thread for each writer. A writer's exception is propagated."""
+    """Run each writer on its own thread, and return the total events per second after a warm-up.
+
+    An exception in a writer is propagated.
+    """
 
     def write(append: Append, end: float) -> int:
         events = 0
@@ -122,8 +128,8 @@ def _eventsourcing_writer(recorder: Any, sync_ms: int) -> Append:
             [StoredEvent(stream, at, COMMON_TYPE, payload_json(at)) for at in range(version, version + count)]
         )
         version += count
-        # Simulate a slow disk by sleeping once per SQLite commit, because Python cannot delay SQLite's own fsync.
-        # Checkpoints are not delayed, here or in shoal.
+        # Simulate a slow disk by sleeping once per SQLite commit, because Python cannot delay SQLite's own fsync. WAL
+        # checkpoints are not slowed down, either for this store or for shoal.
         if sync_ms:
             time.sleep(sync_ms / 1000)
 
@@ -165,4 +171,7 @@ _PEERS: Final[tuple[tuple[str, str, Callable[..., Any]], ...]] = (
     ("eventsourcing", "eventsourcing on SQLite", eventsourcing_rate),
     ("umadb", "UmaDB, client and server", umadb_rate),
 )
-"""The package, label and benchmark function of each store. Disk syncs can be delayed only for the first store."""
+"""The package, label and benchmark function of each event store that shoal is compared with.
+
+A slow disk can be simulated only for the first of these stores.
+"""

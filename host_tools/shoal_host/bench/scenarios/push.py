@@ -58,7 +58,7 @@ async def produce(url: str, name: str, seconds: float) -> float:
     async def append(number: int) -> None:
         began, sent = time.perf_counter(), 0
         while (elapsed_s := time.perf_counter() - began) < seconds:
-            # Keep a steady rate; if behind schedule, do not sleep.
+            # Keep a steady rate. When behind schedule, the delay is negative, so there is no sleep.
             await asyncio.sleep(sent * _CONNECTIONS / _PACE - elapsed_s)
             events = [{"event_type": COMMON_TYPE, "data": payload(at)} for at in range(sent, sent + _BATCH)]
             async with session.post(f"/v1/streams/{name}-{number}?expected_version={sent - 1}", json=events):
@@ -106,7 +106,10 @@ def _session(url: str) -> aiohttp.ClientSession:
 
 
 async def count_events(pieces: AsyncIterable[bytes]) -> AsyncIterator[tuple[int, int]]:
-    """Yield the number of new server-sent events, and the last one's position. Raises if the stream ends."""
+    """For each chunk with complete server-sent events, yield their number and the last event's position.
+
+    Raises an error if the server ends the response.
+    """
     rest = b""
     async for piece in pieces:
         whole, _, rest = (rest + piece).rpartition(b"\n\n")

@@ -86,7 +86,10 @@ async def by_type(bench: Bench) -> list[Row]:
 
 
 async def type_phases(directory: str, large: str, events: int, rare: int) -> list[list[float]]:
-    """Fill a small store, then time reads by type alternately in it and in `large`. Runs in a child process."""
+    """Compare the time of a read by event type in a new, small store and in the existing store `large`.
+
+    Runs in a child process.
+    """
 
     async def read(store: Store) -> None:
         check_count("read", len(await store.streams.read_by_event_types([RARE_TYPE], rare)), rare)
@@ -112,14 +115,18 @@ async def long_stream(bench: Bench) -> list[Row]:
 
 
 async def long_phases(directory: str, appends: int) -> list[list[float]]:
-    """Return each phase's p99 append latency in ms, for a long stream and a new one. Runs in a child process."""
+    """Measure the p99 latency of appends to a long stream and to a new stream. Runs in a child process.
+
+    Returns one pair of latencies, in ms, for each repetition.
+    """
     pairs = []
     async with shoal.open(data_dir=Path(directory)) as store:
         to_long = writer(store, LONG_STREAM, version=await store.streams.get_version(LONG_STREAM))
         for _ in range(PHASES):
             took: dict[Append, list[float]] = {to_long: [], writer(store, f"new-{time.time_ns()}"): []}
             for number in range(appends):
-                # Swap the order, so that periodic work, such as database commits, affects both streams equally.
+                # Alternate which stream is appended to first, so that periodic work such as SQLite commits affects both
+                # equally.
                 for append in reversed(took) if number % 2 else took:
                     took[append].append(await timed(append()))
             pairs.append([percentile(each, 99) * 1000 for each in took.values()])

@@ -57,7 +57,7 @@ def package_file() -> str:
 
 
 async def append_rate(directory: str, seconds: float) -> float:
-    """Return the events per second of 64 embedded writers. Runs in a child process."""
+    """Return how many events per second 64 concurrent writers append to an embedded store. Runs in a child process."""
     async with shoal.open(data_dir=Path(directory)) as store:
         return (await append_for(store, seconds, 64, 1, "stream")).rate
 

@@ -24,7 +24,7 @@ _TIMEOUT_S: Final = 1_800
 
 
 async def rows(bench: Bench) -> list[Row]:
-    """Compare the p99 latency of appends during the removal with the latency before and after it."""
+    """Measure the p99 append latency while many old events are removed, and compare it with before and after."""
     return [await bench.run_job(Row, measure, bench.sizes.large_events // 2, 4 * bench.sizes.phase_s)]
 
 

@@ -36,7 +36,7 @@ _OF_EACH: Final = 25
 
 
 class Latency(msgspec.Struct, frozen=True):
-    """The results of one repetition: latencies of delivery, append and ack, and the disk's latency at the time."""
+    """The latencies of delivery, append, ack and disk sync, measured in one repetition of the benchmark."""
 
     p50_s: float
     p99_s: float
@@ -74,7 +74,7 @@ async def latency_phase(directory: str, events: int, probe_s: float) -> Latency:
 async def _delivered_s(
     store: LocalStore, stream_id: str, events: int
 ) -> tuple[list[float], list[float], list[float]]:
-    """Returns the latencies of the deliveries, of the appends and of the acks, in seconds."""
+    """Append and consume events one at a time. Returns the delivery, append and ack latencies in seconds."""
     arrived: list[float] = []
     acked: list[float] = []
     free = asyncio.Semaphore(0)
@@ -135,9 +135,9 @@ async def catch_up(bench: Bench) -> list[Row]:
 
 
 async def fill_kinds(directory: str, events: int) -> None:
-    """Fill `_KINDS` streams. Every second event has `COMMON_TYPE`; the rest cycle through `_KINDS` types.
+    """Append `events` events, spread over `_KINDS` streams. Runs in a child process.
 
-    Runs in a child process.
+    Every other event has the type `COMMON_TYPE`. The rest cycle through `_KINDS` different types.
     """
     size = min(_BLOCK, events // _KINDS)
     async with shoal.open(data_dir=Path(directory)) as store:
@@ -184,7 +184,7 @@ async def _pages_rate(store: LocalStore, events: int) -> float:
 
 
 async def _delivered_rate(store: LocalStore, selections: list[Selection], prefix: str) -> float:
-    """Return the total events per second of all subscriptions, timed from subscribing until the last ack is durable."""
+    """Return the combined delivery rate of all subscriptions in events per second, up to the last durable ack."""
     consumers = (_consume(store, each, f"{prefix}-{number}") for number, each in enumerate(selections))
     return sum(each.events for each in selections) / await timed(asyncio.gather(*consumers))
 

@@ -59,7 +59,7 @@ async def slowly(bench: Bench) -> list[Row]:
 async def _row(
     bench: Bench, name: str, what: str, events: int, batch: int, job: Callable[..., Any], *more: int
 ) -> Row:
-    # Remove the directory after counting, because removing it writes to the device too.
+    # Stop counting disk writes before the directory is deleted, because the deletion also writes to the disk.
     with bench.scratch(name) as directory, Device(directory).counting(bench.sizes.quiet_s) as counted:
         found = await call(Wear, job, str(directory), events, *more)
     plain = await bench.run_job(int, sqlite_counting, events, batch)
@@ -134,9 +134,9 @@ class FakeTimeLoop(asyncio.SelectorEventLoop):
 
 
 def append_slowly(data_dir: str, seconds: int) -> Wear:
-    """Run the real store on a fake clock that advances as soon as each second's work is done.
+    """Measure disk writes while events are appended slowly for `seconds` of simulated time.
 
-    Runs in a child process.
+    The store is real, but its clock is fake and skips the idle time. Runs in a child process.
     """
     clock = FakeClock()
     before = _written()

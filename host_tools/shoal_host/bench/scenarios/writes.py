@@ -25,7 +25,11 @@ _COLUMNS: Final = ("position", "stream", "version", "type", "event_id", "own_id"
 
 
 class Phase(msgspec.Struct, frozen=True):
-    """One timed run. `disk` is the disk's speed around then. `sustained` is the rate with closing time included."""
+    """The result of one timed run of appends.
+
+    `disk` is the disk's speed, measured before and after the run. `sustained` is the events per second if the time to
+    close the store is counted too.
+    """
 
     load: Load
     disk: Disk
@@ -77,7 +81,10 @@ async def many_writers(bench: Bench) -> list[Row]:
 
 
 async def batched(batch: int, least_rate: float, bench: Bench) -> list[Row]:
-    """Compare one writer's batches with raw SQLite inserts. Both rates include the time for SQLite's commits."""
+    """Compare the rate of batched appends from one writer with the rate of raw SQLite inserts.
+
+    Both rates include the time for SQLite's commits.
+    """
     pairs, seconds = [], bench.sizes.phase_s
     for _ in range(bench.sizes.phases):
         ours = await bench.run_job(Phase, append_phase, 1, batch, seconds, 0)
@@ -88,10 +95,10 @@ async def batched(batch: int, least_rate: float, bench: Bench) -> list[Row]:
 
 
 def raw_phase(directory: str, seconds: float) -> float:
-    """Measure the rows per second of plain inserts into the store's tables, with a commit every 5,000 rows.
+    """Measure how many rows per second plain SQL can insert into a store's tables, 5,000 per transaction.
 
-    This is an upper bound for the store's rate: WAL checkpoints are timed, but building the rows is not. Runs in a
-    child process.
+    The result is an upper bound for the store's own write rate. The measured time includes WAL checkpoints, but not
+    building the rows. Runs in a child process.
     """
     connection = open_connection(Path(directory) / "raw.db", cache_bytes=8 * 1024 * 1024)
     migrate(connection, STORE_MIGRATIONS, "raw.db")

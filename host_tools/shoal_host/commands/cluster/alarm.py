@@ -1,4 +1,4 @@
-"""`shoal alarm`: be notified when something is wrong."""
+"""`shoal alarm`: manages alarms, which send notifications when something is wrong."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ _OPTIONS: Final[dict[str, tuple[set[str], set[str]]]] = {
 
 @click.group()
 def alarm() -> None:
-    """Be notified by webhook, MQTT or e-mail when something is wrong, and again when it is over."""
+    """Set up notifications for when a problem starts and ends.
+
+    Notifications are sent by webhook, MQTT or e-mail.
+    """
 
 
 @alarm.command(
@@ -54,7 +57,7 @@ def alarm() -> None:
 @click.option("--stream", type=NAME, help="A stream, or a pattern with * and ?.")
 @type_option
 @click.option("--field", type=NAME, help="Path to the value in an event's data: a.b or /a/b.")
-@click.option("--subscription", type=NAME, help="Name of the subscription, or of an output.")
+@click.option("--subscription", type=NAME, help="Name of the subscription, or of an output connector.")
 @click.option("--above", type=float, help="Fire above this value, percentage or number of events.")
 @click.option("--below", type=float, help="Fire below this value.")
 @click.option("--equals", metavar="TEXT", help="Fire when the value is this text; case matters.")

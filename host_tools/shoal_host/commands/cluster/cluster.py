@@ -99,13 +99,14 @@ def transfer_leader(node: str | None, *, target: Target, as_json: bool) -> None:
     type=click.Choice(("voter", "learner", "witness")),
     default="voter",
     show_default=True,
-    help="A learner never votes. A witness votes, but never stays the leader.",
+    help="A learner never votes. A witness votes, but stores no events and never stays the leader.",
 )
 @click.option(
     "--adopt",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     metavar="DATA_DIR",
-    help="First copy this directory's events to the cluster. Run it on the new node while shoald is stopped.",
+    help="First copy this directory's events to the cluster. "
+    "Run the command on the new node while shoald is stopped.",
 )
 @target_options
 def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: bool) -> None:
@@ -156,8 +157,8 @@ async def _add_when_discovered(client: ClusterClient, board: str, body: dict[str
                 await asyncio.sleep(RETRY_DELAY_S)
     except TimeoutError:
         raise NotFound(
-            f"the events are in the cluster, but {board} was not discovered in {ADOPTED_WAIT_S} s: start it, then "
-            f"shoal cluster add {board}"
+            f"the events were copied to the cluster, but {board} was not discovered "
+            f"in {ADOPTED_WAIT_S} s: start it, then shoal cluster add {board}"
         ) from None
 
 
@@ -169,12 +170,15 @@ def remove(node: str, *, target: Target, as_json: bool) -> None:
 
     If the member is the leader, it transfers the leadership first.
 
-    Stop the removed node. It keeps its data and serves local reads of it, also for tokens that are revoked later. To
-    add it again, move its data directory aside, start it and add it.
+    Stop the node after removing it. Until then it keeps serving local reads of its data, even to tokens that you revoke
+    later. To add the node again, move its data directory aside, start the node and add it.
     """
     view = _change(target, "leave", {"node_id": node}, lambda view: node not in _names(view))
     print_result(view, f"{node} is no longer a member", as_json=as_json)
-    note(f"stop {node} if it still runs: it serves local reads, also for tokens that you revoke from now on")
+    note(
+        f"stop {node} if it still runs: it serves local reads, "
+        "and keeps accepting tokens that you revoke from now on"
+    )
 
 
 @cluster.command(epilog=examples("shoal cluster promote board-4"))
@@ -223,7 +227,7 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
     diverging stores. The command is refused while a majority is alive.
     """
     if len(target.urls) != 1:
-        raise ConfigError("--url", "specify exactly one node: the survivor")
+        raise ConfigError("--url", "specify exactly one node: the surviving node that is to continue alone")
     responses = with_cluster(target, lambda client: client.query_members())
     view = responses[0].view or views(responses[:1])[0]
     if on_jetstream(view):

@@ -169,7 +169,8 @@ async def _query_first_node(client: ClusterClient, *, set_time: bool) -> View:
             return await (client.post(url, "time", body) if set_time else client.time(url))
         except NotFound as error:
             raise Unavailable(
-                f"{url} runs an earlier release, which cannot share its time: update it"
+                f"{url} runs an earlier release of shoal, "
+                "which cannot share its time with other nodes: update it"
             ) from error
         except Unreachable:
             if url == client.urls[-1]:

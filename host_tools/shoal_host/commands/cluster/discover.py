@@ -93,7 +93,7 @@ def discover(
 
 
 async def listen(config: Config, secret: bytes, duration_s: float) -> tuple[list[Peer], list[str]]:
-    """Run discovery for `duration_s`. Return the nodes found, and the addresses found without a node name.
+    """Run discovery for `duration_s`, and return the nodes found and any addresses of unidentified nodes.
 
     Raises OSError.
     """

@@ -138,7 +138,7 @@ def _settings(path: str | None, rows: list[Check]) -> tuple[Config | None, TlsId
 
 
 def _https(settings: Config) -> list[Check]:
-    """Load the certificate for HTTPS as a starting node does, if there is one. This call blocks."""
+    """If an HTTPS certificate is configured, check that it can be loaded as at node startup. This call blocks."""
     from shoal.http.tls import load_certificate
 
     certificate, key = settings.http.tls_cert, settings.http.tls_key
@@ -206,7 +206,7 @@ async def _check_node(client: ClusterClient, url: str) -> list[Check]:
         await client.get(url, "/readyz")
         rows.append(Check("ready", "ok", "it accepts requests"))
     except ShoalError as error:
-        rows.append(Check("ready", "FAILS", str(error), "follow the advice in that message"))
+        rows.append(Check("ready", "FAILS", str(error), "follow the advice in the node's error message"))
     try:
         info = msgspec.json.decode((await client.get(url, "/v1/info")).body)
     except ShoalError as error:
@@ -218,7 +218,7 @@ async def _check_node(client: ClusterClient, url: str) -> list[Check]:
 
 
 async def _check_member(client: ClusterClient, url: str) -> list[Check]:
-    """Report the problems of a member that the user did not name, such as a leader whose archive is full."""
+    """Report the health problems of another cluster member, for example a leader whose archive is full."""
     step = f"health of {url}"
     try:
         return _problems(step, msgspec.json.decode((await client.get(url, "/v1/health")).body))
@@ -289,7 +289,14 @@ async def _clock(client: ClusterClient, url: str, date: str, here_s: float) -> l
         "synchronise the clocks (NTP) or, without internet access, set the time: shoal cluster time --now"
     )
     if abs(apart_s) > MAX_CLOCK_SKEW_S:
-        return [Check("time", "warning", f"its time is {apart_s:+,.0f} s from this machine's time", remedy)]
+        return [
+            Check(
+                "time",
+                "warning",
+                f"the node's time differs from this machine's time by {apart_s:+,.0f} s",
+                remedy,
+            )
+        ]
     if apart_ms > MAX_CLOCK_SKEW_S * 1000:
         return [Check("time", "warning", f"the nodes' times are {apart_ms / 1000:,.0f} s apart", remedy)]
     return [Check("time", "ok", "it agrees with this machine's time")]
@@ -310,14 +317,16 @@ async def _discovery(settings: Config, found: Sequence[View]) -> list[Check]:
             settings, secret, settings.discovery.interval_ms / 1000 + LISTEN_MORE_S
         )
     except (ShoalError, OSError) as error:
-        return [Check("discovery", "FAILS", str(error), "fix that, or specify nodes with --seed")]
+        return [Check("discovery", "FAILS", str(error), "fix this error, or specify nodes with --seed")]
     discovered = len(peers) + len(addresses)
     if discovered:
         return [Check("discovery", "ok", f"{discovered} found by {methods}")]
     seeds = f"; seeds: {', '.join(settings.seeds)}" if settings.seeds else ""
     what = f"no node is found by {methods}{seeds}"
     if settings.seeds or found:
-        return [Check("discovery", "warning", what, "no action is needed if the seeds list the other nodes")]
+        return [
+            Check("discovery", "warning", what, "no action is needed if the other nodes are listed as seeds")
+        ]
     remedy = "use one secret, group and port on all nodes and let the switch pass multicast, or use --seed"
     return [Check("discovery", "FAILS", what, remedy)]
 
@@ -356,7 +365,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Check:
         )
         return Check(step, "FAILS", f"no TLS: {error.reason}", remedy)
     except CertificateError as error:
-        return Check(step, "FAILS", str(error), "give it a certificate of this cluster")
+        return Check(step, "FAILS", str(error), "give the peer a certificate of this cluster")
     except (OSError, ValueError) as error:
         what = f"no connection: {str(error) or 'timed out'}"
         # An unreachable seed is only a warning, because the cluster may not need that seed.

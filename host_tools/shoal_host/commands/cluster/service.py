@@ -49,7 +49,7 @@ def service() -> None:
 @click.option(
     "--listen",
     metavar="HOST:PORT",
-    help=f"Address of the node. The first installation uses {DEFAULT_LISTEN}, and later ones keep the address.",
+    help=f"Address of the node. Default: the address of the existing installation, or else {DEFAULT_LISTEN}.",
 )
 @_dry_run_option
 @_root_option
@@ -68,9 +68,9 @@ def install(*, listen: str | None, dry_run: bool, root: Path) -> None:
 @_dry_run_option
 @_root_option
 def uninstall(*, dry_run: bool, root: Path) -> None:
-    """Stop and remove the services, and keep the data.
+    """Stop and remove the services, but keep the data.
 
-    The events, the tokens, the settings and the user stay, so a later installation continues with them.
+    The events, tokens, settings and system user are kept, so a later installation can use them again.
     """
     _execute(plan_uninstall(_system(root, dry_run=dry_run)), dry_run=dry_run)
 
@@ -80,7 +80,7 @@ def _system(root: Path, *, dry_run: bool) -> System:
         return System(root, running=False)
     if not Path("/run/systemd/system").is_dir():  # the test of sd_booted(3)
         raise Failure("systemd is not running on this machine: start a node with `shoal up` instead", USAGE)
-    # Only root can read the tokens and settings of an earlier installation.
+    # Even a dry run needs root if shoal is already installed, because only root can read its tokens and settings.
     if os.geteuid() != 0 and (not dry_run or DATA_DIR.exists() or SETTINGS.parent.exists()):
         raise Failure("this command needs root: run it again with sudo", USAGE)
     return System(root, running=True)

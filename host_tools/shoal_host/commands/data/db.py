@@ -168,12 +168,12 @@ def _opened(data_dir: Path, store: str) -> Iterator[Database]:
 
 
 def _allow(action: int, *_: str | None) -> int:
-    """Deny ATTACH, which would create missing files. This also denies VACUUM INTO."""
+    """A SQLite authoriser that denies ATTACH (and with it VACUUM INTO), because ATTACH can create files."""
     return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_ATTACH else sqlite3.SQLITE_OK
 
 
 def _check_signals() -> None:
-    """Do nothing. SQLite calls this during long queries, because Python handles Ctrl-C only while Python code runs."""
+    """Do nothing, but give Python a chance to handle Ctrl-C. SQLite calls this during long queries."""
 
 
 def _explained(error: sqlite3.DatabaseError, path: Path) -> Exception:

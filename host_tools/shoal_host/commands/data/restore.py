@@ -46,8 +46,16 @@ SET_AGAIN: Final = (
     help="Restore into the empty log on these NATS servers, instead of into a directory.",
 )
 @click.option("--nats-credentials", metavar="FILE", help="The credentials file for NATS.")
-@click.option("--nats-ca", metavar="FILE", help="The authority that signed the certificates of NATS (PEM).")
-@click.option("--nats-monitor", metavar="URLS", help="The monitoring ports of NATS, to check that it syncs.")
+@click.option(
+    "--nats-ca",
+    metavar="FILE",
+    help="The certificate authority (PEM) that signed the NATS servers' certificates.",
+)
+@click.option(
+    "--nats-monitor",
+    metavar="URLS",
+    help="The monitoring ports of NATS, used to check that NATS syncs each write to disk.",
+)
 @click.option(
     "--config",
     metavar="FILE",
@@ -134,7 +142,9 @@ def _settings(data_dir: Path | None, for_nats: dict[str, str | None], given: dic
         raise click.UsageError("--nats-credentials, --nats-ca and --nats-monitor need --nats")
     settings = read_config({**given, "data_dir": str(data_dir)}, os.environ)
     if settings.mode == "jetstream":
-        raise click.UsageError("the configuration has the mode jetstream: give --nats instead of --data-dir")
+        raise click.UsageError(
+            "the configuration sets `mode` to jetstream: give --nats instead of --data-dir"
+        )
     return settings
 
 
@@ -151,7 +161,10 @@ def _report(data_dir: Path | None, node_id: str | None, cluster_id: str | None, 
     else:
         click.echo(one_line(f"{data_dir} is restored, as node {node_id} of cluster {cluster_id}"))
         note(one_line(f"start it with: shoald --data-dir {data_dir}"))
-    note("a new history begins, so clients must forget the positions that they remember")
+    note(
+        "event positions from before the restore are no longer valid: "
+        "clients must discard their saved positions"
+    )
     note("a backup holds no secrets, so set these again:")
     for item in SET_AGAIN:
         note(f"  - {item}")

@@ -26,7 +26,7 @@ from shoal_host.terminal.progress import ProgressBar
 @click.option(
     "--key",
     metavar="PUBLIC_KEY",
-    help="Check FILE.sig with this public key: a file, or the key that the export printed.",
+    help="Check FILE.sig with this public key: a key file, or the key printed by `shoal export`.",
 )
 @data_dir_option
 @json_option

@@ -67,7 +67,7 @@ from shoal_host.terminal.output import note, own_name, print_status
 )
 @click.option("--open", "open_page", is_flag=True, help="Open the node's page in the browser.")
 @click.option("--logs", is_flag=True, help="Show what shoald logs.")
-@click.option("--from-make", is_flag=True, hidden=True, help="Adapt the hints to `make run`.")
+@click.option("--from-make", is_flag=True, hidden=True, help="Print hints that refer to `make run`.")
 @json_option
 def up(
     *,
@@ -115,7 +115,7 @@ def up(
 
 
 def _require_same_cluster(data_dir: Path, nodes: int, *, jetstream: bool) -> None:
-    """Raise ConfigError if `data_dir` holds a cluster that the options do not describe."""
+    """Raise ConfigError if the cluster in `data_dir` differs from what `nodes` and `jetstream` ask for."""
     if has_nats(data_dir):
         if not jetstream:
             raise ConfigError("--data-dir", f"{data_dir} holds a cluster on JetStream: add --jetstream")

@@ -107,7 +107,7 @@ async def _start(foreground: Foreground, cluster: LocalCluster, nats: NatsServer
 async def _report_exit(server: NatsServer) -> None:
     while server.running:  # noqa: ASYNC110 - no asyncio event signals this process's exit
         await asyncio.sleep(_POLL_S)
-    note(f"shoal: {server.describe_exit()}\nthe nodes continue while two NATS servers run")
+    note(f"shoal: {server.describe_exit()}\nthe nodes continue as long as two NATS servers run")
 
 
 async def _print_leader_changes(cluster: LocalCluster, printed: str) -> None:

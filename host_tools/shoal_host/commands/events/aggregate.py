@@ -1,4 +1,4 @@
-"""`shoal aggregate`: folds a stream into one state."""
+"""`shoal aggregate`: combines the events of a stream into one state."""
 
 from __future__ import annotations
 

@@ -103,7 +103,7 @@ _WRONG_TIME_WARNING: Final = (
     "--reuse-ids",
     "reuses_ids",
     is_flag=True,
-    help="Allow events that were deleted with their stream to be stored again. Otherwise their ids are "
+    help="Allow the events of a deleted stream to be stored again. Without this option, their ids are "
     "refused for 30 days, because the append may be a late retry.",
 )
 @table_options
@@ -188,7 +188,7 @@ def _warn_of_earlier_imports(appends: BatchAppender, report: Report) -> None:
 
 
 def _check_many(occurred_at: int | None, file: BinaryIO | None, data: str | None) -> None:
-    """Refuse the arguments that apply only to a single event."""
+    """Raise a usage error for arguments that are invalid when appending several events."""
     if occurred_at is not None:
         raise click.UsageError(
             "--occurred-at is for one event: put times into the lines (TYPE -), or name their column with --time-column"
@@ -214,7 +214,8 @@ def _guess_format(file: BinaryIO | None, table: TableOptions | None) -> str:
     if file is None:
         return "jsonl"
     ending = Path(file.name).suffix.lower()
-    # With table options, an unknown suffix means CSV, because data loggers also write tables as .dat or .txt.
+    # If the user gave options for tables, read an unknown suffix as CSV. Data loggers often name such files .dat or
+    # .txt.
     other = "json" if table is None or "json" in ending else "csv"
     return {".csv": "csv", ".tsv": "tsv", ".tab": "tsv"}.get(ending, other)
 

@@ -50,8 +50,8 @@ def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool
 class Appender:
     """Appends events whose ids may have been used in a stream that has since been deleted.
 
-    Such an append raises EventDeleted. If `reuses_ids` is true, the ids from the first deletion encountered may be
-    reused. Ids from any other deletion still raise EventDeleted.
+    Such an append normally raises EventDeleted. If `reuses_ids` is true, the first EventDeleted is handled by allowing
+    the ids from that one deletion to be reused. Ids from a different deletion still raise it.
     """
 
     def __init__(self, *, reuses_ids: bool) -> None:
@@ -87,7 +87,7 @@ class Appender:
 class BatchAppender:
     """Appends batches to one stream over one connection, and counts the stored events.
 
-    Set `are_timed_rows` for table rows with a time column. Their event ids are then assigned by `RowIds`.
+    Set `are_timed_rows` if the events come from a table with a time column. `RowIds` then assigns the event ids.
     """
 
     def __init__(
@@ -103,8 +103,9 @@ class BatchAppender:
         self.result: Appended | None = None
         self.count = 0
         self.known = 0  # how many of the `count` events were duplicates of stored events
-        self.timeless = 0  # how many duplicates were originally stored without `occurred_at`
-        self.misread = 0  # how many duplicates were originally stored with a wrong time
+        self.timeless = 0  # how many duplicates match a stored event that has no `occurred_at`
+        # How many duplicates match an event that an older release stored with a misparsed time.
+        self.misread = 0
         self._row_ids = RowIds(stream_id) if are_timed_rows else None
         self._may_be_chained = True
         self._skips_known = expected_version == ANY_VERSION
@@ -162,9 +163,9 @@ class BatchAppender:
     async def _skip_earlier_imports(self, store: Store, batch: list[Record]) -> None:
         """Count the leading rows of `batch` that were already imported by an older release of shoal.
 
-        Older releases took event ids from `with_chained_ids`. The rows are looked up by appending them with an
-        impossible expected version, which stores nothing but reports duplicates. A read would miss events that have
-        since been removed. Raises WrongExpectedVersion at the first new row.
+        Older releases took event ids from `with_chained_ids`. To look the rows up, this method appends them with an
+        impossible expected version. Such an append stores nothing, but reports duplicates. Unlike a read, it also
+        recognises events that have since been removed. Raises WrongExpectedVersion at the first new row.
         """
         self._sending = [record.line for record in batch]
         timed = [record.misread or record.event for record in batch]
@@ -189,8 +190,9 @@ class BatchAppender:
             middle = len(batch) // 2
             if middle == 0:
                 raise
-            # Some id in the batch is already stored, so bisect the batch to isolate that event. On its own, the event
-            # is skipped as a duplicate if its content is unchanged, and raises EventIdReused otherwise.
+            # An event id in this batch is already stored. Split the batch in halves until that event is alone. The
+            # store then skips it as a duplicate if its content is the same, or raises EventIdReused if the content
+            # differs.
             await self._append(store, batch[:middle])
             await self._append(store, batch[middle:])
             return
@@ -217,7 +219,7 @@ class BatchAppender:
         if not result.duplicate and self._expected_version != ANY_VERSION:
             self._expected_version = int(result)
         elif self._expected_version not in {ANY_VERSION, STREAM_EXISTS}:
-            # The events were already stored, so `result` may be an old stream version. Never lower the expected
+            # A duplicate append returns its original version, which may be outdated. So never lower the expected
             # version.
             self._expected_version = max(self._expected_version, int(result))
 

@@ -22,8 +22,9 @@ from shoal_host.terminal.exits import Failure
 def find_files(directories: Sequence[Path], store: str, stream_id: str) -> list[ArchiveFile]:
     """Return the archive files of a stream. Raises NotFound and OSError.
 
-    Each directory is either a whole archive, or the folder of one store within an archive. If searching a whole archive
-    leads to folders of different stores, Failure is raised. To merge such folders, pass each one directly.
+    Each directory is either a whole archive, or one store's folder within an archive. Raises Failure if the search of a
+    whole archive makes it ambiguous which store is meant. To read from several stores' folders, pass those folders
+    directly.
     """
     name, of_store = stream_folder(stream_id), re.compile(rf"{readable_name(store)}-[0-9a-f]{{16}}")
     named = [each for each in directories if (each / name).exists()]
@@ -35,8 +36,9 @@ def find_files(directories: Sequence[Path], store: str, stream_id: str) -> list[
     ]
     if found and len({folder.resolve().name for folder in (*named, *found)}) > 1:
         raise Failure(
-            f"several stores have archived {stream_id!r}, or one store before and after a restore: "
-            f"{', '.join(map(str, (*named, *found)))}. Pass --archive for each of these folders that you want to read"
+            f"the archives of {stream_id!r} come from several stores, or from before and after a restore: "
+            f"{', '.join(map(str, (*named, *found)))}. "
+            "Pass --archive for each of these folders that you want to read"
         )
     parts = {part.resolve() for folder in (*named, *found) for part in (folder / name).iterdir()}
     files = sorted(file for part in parts if part.is_dir() for file in files_in(part))
@@ -73,8 +75,9 @@ class ArchivedStream:
                 known = pending.setdefault(sign * event.version, event)
                 if (known.id_raw, known.data_raw) != (event.id_raw, event.data_raw):
                     raise Failure(
-                        f"{file.path} and another file hold different events as version {event.version}, so they "
-                        "come from stores that went separate ways. Read one store's folder at a time"
+                        f"{file.path} and another file hold different events as version "
+                        f"{event.version}, so they come from stores whose data has diverged. "
+                        "Read one store's folder at a time"
                     )
         yield from (pending[key] for key in sorted(pending))
 

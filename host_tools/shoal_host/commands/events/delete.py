@@ -64,7 +64,7 @@ def delete(
 
 
 async def _is_tombstoned(store: Store, stream_id: str) -> bool:
-    """Return whether the stream was deleted permanently. The response to a soft delete does not say so."""
+    """Return whether the stream was deleted permanently. A soft delete's response does not reveal this."""
     try:
         await store.streams.read_page(stream_id, None, 1)
     except StreamTombstoned:

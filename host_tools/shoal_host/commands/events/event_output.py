@@ -1,4 +1,4 @@
-"""Prints events for the commands that read pages of them, and for those that follow new ones."""
+"""Prints events, both for commands that read stored events and for commands that follow new ones."""
 
 from __future__ import annotations
 
@@ -113,8 +113,8 @@ async def live_events(
 ) -> AsyncIterator[Event]:
     """Yield the events after a position, and new ones as they arrive."""
     if stream_id is not None:
-        # Raises if the stream was deleted permanently. A stream that does not exist yet is fine: the loop below waits
-        # for it.
+        # This read only serves to raise an error if the stream was deleted permanently. If the stream does not exist
+        # yet, the loop below waits for it.
         with suppress(StreamNotFound):
             await store.streams.read_page(stream_id, None, 1)
     async for item in store.streams.tail(selection, after, stream_id):

@@ -127,7 +127,10 @@ def _note_others(wanted: RetentionPolicy, others: Sequence[RetentionPolicy]) -> 
 
 
 def _delays(plan: RetentionPlan) -> list[str]:
-    """Return messages that say why removal is delayed. Older nodes give no reason, so a default is used."""
+    """Return messages that say why retention cannot remove events yet.
+
+    Nodes of older releases report no reason, so a default message is used for them.
+    """
     if plan.max_age_ms is not None and not plan.age_counts and not plan.notes:
         return ["the age limit does not apply yet: the node's clock must first be synchronised for 24 hours"]
     return [*map(visible, plan.notes)]

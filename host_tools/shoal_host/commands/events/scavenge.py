@@ -141,8 +141,9 @@ async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us
             if later:
                 young = await store.streams.read_event(each.stream_id, each.first_version)
                 notes.append(
-                    f"older events of {visible(each.stream_id)} stay because they come after version {young.version}, "
-                    f"which is dated {young.clock_time}. To remove it along with those events, pass --before-version"
+                    f"older events of {visible(each.stream_id)} stay because they come after "
+                    f"version {young.version}, which is dated {young.clock_time} and so is too recent. "
+                    "To remove it along with those older events, pass --before-version"
                 )
     return notes
 
@@ -182,7 +183,8 @@ def _explain_rest(done: Scavenged | ScavengedStreams) -> None:
     if holders := {name for each in _streams(done) for name in each.held_by}:
         names = ", ".join(map(visible, sorted(holders)))
         note(
-            f"more events are kept until they are processed by {names}; `shoal subscription show` shows the progress"
+            f"some events were kept because these subscriptions have not processed them: {names}; "
+            "`shoal subscription show` shows the progress"
         )
     if isinstance(done, ScavengedStreams) and done.uncovered:
         names = ", ".join(map(visible, done.uncovered[:_MAX_STREAMS_NAMED]))

@@ -1,4 +1,4 @@
-"""The options of `shoal append` for CSV and TSV input. A cell is read as text unless an option names its column."""
+"""The options of `shoal append` for CSV and TSV input. Cells are text unless an option sets their column's type."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ def _check_time_format(text: str) -> str:
 
 _OPTIONS = (
     click.option(
-        "--type-column", type=NAME, metavar="COLUMN", help="Column with the event types; pass - as TYPE."
+        "--type-column",
+        type=NAME,
+        metavar="COLUMN",
+        help="Column that holds each event's type. Pass - for the TYPE argument.",
     ),
     click.option(
         "--time-column",
@@ -41,8 +44,8 @@ _OPTIONS = (
         type=NAME,
         multiple=True,
         metavar="COLUMN",
-        help="Column with the event's time, which is also written to `occurred_at` in its metadata, in UTC. "
-        "Repeat it if date and time have a column each.",
+        help="Column with the event's time, which is also written in UTC to the metadata key "
+        "`occurred_at`. Repeat the option if date and time are in separate columns.",
     ),
     click.option(
         "--time-format",

@@ -82,7 +82,7 @@ async def _latest(
     """Return the newest `last` events, oldest first, and the position after which to follow new events."""
     page = await store.streams.read_events(selection, None, max(1, last), "backward")
     head = page.head
-    # A page is limited in bytes too, so it may have fewer events than requested.
+    # Read in a loop, because the size limit of a page may cut it short of the requested count.
     if stream_id is None:
         events = page.events
         while len(events) < last and page.next > 1:

@@ -110,7 +110,7 @@ def logs(*, follow: bool, target: Target, as_json: bool) -> None:
 
 
 @app.command(epilog="\b\nExamples:\n  shoal app remove\n")
-@click.option("--home", is_flag=True, help="Delete the files in its home directory too.")
+@click.option("--home", is_flag=True, help="Also delete the files in the program's home directory.")
 @target_options
 def remove(*, home: bool, target: Target, as_json: bool) -> None:
     """Stop and remove the board's user program. Its events are kept."""

@@ -50,7 +50,7 @@ def _status_lines(found: DeviceStatus) -> Iterator[str]:
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new output until Ctrl-C.")
 @target_options
 def logs(*, service: str, follow: bool, target: Target, as_json: bool) -> None:
-    """Show the recent output of SERVICE, by default the store."""
+    """Show the recent output of SERVICE (default: the store service)."""
     with_device(target, lambda client: print_log(client, service, follow=follow, as_json=as_json))
 
 

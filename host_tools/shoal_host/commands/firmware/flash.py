@@ -46,7 +46,7 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
     "node_ids",
     metavar="NAME",
     multiple=True,
-    help="The board that a card is for; repeat it for each card.",
+    help="The board name (node id) to put on a card. Give it once for each card.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask before erasing a card or file.")
 @click.option(
@@ -87,7 +87,7 @@ def flash(
         if as_json:
             print_json({"cards": [card], "provisioned": provisioned, "environment": {}})
         elif provisioned:
-            note("The image has the name and keys of one board: do not write it to a second card.")
+            note("The image contains one board's name and keys: do not write it to a second card.")
         else:
             note(
                 one_line(
@@ -177,7 +177,7 @@ def _swap(path: Path, board: BoardRecords, finished: Sequence[BoardRecords]) -> 
     while True:
         note(one_line(f"Put the card for {board.provisioning.node_id} into {path}, and press Enter."))
         if not sys.stdin.readline():
-            raise Failure("the input ended before the next card was inserted", USAGE)
+            raise Failure("standard input was closed while waiting for the next card to be inserted", USAGE)
         try:
             with open_target(path, examine(path)) as target:
                 found = target.read(block.offset, block.size)
@@ -186,7 +186,7 @@ def _swap(path: Path, board: BoardRecords, finished: Sequence[BoardRecords]) -> 
             continue
         if all(found != each.pieces()[block.offset] for each in finished):
             return
-        note("This card has just been written.")
+        note("This card has just been written for another board: insert a different card.")
 
 
 def _write(path: Path, disk: Disk | None, pieces: Sectors, *, quiet: bool) -> dict[str, Any]:

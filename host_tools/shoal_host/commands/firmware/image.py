@@ -194,7 +194,7 @@ def inspect(file: Path, *, keys: Path | None, as_json: bool) -> None:
     if keys is not None and not read_certificates(keys).trusted_by(
         read_manifest(card_layout(), file).keyring
     ):
-        raise Failure(f"{file} does not trust {keys}: build it with these --keys", DENIED)
+        raise Failure(f"{file} does not trust the keys in {keys}: build it with these --keys", DENIED)
     _show(file, as_json=as_json)
 
 
@@ -247,7 +247,7 @@ def _show(file: Path, *, as_json: bool) -> None:
             f"the provisioning block of {file} is damaged ({error}): provision it again", DAMAGED
         ) from error
     release, name = manifest.release, None if provisioning is None else provisioning.node_id
-    # Only files are hashed, because hashing a whole card would take an hour.
+    # Do not hash a block device, because reading a whole card would take an hour.
     digest = sha256_of(file) if file.is_file() else None
     if as_json:
         facts = {"bytes": manifest.size, "used_bytes": used, "development": is_development(manifest.keyring)}

@@ -41,7 +41,7 @@ def init(directory: Path, *, as_json: bool) -> None:
 @click.argument("directory", type=_EXISTING)
 @json_option
 def show(directory: Path, *, as_json: bool) -> None:
-    """Show the fingerprints of the keys, and which private keys are here."""
+    """Show the key fingerprints, and which private keys are present."""
     _show(directory, as_json=as_json)
 
 
@@ -50,7 +50,7 @@ def show(directory: Path, *, as_json: bool) -> None:
 @click.argument("directory", type=_EXISTING)
 @json_option
 def rotate(role: Role, directory: Path, *, as_json: bool) -> None:
-    """Replace a key and the keys below it.
+    """Replace a key, and the keys that depend on it in the signing chain.
 
     Replacing the release key needs the intermediate key. Replacing any other key needs the root key. Boards accept the
     new keys at once. A board refuses the old keys once it runs an image that was built after the rotation.

@@ -82,7 +82,8 @@ def ota() -> None:
 @click.option(
     "--no-reboot",
     is_flag=True,
-    help="Only install the update. The same command without this option restarts the board.",
+    help="Install the update without restarting the board. To restart it, run the command again "
+    "without this option.",
 )
 @_allow_outage
 @_ignore_app

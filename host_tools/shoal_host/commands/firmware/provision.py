@@ -89,13 +89,14 @@ def _records(provisioner: Provisioner, card: Card, node_id: str | None, *, has_f
     if previous is not None:
         if node_id not in {None, previous.node_id}:
             raise Failure(
-                f"this is the card of {previous.node_id}: leave --node-id out, or erase it with `shoal flash`",
+                f"this is the card of {previous.node_id}: leave --node-id out, "
+                "or erase the card with `shoal flash`",
                 USAGE,
             )
         if not has_file and (previous.wifi or previous.static):
             raise Failure("the board would lose its network settings: pass its provisioning file", USAGE)
         if not has_file and previous.mqtt_password:
-            raise Failure("the board would lose its MQTT broker: pass its provisioning file", USAGE)
+            raise Failure("the board would lose its MQTT broker settings: pass its provisioning file", USAGE)
         node_id = previous.node_id
     if node_id is None:
         raise Failure("the settings on this card are damaged: give the board's name with --node-id", DAMAGED)

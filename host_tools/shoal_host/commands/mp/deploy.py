@@ -47,7 +47,7 @@ _APP_DIR: Final = click.Path(exists=True, file_okay=False, path_type=Path)
 @click.option(
     "--rename",
     is_flag=True,
-    help="Accept a device with another name. Its logged events are then sent as coming from NAME.",
+    help="Accept a device that has another name. Events still in its log are then sent under NAME.",
 )
 @mp_dir_option
 @json_option
@@ -114,7 +114,9 @@ def _check_folder(folder: Path, mp_dir: Path) -> None:
 @click.option(
     "--board", type=click.Choice(list(BOARDS)), required=True, help="The board and the size of its flash."
 )
-@click.option("--source", is_flag=True, help="Use .py files, which any version of MicroPython can load.")
+@click.option(
+    "--source", is_flag=True, help="Use uncompiled .py files, which any version of MicroPython can load."
+)
 @mp_dir_option
 @json_option
 def image(
@@ -122,8 +124,9 @@ def image(
 ) -> None:
     """Build the whole file system of a new device.
 
-    FILE gets a littlefs image with the files of `shoal mp deploy`, in the UF2 format if its name ends in .uf2. The
-    image contains the device's key. Writing the image to a device erases the device's event log.
+    Writes a littlefs image to FILE, with the same files that `shoal mp deploy` would install. If the name of FILE ends
+    in .uf2, the image is in the UF2 format. The image contains the device's key. Writing the image to a device erases
+    the device's event log.
     """
     settings, geometry, is_uf2 = load_settings(mp_dir, name), BOARDS[board], file.suffix.lower() == ".uf2"
     with steps(quiet=as_json) as step:
@@ -145,4 +148,7 @@ def image(
         check = f"import flashbdev; assert flashbdev.bdev.info()[2:4] == ({geometry.offset:#x}, {len(content):#x})"
         write = f"esptool --port PORT write-flash {geometry.offset:#x} {shlex.quote(str(file))}"
         note(one_line(f"Next: mpremote connect PORT exec '{check}' && {write}"))
-        note("If the check fails, the image could overwrite the firmware: use `shoal mp deploy` instead.")
+        note(
+            "If mpremote's check fails, the image could overwrite the firmware: "
+            "use `shoal mp deploy` instead."
+        )

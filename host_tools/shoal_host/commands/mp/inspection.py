@@ -65,7 +65,7 @@ def _print_lists(ports: list[dict[str, str]] | None, devices: list[RegisteredDev
             ("device", "target", "key", "version", "last seen", "address", "last error"), map(_row, devices)
         )
         if not all(device.has_key for device in devices):
-            note("Put the missing keys back with `shoal mp provision --all`.")
+            note("Register the missing device keys again with `shoal mp provision --all`.")
     elif devices is not None:
         note("No device is registered: add one with `shoal mp provision NAME`.")
 

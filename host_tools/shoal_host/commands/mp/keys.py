@@ -45,14 +45,14 @@ from shoal_host.terminal.progress import steps
     "--target",
     "release_target",
     type=SHORT_NAME,
-    help="The group whose releases the device installs; initially `default`.",
+    help="The device group, which determines the software releases it installs; initially `default`.",
 )
 @click.option(
     "--stream",
     "streams",
     multiple=True,
     metavar="PATTERN",
-    help="Another stream that the device may write to; may be repeated. Pass '' for none.",
+    help="Streams that the device may write to, besides its own; may be repeated. Pass '' for none.",
 )
 @click.option(
     "--device-url",

@@ -26,7 +26,7 @@ from shoal_host.terminal.progress import steps
     type=SHORT_NAME,
     default="default",
     show_default=True,
-    help="Offer the release to the devices that were provisioned with this target.",
+    help="Offer the release to the devices that were provisioned with this target (group name).",
 )
 @click.option(
     "--version",
@@ -74,7 +74,8 @@ def release(
         print_json(offer)
     elif offer.devices:
         click.echo(
-            f"Version {offer.version} is offered to the target {offer.target}; `shoal mp list` shows the progress."
+            f"Version {offer.version} is offered to devices with the target {offer.target}; "
+            "`shoal mp list` shows the progress."
         )
     else:
         click.echo(f"Version {offer.version} is offered, but no device has the target {offer.target} yet.")

@@ -59,7 +59,7 @@ _NEXT_STEPS: Final[dict[Step, str]] = {
 
 
 class _EnrolmentFailed(Failure):
-    """A node could not be enrolled. It shares its error code with `errors.Unreachable`, but has its own title."""
+    """Enrolling a node failed. The error code is the same as for `errors.Unreachable`, but the title differs."""
 
     code = "unreachable"
     title = "The node could not be enrolled"
@@ -105,7 +105,11 @@ def init(*, cluster_id: str, ca_dir: Path, as_json: bool) -> None:
 )
 @click.argument("node_id", metavar="NODE_ID")
 @click.option(
-    "--to", "directory", type=_DIRECTORY, required=True, help="The node's directory, made if needed."
+    "--to",
+    "directory",
+    type=_DIRECTORY,
+    required=True,
+    help="The node's directory for its certificate and key; created if missing.",
 )
 @click.option(
     "--host",
@@ -132,9 +136,9 @@ def issue(
 
     The directory may be on the board's SD card.
 
-    If the directory has a certificate already, it is renewed, and a running shoald uses the new one within ten
-    seconds. With --new-key the old key is refused as soon as the leader has seen the new key. --enrols takes
-    effect after a restart.
+    If the directory already has a certificate, that certificate is renewed. A running shoald uses the new certificate
+    within ten seconds. With --new-key, the old key is refused as soon as the leader has seen the new key. --enrols
+    takes effect only after shoald restarts.
     """
     authorities = load_authority(ca_dir)
     _check_node_id(node_id)
@@ -157,7 +161,8 @@ def issue(
     else:
         click.echo(f"{directory} holds the keys of node {node_id} of cluster {made.cluster_id}")
         note(
-            f"its key has the fingerprint {made.key_hash.hex()[:12]}. On the node: shoald --mode cluster --tls-dir DIR"
+            f"the node's key has the fingerprint {made.key_hash.hex()[:12]}. "
+            "On the node: shoald --mode cluster --tls-dir DIR"
         )
         note(
             "add --bootstrap-expect 3 for a new cluster of three, or --bootstrap-expect 0 to join an existing one"
@@ -173,9 +178,9 @@ def issue(
 def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_json: bool) -> None:
     """Give a copied card its own identity, NODE_ID.
 
-    Boards with copies of one card have the same identity, so only one of them can be in a cluster. Stop the copy's
-    shoald first. The copy gets its own name, key and certificate, and keeps its access tokens. The copied events
-    belong to the original board, so they are moved aside within the copy's data directory.
+    Boards that run copies of the same card share one identity, so only one of them can join a cluster. Before running
+    this command, stop shoald on the copied card. The card gets its own name, key and certificate, and keeps its access
+    tokens. Its events belong to the original board, so they are moved aside within its data directory.
     """
     from shoal_host.admin.copied_card import rename_card
 
@@ -187,7 +192,9 @@ def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_js
     if as_json:
         print_json(_identity_fields(made, directory) | {"data_moved_to": aside and str(aside)})
         return
-    click.echo(f"{directory} is node {node_id} of cluster {made.cluster_id}, with a key of its own")
+    click.echo(
+        f"{directory} now identifies node {node_id} of cluster {made.cluster_id}, with a key of its own"
+    )
     if aside is not None:
         note(f"the data copied from the original card is in {aside}: remove it when you no longer need it")
     note(f"start the node; if the cluster is already running, also run: shoal cluster add {node_id}")
@@ -222,7 +229,7 @@ def rotate(step: Step, *, ca_dir: Path, as_json: bool) -> None:
     if as_json:
         print_json(_authority_fields(ca_dir, now))
     else:
-        click.echo(f"the step {step} is done; {_NEXT_STEPS[step].format(ca_dir=ca_dir)}")
+        click.echo(f"step {step} is done; {_NEXT_STEPS[step].format(ca_dir=ca_dir)}")
 
 
 @ca.command(epilog=examples("shoal ca serve --listen 0.0.0.0:4591"))
@@ -296,7 +303,8 @@ def enrol(
 ) -> None:
     """Get this node's certificate with a join token.
 
-    The key never leaves the node. shoald does the same at its first start with --join-token-file.
+    The private key never leaves the node. shoald also enrols in this way at its first start, if it is given
+    --join-token-file.
     """
     from shoal.enrolment.applicant import enrol as request_certificate
 

@@ -28,7 +28,7 @@ _wait_option = partial(
     type=click.FloatRange(min=0),
     metavar="SECONDS",
     show_default=True,
-    help="How long to wait until all nodes of the cluster have the change.",
+    help="How long to wait for the token change to reach all nodes of the cluster.",
 )
 _OWN_TOKENS = "each node has its own tokens until `shoal cluster confirm`"
 
@@ -54,7 +54,7 @@ def tokens() -> None:
     "--role",
     type=_ROLES,
     required=True,
-    help="What the token permits; each role includes the ones before it.",
+    help="What the token permits; each role includes the roles listed before it.",
 )
 @click.option("--name", default="", metavar="TEXT", help="A label that `shoal tokens list` shows.")
 @click.option(
@@ -89,7 +89,10 @@ def create(
         print_json({"token": text} | _fields(token))
     else:
         click.echo(text)
-        note(f"token {token.id}, role {role}, is in {file.path}; the text above is shown only this once")
+        note(
+            f"token {token.id}, role {role}, is in {file.path}. "
+            "Copy the token printed above: it is shown only this once"
+        )
     sys.stdout.flush()
     if shares_tokens(data_dir):
         if not wait_for_all_nodes(data_dir, token.id, made=True, patience_s=patience_s):
@@ -149,7 +152,7 @@ def revoke(token_id: str, *, patience_s: float, data_dir: Path, as_json: bool) -
     print_result(_fields(token), f"revoked {token.id}", as_json=as_json)
     sys.stdout.flush()
     if shared and not wait_for_all_nodes(data_dir, token.id, made=False, patience_s=patience_s):
-        note("nodes that have not received the revocation still accept the token until they are reachable")
+        note("nodes that are unreachable keep accepting the revoked token until they reconnect")
         sys.exit(UNAVAILABLE)
 
 
@@ -170,8 +173,8 @@ def _check_total_size(file: TokenFile, token: Token) -> None:
     record = load_record(file.path.parent)
     if record is not None and record.shared:
         raise InvalidRequest(
-            f"the tokens of a cluster may take {TOKENS_BYTES_MAX // 1024} KiB in all: revoke some that are not "
-            "needed, or give this one fewer patterns or a shorter name"
+            f"the tokens of a cluster are limited to {TOKENS_BYTES_MAX // 1024} KiB in total: "
+            "revoke some that are not needed, or give the new token fewer patterns or a shorter name"
         )
 
 

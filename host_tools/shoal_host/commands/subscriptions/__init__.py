@@ -1,4 +1,4 @@
 """The commands that consume, watch and manage subscriptions.
 
-The commands of inputs and outputs are here too, because an output keeps its progress in a subscription.
+The commands for input and output connectors are here too, because an output tracks its progress with a subscription.
 """

@@ -84,7 +84,11 @@ def output() -> None:
     type=NAME,
     help="Time zone for times that specify none, such as Europe/Berlin or +01:00.",
 )
-@click.option("--max-message-bytes", type=int, help="Count larger messages as lost. Default: 262144.")
+@click.option(
+    "--max-message-bytes",
+    type=int,
+    help="Discard messages larger than this, and count them as lost. Default: 262144.",
+)
 @target_options
 def set_input(target: Target, name: str, address: str | None, *, as_json: bool, **options: Any) -> None:
     """Create or replace the input NAME.
@@ -94,7 +98,7 @@ def set_input(target: Target, name: str, address: str | None, *, as_json: bool, 
     """
     _set("input", target, name, {"url": address, **options}, as_json=as_json)
     for topic in (*options["topics"], *options["exclude"]):
-        if "*" in topic:  # only a warning, because a topic may contain a star
+        if "*" in topic:  # warn instead of failing, because * is a legal character in an MQTT topic
             note(f"warning: * is no wildcard in {topic!r}: write + for one level, or # for all the rest")
 
 
@@ -113,7 +117,7 @@ def set_input(target: Target, name: str, address: str | None, *, as_json: bool, 
 @click.option(
     "--from", "start", type=click.Choice(["beginning", "now"]), help="Where to start. Default: beginning."
 )
-@click.option("--prefix", type=NAME, help="Put this text before each stream id.")
+@click.option("--prefix", type=NAME, help="Prefix each stream id with this text at the destination.")
 @click.option("--table", type=NAME, help="For PostgreSQL: the table. Default: shoal_events.")
 @target_options
 def set_output(target: Target, name: str, address: str | None, *, as_json: bool, **options: Any) -> None:
@@ -128,7 +132,7 @@ def set_output(target: Target, name: str, address: str | None, *, as_json: bool,
     """
     _set("output", target, name, {"url": address, **options}, as_json=as_json)
     if {"+", "#"} & set((options["stream_pattern"] or "").split("/")):
-        note("warning: + and # are no wildcards in --stream: write * to match any text")
+        note("warning: --stream has no wildcards + and #: write * to match any text")
 
 
 def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_json: bool) -> None:
@@ -223,7 +227,10 @@ def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
 
 
 def _add_parked_command(original: click.Command, summary: str) -> None:
-    """Add a `shoal subscription` command to the output commands. An output uses a hidden subscription."""
+    """Make the `shoal subscription` command `original` available under `shoal output` as well.
+
+    This works because each output connector reads its events through a hidden subscription.
+    """
 
     def run(name: str, **options: Any) -> None:
         try:

@@ -200,14 +200,15 @@ async def _tag_selector(store: Store, name: str, tags: tuple[str, ...], *, as_js
     if found.type == "tags" and found.selector == sorted(set(tags)):
         if not as_json:
             note(
-                f"shoal: {visible(name)} already exists and keeps matching any of these tags, instead of all"
+                f"shoal: {visible(name)} already exists and keeps matching any of these tags: "
+                "an event does not need all of them"
             )
         return {"any": list(tags)}
     return {"all": list(tags)}
 
 
 async def _note_others(store: Store, name: str, own: str | None) -> None:
-    """Tell the user if another consumer holds a subscription whose strategy is `single`.
+    """Tell the user if the subscription allows one active consumer, and another consumer is already active.
 
     `own` is the name of this command's consumer.
     """

@@ -72,8 +72,8 @@ def list_(target: Target, *, as_json: bool) -> None:
     for one, numbers in found:
         if numbers.uncounted:
             note(
-                f"the lag of {visible(one.name)} includes {numbers.uncounted:,} events that may not match; "
-                "run the command again to continue the count"
+                f"the lag of {visible(one.name)} includes {numbers.uncounted:,} events that may not match "
+                "its selector; run the command again to continue the count"
             )
 
 
@@ -196,10 +196,10 @@ def replay(target: Target, name: str, *, count: int | None, position: int | None
 @click.option("--position", type=click.IntRange(1), help="Skip only the event at this position.")
 @target_options
 def skip(target: Target, name: str, *, position: int | None, as_json: bool) -> None:
-    """Skip the parked events of NAME.
+    """Skip the parked events of subscription NAME.
 
-    They stay in their streams, but NAME does not deliver them again. Events that are being replayed are left to the
-    consumers.
+    The events stay in their streams, but NAME does not deliver them again. Parked events that are already being
+    replayed are not skipped.
     """
     skipped = with_store(target, lambda store: store.subscriptions.skip_parked(name, position=position))
     events = "event" if skipped == 1 else "events"
@@ -216,7 +216,8 @@ def skip(target: Target, name: str, *, position: int | None, as_json: bool) -> N
 def reset(target: Target, name: str, to: Any, *, as_json: bool) -> None:
     """Move the checkpoint of the subscription NAME.
 
-    TO is `beginning`, `end` or a position. Every later event is delivered again, and is no longer parked.
+    TO is `beginning`, `end` or a position. All events after TO are delivered again. Any of them that were parked are no
+    longer parked.
     """
     changed = with_store(target, lambda store: store.subscriptions.reset(name, to))
     print_result(

@@ -61,7 +61,7 @@ def test_a_changed_program_starts_after_the_old_one_was_killed(supervised: Super
 
 
 def test_children_end_with_their_program(supervised: Supervised) -> None:
-    # A surviving `sleep` would hold the output pipe open.
+    # If the background `sleep` were not killed, it would keep the program's output pipe open.
     supervised.run("sleep 999 & exit 0", 0, supervised.all_ended)
     assert supervised.processes.status()["app"].last_exit == "exit code 0"
 

@@ -22,7 +22,7 @@ BLOCK = LAYOUT.blocks["credentials"]
 
 def test_credentials_are_imported_once(tmp_path: Path) -> None:
     paths, card, (_, token) = board_paths(tmp_path), MemoryCard(), make_token("admin")
-    # The second pass simulates a power cut before the credentials were erased from the card.
+    # Import twice, as happens if the power fails before the credentials are erased from the card.
     for _ in range(2):
         card.write(BLOCK.offset, encode_record(Credentials({"join-token": "once"}, (token,)), BLOCK))
         move_credentials(card, LAYOUT, paths)

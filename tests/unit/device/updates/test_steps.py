@@ -22,7 +22,10 @@ COPIES = [LAYOUT.blocks["environment"], LAYOUT.blocks["environment-copy"]]
 
 
 class SimulatedBoard:
-    """A card with firmware version 1, and a model of the boot script. A bundle's version also serves as its hash."""
+    """A fake board that starts with firmware version 1 on its card, and imitates the boot script.
+
+    A firmware bundle's version also serves as its hash.
+    """
 
     def __init__(self) -> None:
         self.card, self.record, self.crashes, self.boots = MemoryCard(), UpdateRecord(), (), count()

@@ -1,4 +1,4 @@
-"""The subscription benchmark: its scenarios return rows with targets, and its clients count events."""
+"""Tests that the subscription benchmark reports results and targets, and counts events correctly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Flashing refuses dangerous disks (in a fake /sys), and detects failing and counterfeit cards."""
+"""Tests that flashing refuses disks that are unsafe to overwrite, and detects failing or counterfeit cards."""
 
 from __future__ import annotations
 

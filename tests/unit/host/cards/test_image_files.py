@@ -111,7 +111,8 @@ def test_the_manual_moves_a_boards_identity_to_a_new_card() -> None:
     assert f"offset={LAYOUT.data.offset}" in section
     run("flash", "image", "old.img", "--provision", "barn.toml")
     run("flash", "image", "new.img")
-    erase(CardFile(Path("new.img")), LAYOUT.blocks["first-boot"])  # as the first boot does
+    # A board erases this block on its first boot.
+    erase(CardFile(Path("new.img")), LAYOUT.blocks["first-boot"])
     subprocess.run(re.findall(r"sudo (dd .*)", section)[0].replace("/dev/sdY", "new.img").split(), check=True)
     assert record("new.img", "provisioning", Provisioning) == record("old.img", "provisioning", Provisioning)
     assert "keeps its events, its identity and its tokens" in run("provision", "new.img", "barn.toml").output

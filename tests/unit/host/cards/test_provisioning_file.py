@@ -1,4 +1,4 @@
-"""How a provisioning file becomes the records on a card, and how its mistakes are reported."""
+"""Tests that a provisioning file is converted to the records on a card, and that its mistakes are reported."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`shoal completion`: real shells load the script and complete the current commands and options."""
+"""Tests that real shells can load the script from `shoal completion`, and complete commands and options with it."""
 
 from __future__ import annotations
 

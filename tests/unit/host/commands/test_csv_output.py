@@ -1,4 +1,4 @@
-"""`shoal read --csv` and `shoal query --csv`: events for spreadsheets."""
+"""Tests for the output of `shoal read --csv` and `shoal query --csv`."""
 
 from __future__ import annotations
 

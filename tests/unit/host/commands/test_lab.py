@@ -17,7 +17,7 @@ A = ("a", 0, 1)
 
 @pytest.fixture
 def history(tmp_path):
-    """Writes a history with these operations and final events."""
+    """Returns a function that writes a `shoal lab` history file from operations and the store's final events."""
 
     def write(operations, final):
         with Recorder(tmp_path / "h") as recorder:

@@ -1,4 +1,4 @@
-"""A command that finds nothing reports that on standard error, not on standard output."""
+"""Tests that a command with an empty result says so on standard error, not on standard output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands that use a store, run against an in-memory store: their effects and their output."""
+"""Tests the effects and the output of the commands that use a store. They run against an in-memory store."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_read_as_json_is_one_document_with_the_fields_of_the_http_api(shoal: She
 
 
 def test_time_options_accept_plain_dates_and_times(shoal: Shell) -> None:
-    """The store's clock is in 2027, and the events have timestamps in earlier years."""
+    """The events are dated 2024 and 2025, which is in the past for the store's clock (2027)."""
     for year in (2024, 2025):
         option = ("--occurred-at", f"{year}-05-01 12:00")
         shoal("append", "log", "noted", f'{{"total": {{"$sum": {year}}}}}', *option)

@@ -142,7 +142,10 @@ def test_each_kind_of_selection(shoal: Shell, selection: list[str], positions: l
 
 
 def test_a_subscription_for_any_of_several_tags_continues_without_any_tag(shoal: Shell) -> None:
-    """An earlier release matched any of the tags by default. Its subscriptions must work without --any-tag."""
+    """An existing subscription that matches any of its tags can be resumed without passing --any-tag.
+
+    This matters because an earlier release created such subscriptions by default.
+    """
     tags = ["--tag", "odd", "--tag", "rare"]
     shoal("subscribe", "old", *tags, "--any-tag", "--count", "1")
     again = shoal("subscribe", "old", *tags, "--count", "1")

@@ -1,4 +1,4 @@
-"""`shoal tail` begins with as many past events as were asked for."""
+"""Tests that `shoal tail` first prints the requested number of past events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A file that is sent again, after an interruption or after it has grown, is not stored twice."""
+"""Tests that importing a file again, after an interruption or after it has grown, stores no event twice."""
 
 from __future__ import annotations
 

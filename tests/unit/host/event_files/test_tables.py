@@ -1,4 +1,4 @@
-"""Tests that importing a CSV or TSV file guesses nothing, and that each error names its line."""
+"""Tests that importing a CSV or TSV file never guesses a cell's meaning, and that errors give the line number."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DATA = [
 def read(
     tmp_path: Path, raw: str | bytes, *options: str, event_type: str = "t", name: str = "a.csv"
 ) -> Recorder:
-    """The store after a table was appended."""
+    """Writes `raw` to a file, imports the file with `shoal append`, and returns the store that got the events."""
     (tmp_path / name).write_bytes(raw.encode() if isinstance(raw, str) else raw)
     store = Recorder()
     result = run("append", "s", event_type, "--file", str(tmp_path / name), *options, store=store)

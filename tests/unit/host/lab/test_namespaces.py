@@ -114,7 +114,7 @@ def test_leftovers_of_a_killed_lab_are_removed_but_a_running_lab_is_untouched() 
     asyncio.run(dead.start())
     asyncio.run(running.start())
     try:
-        assert ours(dead._pid) == []  # Starting `running` has already removed the leftovers.
+        assert ours(dead._pid) == []  # Starting the second lab has removed the killed lab's leftovers.
         asyncio.run(dead.start())
         asyncio.run(remove_leftovers())
         assert ours(dead._pid) == []

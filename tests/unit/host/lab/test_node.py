@@ -71,7 +71,10 @@ def test_redirected_tls_connections_keep_the_original_server_name(monkeypatch) -
 
 
 def run_until_exit(faults, *options: str) -> subprocess.CompletedProcess[str]:
-    """Run a lab node until it exits. A subprocess is needed, because the node ties its life to its parent process."""
+    """Run a lab node until it exits.
+
+    It needs its own process, because a lab node arranges to be killed when its parent process exits.
+    """
     command = [sys.executable, "-m", "shoal_host.lab.node", "--faults", str(faults), "--", *options]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 

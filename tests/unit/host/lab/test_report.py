@@ -23,7 +23,7 @@ SECOND = 1_000_000
 def lines(nodes=3, faults=("kill",), *, acks_s=(1, 2, 4, 7), stays=((3, 5, 8),)):
     """Returns the records of a lab run, with one append acknowledged at each time in `acks_s`.
 
-    Each item of `stays` gives three times of a fault, in seconds: its start, its end, and the end of the recovery.
+    `stays` lists the faults, each as (start, end, end of recovery) in seconds.
     """
     events = [(f"e{n}", n, n + 1) for n in range(len(acks_s))]
     appends = [

@@ -103,7 +103,7 @@ async def test_an_append_without_a_response_is_unknown_and_may_be_retried(tmp_pa
 
 
 def has_retry(done) -> bool:
-    """Whether an append had an unknown outcome, and an event was sent twice."""
+    """Whether the operations in `done` include an append with an unknown outcome, and an event that was sent twice."""
     appends = [op for op in done if op.kind == "append"]
     sent = [event.event_id for op in appends for event in op.events]
     return any(op.outcome == "unknown" for op in appends) and len(sent) > len(set(sent))

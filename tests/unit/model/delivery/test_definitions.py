@@ -188,7 +188,7 @@ def test_selector_size_is_limited_in_bytes(type: str, selector: Any) -> None:  #
 
 
 def test_a_cyclic_or_exponentially_large_selector_is_refused_at_once() -> None:
-    """The depth limit alone is not enough, because each level doubles the size."""
+    """A depth limit is not enough: these selectors double in size at each level, so their values must be counted."""
     endless: list[Any] = []
     endless += [endless, endless]
     doubled: Any = 1

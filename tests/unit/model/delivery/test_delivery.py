@@ -1,4 +1,4 @@
-"""The delivery state machine: leases, acks, retries and consumers."""
+"""Tests for the delivery state machine's leases, acks, retries and consumers."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_the_checkpoint_skips_positions_that_do_not_match() -> None:
     bench.lease()
     assert bench.delivery.reached == 0
     bench.ack(1)
-    assert bench.delivery.reached == 0  # `reached` advances only once the ack is replicated
+    assert bench.delivery.reached == 0  # the ack is not replicated yet, so `reached` has not advanced
     bench.replica.position = 7
     assert bench.settle().checkpoint == 7
     assert bench.delivery.reached == 7
@@ -125,7 +125,7 @@ def test_a_lease_that_was_never_issued_is_refused() -> None:
 
 
 def test_a_lease_from_a_later_term_raises_no_leader() -> None:
-    """A partitioned leader that has not stepped down yet may receive an ack for a lease of its successor."""
+    """A partitioned node that still thinks it leads may receive an ack for a lease that the new leader granted."""
     bench = Bench("a")
     for position in (1, HEAD + 1):
         with pytest.raises(NoLeader):
@@ -195,7 +195,7 @@ def test_an_event_is_parked_when_its_retries_are_used_up() -> None:
     assert bench.lease() == [2]
     bench.later(99)
     bench.ack(2)
-    bench.later(1)  # the lease on event 1 runs out for good: the consumer has moved on to event 2
+    bench.later(1)  # event 1 now counts as failed, since the consumer acked event 2 but never event 1
     assert bench.lease() == []
     settlement = bench.settle()
     assert bench.replica.parked == {1: ("a", 3, False, "not acked in 100 ms")}

@@ -1,4 +1,7 @@
-"""Delivery across restarts and leader changes, and after settlements with a failed or unknown outcome."""
+"""Tests that event delivery stays correct across restarts and leader changes.
+
+They also cover acks whose replication fails or has an unknown outcome.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +88,7 @@ def test_a_nack_of_an_earlier_leaders_lease_counts_once() -> None:
     bench.lease()
     tokens = bench.tokens(1)
     bench.restart()
-    for _ in range(2):  # the response to the first call was lost
+    for _ in range(2):  # The consumer repeats its nack, as if the first response was lost.
         bench.delivery.nack(tokens, "retry", bench.now_ms, HEAD, delay_ms=50)
     assert bench.settle().attempts == [(1, 1)]
     assert bench.lease() == [2]
@@ -357,7 +360,7 @@ def test_a_stream_stays_blocked_when_the_ack_of_a_replay_is_reverted() -> None:
 
 
 def test_a_late_nack_of_a_later_event_does_not_block_an_ordered_stream() -> None:
-    """The nack uses a lease from before the restart. Event 2 is redelivered, but only after event 1 is acked."""
+    """Event 2 is nacked with a lease from before a restart. It is redelivered only after event 1 is acked."""
     bench = Bench("aaa", ordered=True)
     bench.lease()
     (late,) = bench.tokens(2)
@@ -394,7 +397,7 @@ def test_a_new_generation_begins_with_the_same_consumers_and_no_leases() -> None
 
 
 def test_only_the_first_event_of_an_expired_batch_counts_as_failed() -> None:
-    """One event crashed the consumer. The later events, which it never processed, must not be parked."""
+    """The first event of the batch crashed the consumer. The other events were never tried, so they are not parked."""
     bench = Bench("aaa", max_retries=1)
     for _ in range(2):
         assert bench.lease() == [1, 2, 3]

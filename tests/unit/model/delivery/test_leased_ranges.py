@@ -43,7 +43,10 @@ class Leader:
         }
 
     def step(self) -> tuple[Any, ...]:
-        """Make one random call, and return its result and the observable state. The leased ranges stay intact."""
+        """Make one random call on the `Delivery`, and return the result and the observable state.
+
+        The state is read without splitting any leased range into individual leases.
+        """
         usual = [self.pull, self.ack_in_order, self.ack_in_order, self.replicate, self.replicate, self.wait]
         rare = [self.ack, self.nack, self.extend, self.leave, self.change, self.release]
         rare += [self.ack_through, self.find, self.is_settled, self.positions, self.restart, self.replay]

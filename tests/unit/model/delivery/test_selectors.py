@@ -1,4 +1,4 @@
-"""For each type of selector: the events that it matches, the index that it uses, and the appends that wake it."""
+"""Tests which events each type of selector matches, which index it uses, and which appends trigger a delivery."""
 
 from __future__ import annotations
 

@@ -98,7 +98,7 @@ def test_stale_queue_entries_do_not_accumulate() -> None:
 
 
 def test_the_cost_of_a_lease_does_not_depend_on_the_backlog_of_another_stream() -> None:
-    """Scanning the backlog for each lease would take half a minute."""
+    """If each lease scanned the other stream's backlog, this test would take half a minute instead of under 2 s."""
     bench = by_stream("a" * 8_000)
     bench.lease("one", 1)
     begun = time.process_time()
@@ -124,7 +124,7 @@ def test_an_ordered_stream_waits_for_its_failed_event() -> None:
 
 
 def test_an_ordered_stream_continues_only_when_its_last_batch_is_settled() -> None:
-    """The node cannot know that a batch reached the consumer until it is acked, so later events must wait."""
+    """A stream's next events wait for the previous batch's acks, which prove that the consumer received it."""
     bench = Bench("aaba", ordered=True)
     assert bench.lease(count=2) == [1, 2]
     assert bench.lease() == [3]

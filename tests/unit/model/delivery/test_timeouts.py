@@ -106,7 +106,8 @@ def test_a_skipped_event_is_redelivered_and_the_other_leases_stay() -> None:
     bench.later(40)
     assert bench.more("me") == [1]
     assert bench.delivery.in_flight == 3
-    bench.delivery.ack(first, bench.now_ms, HEAD)  # the same consumer may still use its first lease
+    # The original lease is still valid after redelivery to the same consumer.
+    bench.delivery.ack(first, bench.now_ms, HEAD)
     assert bench.delivery.is_settled(1)
 
 
@@ -169,7 +170,7 @@ def test_extending_a_lease_restarts_its_timeout() -> None:
 
 
 def test_extending_one_lease_keeps_the_leases_queued_behind_it() -> None:
-    """A worker pool is processing the first two events and has not reached the third."""
+    """Extending the first event's lease must also keep the third event, which no worker has started, from expiring."""
     bench = pushed("aaa", strategy="round_robin")
     bench.enter("other")
     bench.ack(2)
@@ -336,7 +337,7 @@ def test_a_long_running_event_does_not_stop_the_others() -> None:
 
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_stream_that_waits_does_not_stop_the_others(ordered: bool) -> None:
-    """The waiting stream's events do not all fit in memory, so they are read again once they can be delivered."""
+    """A slow consumer's stream has more undelivered events than fit in memory, so they are reloaded later."""
     bench = Bench("a", "slow", "quick", strategy="by_stream", ordered=ordered)
     assert bench.lease("slow", 1) == [1]
     quick, slow = 0, [1]

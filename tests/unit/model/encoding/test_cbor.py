@@ -1,4 +1,7 @@
-"""Untrusted CBOR is limited to JSON values and byte strings. The vectors are from RFC 8949, appendix A."""
+"""Tests that the CBOR decoder accepts only JSON values and byte strings.
+
+The test vectors are from RFC 8949, appendix A.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state machine: each rule for appends, duplicates, conditions, deletes and snapshots."""
+"""Tests the state machine's rules for appends, duplicates, conditions, deletes and snapshots."""
 
 from __future__ import annotations
 
@@ -233,7 +233,10 @@ def test_the_id_of_a_deleted_event_is_refused(store, again, reopened):
 
 
 def test_at_level_1_the_id_of_a_deleted_event_is_a_duplicate(store):
-    """The first release treated this append as a duplicate. A replay of its log must reach the same result."""
+    """The first release of shoal treated a deleted event's id as a duplicate.
+
+    Replaying a log from that release must give the same result.
+    """
     again = Append("main", [Write("soft", NO_STREAM, [event("soft-one")])])
     assert store.do(again, level=1).result.duplicate
     other = Append("main", [Write("soft", NO_STREAM, [event("soft-one", b"2")])])
@@ -260,12 +263,13 @@ def test_ids_are_known_for_thirty_days_of_the_stores_own_time(store):
 def test_only_the_most_recently_deleted_ids_of_a_store_are_known(store, monkeypatch):
     monkeypatch.setattr(deleted_ids, "KNOWN_IDS", 4)
     store.append("t", NO_STREAM, *(event(f"t-{n}") for n in range(3)))
-    store.delete("t")  # now 4 deleted ids, the limit: 3 from stream `t`, 1 from `soft`
+    store.delete("t")  # reaches the limit of 4 remembered ids: 3 of stream `t`, 1 of stream `soft`
     for stream, known in (("soft", "soft-one"), ("t", "t-0")):
         with pytest.raises(EventDeleted):
             late_retry(store, known, stream)
     store.append("t", NO_STREAM, event("t-3"))
-    store.delete("t")  # All four ids of `t` now count as recently deleted, which evicts the id of `soft`.
+    # Stream `t` now has four deleted ids, which is the limit. The store therefore forgets the id from stream `soft`.
+    store.delete("t")
     assert late_retry(store, "soft-one").change.freed
     with pytest.raises(EventDeleted):
         late_retry(store, "t-0", "t")
@@ -280,7 +284,10 @@ def test_only_the_most_recently_deleted_ids_of_a_store_are_known(store, monkeypa
     st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 5), st.integers(0, KNOWN_US // 3)), max_size=15)
 )
 def test_a_forgotten_id_stays_forgotten_and_known_ids_are_bounded(steps):
-    """Each node deletes expired event ids at a different time, so an expired id must never count as known again."""
+    """Once the id of a deleted event has expired, it must never be recognised again.
+
+    Nodes delete expired ids at different times, so they would disagree about such an id.
+    """
     made, forgotten, now_us = FakeStore(), set(), 1
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(deleted_ids, "KNOWN_IDS", 7)
@@ -306,7 +313,10 @@ def test_a_forgotten_id_stays_forgotten_and_known_ids_are_bounded(steps):
     )
 )
 def test_forgotten_ids_of_a_repeatedly_truncated_stream_stay_forgotten(steps):
-    """Each step fills a stream, then deletes it or removes all but its last event."""
+    """Once the store has forgotten a removed event's id, later removals must not make the id known again.
+
+    Each step appends to a stream, and then deletes the stream or removes all but its last event.
+    """
     made, forgotten, now_us = FakeStore(), set(), 1
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(deleted_ids, "KNOWN_IDS", 9)
@@ -433,7 +443,7 @@ def test_snapshots_get_a_timestamp_and_are_deleted_singly_or_together(store):
 
 
 def test_events_are_later_than_all_snapshots_saved_before_them(store):
-    """Timestamps must show whether a snapshot was saved before the event at its version, even with a wrong clock."""
+    """An event's timestamp is later than that of any snapshot saved before it, even if the clock goes back."""
     saved = store.do(SaveSnapshot("main", "new", 0, b"1"), clock_us=9_000).change
     store.append("new", NO_STREAM, event(), clock_us=9_000)
     store.append("new", 0, event(), clock_us=10)

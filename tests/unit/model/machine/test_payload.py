@@ -1,4 +1,4 @@
-"""Payloads: how Python values become stored bytes, and how events become proposals."""
+"""Tests that Python values are encoded correctly for storage, and that events are converted to proposals."""
 
 from __future__ import annotations
 

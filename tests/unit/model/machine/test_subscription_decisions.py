@@ -113,7 +113,7 @@ def test_a_different_subscription_with_the_same_name_is_refused(
 
 
 def test_options_change_and_nothing_else_does() -> None:
-    """Options that were not given stay as they are, because another client may have changed them."""
+    """Only the options that the command names are changed, so that another client's changes are not undone."""
     known = state_of(7)
     sent = SubscriptionOptions(ordered=True, max_retries=99, ack_timeout_ms=1)
     change, result = Store(known).decide(ChangeSubscription("store", NAME, sent, ["ordered"]))

@@ -1,4 +1,4 @@
-"""The aggregator's folding rules. `Sum` and `Overwrite` tags are kept until the state is finalized."""
+"""Tests how events are folded into an aggregate, and that `Sum` and `Overwrite` tags stay until it is finalised."""
 
 from __future__ import annotations
 

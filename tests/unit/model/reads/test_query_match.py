@@ -1,4 +1,4 @@
-"""Filters and queries as predicates over events."""
+"""Tests which events a filter or a query matches."""
 
 from __future__ import annotations
 

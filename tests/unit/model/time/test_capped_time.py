@@ -1,4 +1,4 @@
-"""Tests that an event's time is capped at its arrival time, if the node's clock is trusted."""
+"""Tests that an event cannot count as later than its arrival at the node, if the node's clock is trusted."""
 
 from __future__ import annotations
 

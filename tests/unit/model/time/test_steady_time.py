@@ -1,4 +1,4 @@
-"""Tests that the time a clock stays synchronised adds up across restarts, without making a wrong clock trusted."""
+"""Tests that periods of NTP synchronisation are summed across restarts, and that a wrong clock stays untrusted."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ class CountingFiles(FailingFiles):
 
 
 class Disk:
-    """A disk with a `FreeSpace`. `reported` holds the notifications that the node would receive."""
+    """A `FreeSpace` monitor on a fake disk. `reported` collects the monitor's disk-full notifications."""
 
     def __init__(self, directory: Path, reserve_bytes: int) -> None:
         self.files = CountingFiles()

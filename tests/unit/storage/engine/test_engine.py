@@ -72,7 +72,10 @@ def subscribe(store):
 
 
 GENERATION = 21
-"""The `generation` of the subscription that log entry 2 creates: the store's next event timestamp at that point."""
+"""The `generation` (epoch) of the subscription that log entry 2 creates.
+
+It equals the timestamp that the store would give its next event when the subscription is created.
+"""
 
 CORRECTION = Correction("c", 2, 3, 5)
 REVOKED, GOOD = make_token("admin")[1], make_token("read", streams=["a-*"])[1]
@@ -138,7 +141,7 @@ def test_a_log_replays_to_its_end(tmp_path):
 @pytest.mark.parametrize("first", range(len(LOG) + 1))
 @pytest.mark.parametrize("which", ["all", "stores", "catalog", "a"])
 def test_replay_aligns_databases_that_were_committed_at_different_entries(tmp_path, first, which):
-    """A power cut between two commits leaves the databases at different entries. Each entry applies once."""
+    """A power cut leaves some databases further ahead than others. Replay must still apply each entry exactly once."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:first])
     if which in {"all", "stores"}:
@@ -180,7 +183,7 @@ def decided(name, stream, version, position):
 
 
 def test_applying_entries_in_a_batch_equals_applying_them_one_by_one(tmp_path):
-    """This also holds when a store is created, dropped and created again within the batch."""
+    """The results are equal even if one batch creates a store, drops it and creates it again."""
     entries = [
         ApplyEntry(1, 1, [], [CreateStore("a"), CreateStore("b")], 1),
         ApplyEntry(2, 1, [decided("a", "s", 0, 1), decided("b", "s", 0, 1)], [], 1),
@@ -202,7 +205,7 @@ def test_applying_entries_in_a_batch_equals_applying_them_one_by_one(tmp_path):
 @pytest.mark.parametrize("committed", range(len(LOG) + 1))
 @pytest.mark.parametrize("commit_rows", [1, 1_000])
 def test_a_rollback_and_replay_come_to_the_same_state(tmp_path, committed, commit_rows):
-    """A full disk causes a SQLite rollback, which also undoes the uncommitted creation or dropping of stores."""
+    """A rollback, as after a full disk, also undoes creating and dropping stores. A replay must redo both."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:committed])
     made.commit()
@@ -232,7 +235,7 @@ def test_commits_are_due_by_rows_or_bytes(tmp_path):
     made._apply_changes(made.stores["a"], [SubscriptionChanged(known)], state)
     assert not made.commit_due
     made._apply_changes(made.stores["a"], [SubscriptionDeleted("mail")], state)
-    assert made.commit_due  # Each change counts as one row, whatever it writes.
+    assert made.commit_due  # Any change counts as one row, even a deletion.
     made.close()
 
 
@@ -249,7 +252,7 @@ def large(part, number):
 
 @pytest.mark.parametrize("part", ["data", "metadata", "tags", "snapshot"])
 def test_any_large_part_of_a_command_makes_a_commit_due(tmp_path, part):
-    """Data stays in memory until the SQLite commit, so large metadata must count towards the limit too."""
+    """Data stays in memory until the SQLite commit, so metadata must also count towards `commit_bytes`."""
     settings = Settings(commit_rows=1_000, commit_bytes=10_000, cache_bytes=1 << 20, wal_limit_bytes=1 << 24)
     made = engine(tmp_path / "db", settings)
     made.replay([record(1, CreateStore("a"))])
@@ -298,7 +301,7 @@ def test_what_counts_as_a_full_disk(error, full):
 
 
 def test_a_dropped_store_keeps_its_file_until_the_drop_is_durable(tmp_path):
-    """A power cut could undo the drop. The store would then need its file, as the journal may lack its events."""
+    """A power cut could undo the drop. The store would then need its file: the journal may not have all its events."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:3])
     assert made.make_durable().durable_index == 3
@@ -317,7 +320,7 @@ def test_a_dropped_store_keeps_its_file_until_the_drop_is_durable(tmp_path):
 
 
 def test_the_files_of_a_dropped_store_are_removed_while_a_reader_is_open(tmp_path, monkeypatch):
-    """Closing the reader removes the -wal and -shm files, which can happen at any time."""
+    """SQLite removes the -wal and -shm files when the reader closes, possibly just before the engine tries to."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:3])
     made.commit()
@@ -399,7 +402,7 @@ def schemas(made):
 def test_files_belong_to_the_level_in_force_and_are_refused_by_releases_that_do_not_know_it(
     tmp_path, committed
 ):
-    """Wherever the power is cut, the next start applies the log entries not yet committed to SQLite."""
+    """Replaying the log upgrades the schemas, however many entries were committed to SQLite before the restart."""
     made = engine(tmp_path / "db")
     made.replay(LEVELS[:committed])
     assert schemas(made) == SCHEMAS[2 if committed >= 4 else 1]
@@ -432,7 +435,7 @@ def test_a_store_that_was_not_marked_before_a_power_cut_is_marked_at_the_start(t
 
 
 def test_a_raised_file_level_survives_a_power_cut_despite_an_open_reader(tmp_path):
-    """The new level must be durable even while a long read, such as a backup, blocks SQLite's checkpoint."""
+    """Raising the databases' feature level is durable even while a long read blocks SQLite's WAL checkpoint."""
     live = tmp_path / "live"
     live.mkdir()
     disk = PowerCutDisk(live)

@@ -1,4 +1,4 @@
-"""Startup removes store files that are not in the catalogue, also from a store's separate directory."""
+"""Tests that startup removes database files of unknown stores, even outside the data directory."""
 
 from __future__ import annotations
 

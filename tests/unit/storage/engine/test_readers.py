@@ -1,4 +1,4 @@
-"""Readers: each read sees one snapshot, connections are reused, and errors name the remedy."""
+"""Tests that database readers see a consistent snapshot, reuse their connections, and give helpful errors."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from tests.support.fixtures.nodes import commit, events, opened, small
 
 
 async def test_all_statements_of_a_read_see_the_same_commit(tmp_path):
-    """One statement selects a page and another fetches it. Rows deleted in between would end the page early."""
+    """A read selects a page in one statement and fetches it in another.
+
+    A deletion between the two must not shorten it.
+    """
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(3))
@@ -91,7 +94,7 @@ async def test_reads_of_a_closed_store_raise_shutting_down_even_in_flight(tmp_pa
 
 @pytest.mark.parametrize("method", ["run", "run_on_writer"])
 async def test_a_read_that_is_cancelled_between_two_statements_ends(tmp_path, method):
-    """SQLite ignores an interrupt that arrives while no statement is running."""
+    """Cancelling must work here too, although SQLite ignores an interrupt while no statement is running."""
     endless = "WITH RECURSIVE n(x) AS (VALUES (1) UNION ALL SELECT x + 1 FROM n) SELECT max(x) FROM n"
     loop, begun, cancelled, ended = (
         asyncio.get_running_loop(),

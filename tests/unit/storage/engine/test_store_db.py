@@ -105,7 +105,7 @@ def test_batched_appends_of_several_entries_keep_their_own_clock_readings(store)
     store.apply(changes, StoreState(4, 1_000))
     store.commit(3, 1)
     readings = store.connection.execute("SELECT reading_us FROM event ORDER BY position").fetchall()
-    assert readings == [(900,), (900,), (None,), (77,)]  # None is stored if it equals `epoch_us`.
+    assert readings == [(900,), (900,), (None,), (77,)]  # A reading equal to `epoch_us` is stored as NULL.
     assert problems(store) == []
 
 
@@ -131,7 +131,7 @@ def test_a_rollback_restores_rows_names_counts_and_the_applied_index(store):
     store.commit(7, 1)
     store.apply([appended("s", 3, 4, 3), appended("new", 0, 7, 1, b'["w"]', "f")], StoreState(7, 1_001))
     store.flush()
-    store.db.applied_index = 99  # Simulate a failed COMMIT that had already set the index.
+    store.db.applied_index = 99  # As if a COMMIT had failed after setting the applied index.
     store.rollback()
     assert store.db.applied_index == 7
     assert store.state == StoreState(3, 1_000)
@@ -184,7 +184,8 @@ def test_rows_of_a_tombstone_are_removed_in_steps_with_their_counts(store, monke
         store.commit(rounds, 1)
         assert problems(store) == []
         rounds += 1
-    assert rounds == 3  # Two rounds remove the rows that the delete left, and the third finds none.
+    # The delete removed two of the five rows. Two rounds remove the other three, and a third round finds none.
+    assert rounds == 3
     assert counts(store) == {"e": 1, "t": 1, "u": 1}
     assert store.connection.execute("SELECT count(*) FROM event").fetchone() == (1,)
 
@@ -231,7 +232,10 @@ def test_a_deleted_stream_keeps_its_ids_and_the_end_of_its_hash_chain(store, mon
 @pytest.mark.parametrize("removed", [True, False], ids=["removed", "still there"])
 @pytest.mark.parametrize("level", [1, 2], ids="deleted at level {}".format)
 def test_the_id_of_a_deleted_event_can_be_reused(store, removed, level, monkeypatch):
-    """Reuse works whether or not the deleted event's row was removed. At feature level 1, such rows always remain."""
+    """The id can be reused whether or not the deleted event's row is still in SQLite.
+
+    At feature level 1, the rows of deleted events always remain.
+    """
     monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 1)
     head = Head(4, 5, deletion=Deletion(1_000, 5, 0) if level > 1 else None)
     state = StoreState(5, 1_000, 5)
@@ -281,7 +285,7 @@ def test_a_permanently_deleted_stream_leaves_no_ids(store):
 
 
 def test_a_small_stream_is_removed_with_its_delete(store):
-    """Removing the rows in a later, separate SQLite commit would cause extra flash wear."""
+    """The rows are removed in the same SQLite commit as the delete, because another commit would add flash wear."""
     store.apply([appended("s", 0, 1, 5), deleted("s", 4, 5)], StoreState(5, 1_000, 5))
     assert not store.reclaiming
     assert store.connection.execute("SELECT count(*) FROM event").fetchone() == (0,)

@@ -1,4 +1,4 @@
-"""The journal: rotation, the spare segment, compaction, torn tails, and failures of every file system call."""
+"""Tests how the journal manages its segment files, and how it handles torn writes and file system errors."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.fixtures.nodes import SEGMENT, FailingFiles, entries, entry, 
 
 KIB = b"k" * 1024
 NEARLY_FULL = 55
-"""The number of 1 KiB entries after which a segment has no space for an entry of 8 KB."""
+"""After this many 1 KiB entries, a journal segment is too full for an entry of 8 KB."""
 
 
 def fill(journal, count: int, payload: bytes = KIB, start: int | None = None) -> None:
@@ -151,7 +151,7 @@ def test_a_partly_written_spare_is_still_used(tmp_path):
 
 
 def test_a_torn_batch_is_cut_and_reported(tmp_path):
-    """Whichever part of the last batch is missing, the earlier batches survive and appends continue."""
+    """Wherever the last batch is cut off, the earlier batches survive and new appends succeed."""
     journal = journal_in(tmp_path / "j")
     journal.append_records([entry(1, b"kept")])
     end = HEADER_BYTES + journal.stats.bytes_appended
@@ -227,7 +227,7 @@ def test_no_journal_is_created_for_an_existing_database(tmp_path):
 
 
 def test_a_read_concurrent_with_appends_and_drops_misses_nothing(tmp_path):
-    """Replay runs while another thread appends and drops. It reads the entries that existed when it began."""
+    """A read of the journal returns every requested entry, even while another thread appends and drops entries."""
     journal = journal_in(tmp_path / "j")
     fill(journal, 200)
     real = journal._files.read
@@ -242,7 +242,7 @@ def test_a_read_concurrent_with_appends_and_drops_misses_nothing(tmp_path):
     journal._files.read = read
     found = [index for index, _ in entries(journal, after=60)]
     assert found == list(range(61, 201))
-    # Simulate reading two batches while they are written: the first is still zeros, the second is complete.
+    # Simulate what a reader can see during two writes: the first batch is still zeros, but the second is complete.
     end, size = journal._segments[-1].end, record_bytes(8)
     later, _ = encode_record(Kind.NORMAL, 202, 1, b"2" * 8, synced_to=end + size, chain=0, salt=journal._salt)
     with segments(tmp_path / "j")[-1].open("r+b") as file:
@@ -310,7 +310,7 @@ def calls_of_a_rotation(tmp_path, *, spare: bool) -> list[str]:
 @pytest.mark.parametrize("spare", [False, True])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_every_file_call_of_a_rotation_may_fail(tmp_path, spare, code):
-    """Each failure raises either DiskFull, which is recoverable, or an OSError, which stops the node.
+    """Any failure while starting a new segment raises DiskFull (recoverable) or OSError (stops the node).
 
     Durable entries survive in both cases.
     """

@@ -18,7 +18,7 @@ SMALL = 8 * 1024
 
 
 def filled(directory, terms=(1, 1, 2, 2, 5), **more):
-    """Returns a journal of several segments with a vote and entries of the given terms."""
+    """Returns a journal that spans several segments. It holds a Raft vote, and one entry for each of `terms`."""
     journal = journal_in(directory, segment_bytes=SMALL, **more)
     vote = msgspec.msgpack.encode(HardState(7, "me"))
     journal.append_records([(Kind.HARD_STATE, 0, 7, vote)])

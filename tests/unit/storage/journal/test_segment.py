@@ -1,4 +1,4 @@
-"""The segment format: records are read back as written, and damage is classified as a torn tail or corruption."""
+"""Tests that journal records are read back as written, and that a torn write is told apart from corruption."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_what_was_written_is_read(batches, allocated):
 
 @given(batches)
 def test_zeros_at_the_end_may_be_left_out(batches):
-    """A file system may store trailing zeros as a hole instead of writing them."""
+    """A segment scans the same with or without its trailing zeros, which a file system need not write."""
     data, _ = segment(batches)
     stripped = data.rstrip(b"\0").ljust(HEADER_BYTES, b"\0")
     assert scan(stripped, last=True) == scan(data.ljust(SIZE, b"\0"), last=True)
@@ -130,7 +130,7 @@ def test_a_configuration_that_does_not_fit_is_refused():
 
 
 def test_every_truncation_is_cut_at_a_record():
-    """A truncated last batch is torn, never corrupt. The complete records before the cut are kept."""
+    """A truncated last batch counts as an interrupted write, not as corruption. Its complete records are kept."""
     data, starts = segment(BATCHES)
     for length in range(starts[-2], starts[-1]):
         found = scan(data[:length].ljust(SIZE, b"\0"), last=True)
@@ -149,7 +149,7 @@ def test_garbage_after_the_last_batch_is_a_torn_tail(garbage, gap):
 
 
 def test_a_flipped_byte_is_corruption_below_synced_to_and_torn_above():
-    """Each batch records how far the file was synced. Damage before that offset is reported as corruption."""
+    """Each batch records the synced offset. Damage before it is corruption, and damage after it is a torn write."""
     data, starts = segment(BATCHES)
     padding = {at for batch, start in zip(BATCHES, starts, strict=False) for at in _padding(batch, start)}
     for at in range(HEADER_BYTES, len(data)):

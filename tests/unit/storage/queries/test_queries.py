@@ -22,7 +22,7 @@ EVENTS = 600
 
 @pytest.fixture(scope="module")
 def connection(tmp_path_factory):
-    """A store with 20 streams, 3 types and 4 tags. As in production, SQLite has no statistics for it."""
+    """A store with 20 streams, 3 types and 4 tags. As in production, ANALYZE has not been run on it."""
     connection = open_connection(tmp_path_factory.mktemp("q") / "main-1.db", cache_bytes=1 << 20)
     migrate(connection, STORE_MIGRATIONS, "main")
     connection.execute("BEGIN")
@@ -117,13 +117,13 @@ def test_every_query_is_an_index_range(connection, name, direction):
     for step in explained.plans:
         assert "TEMP B-TREE" not in step or name in {"query", "types", "any tag"}, step
         if step.startswith("SCAN"):
-            # These scans are cheap: they read only a list of requested positions or of clock corrections, not a table.
+            # Allow scans of a short in-memory list, such as the requested positions or the clock corrections.
             is_short = " VIRTUAL TABLE" in step or "CONSTANT ROW" in step
             assert is_short or (name in WALKS_ITS_INDEX_IN_ORDER and "USING INDEX" in step), step
 
 
 def test_the_positions_of_a_union_come_from_the_index_without_a_sort(connection):
-    """A query for several event types may sort only the one page of rows that it fetches by position."""
+    """A query for several event types finds their positions in the index, without sorting all matches."""
     explained = Explained(connection)
     queries.event_rows(explained, selection(types=("x", "y")), bounds())
     fetch = explained.plans.index("SEARCH e USING INTEGER PRIMARY KEY (rowid=?)")
@@ -201,7 +201,7 @@ def test_a_pattern_scans_a_bounded_number_of_rows(connection, monkeypatch):
 
 
 def test_version_after_returns_the_first_version_past_a_position(connection):
-    """Tailing a long stream from the current position must not read the whole stream."""
+    """This lookup lets a live read start at a position without reading the whole stream."""
     last = EVENTS // STREAMS
     assert queries.version_after(connection, "s1", 0) == 0
     assert queries.version_after(connection, "s1", 2) == 1
@@ -222,7 +222,7 @@ def test_sqlite_globs_match_the_same_text_as_wildcards(connection, pattern, text
 
 
 class Searched:
-    """A connection that records the highest position that each statement searches."""
+    """Wraps a SQLite connection, and records the upper limit of the position range that each query searches."""
 
     def __init__(self, connection):
         self.connection = connection
@@ -297,7 +297,7 @@ def test_an_item_may_have_more_tags_than_sqlite_joins_tables(connection):
             assert queries.first_match(connection, query, 1, EVENTS).position == 9
             rows, reached = queries.event_rows(connection, EventFilter(query=query), bounds(low=1))
             assert ([row[2] for row in rows], reached) == ([9], bounds().high)
-        connection.execute("UPDATE type SET events = 1 WHERE name = 'z'")  # Now the type is rarest.
+        connection.execute("UPDATE type SET events = 1 WHERE name = 'z'")  # Make the type rarer than any tag.
         assert queries.first_match(connection, query, 1, EVENTS).position == 9
     finally:
         connection.execute("ROLLBACK")

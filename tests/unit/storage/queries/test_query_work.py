@@ -1,4 +1,4 @@
-"""Frequent queries are compiled once, and read only their part of an index."""
+"""Tests that frequent SQL queries are compiled only once, and read no more of an index than they need."""
 
 from __future__ import annotations
 

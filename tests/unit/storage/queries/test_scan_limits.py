@@ -1,4 +1,7 @@
-"""Queries for time series and for related events do bounded work. A sampled series covers its whole time range."""
+"""Tests that queries for time series and for related events read a limited number of rows.
+
+If a series is based on a sample of the events, the sample must cover the whole time range.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from tests.support.fixtures.nodes import commit, opened, small
 
 EVENTS = 12_000
 SLOW = 1_000
-"""The number of initial events that are 1 ms apart. The remaining events are a burst, 1 microsecond apart."""
+"""The first `SLOW` events are 1 ms apart. The remaining events are 1 microsecond apart."""
 VIEW = ScanView(Scope(), EVENTS, {}, [])
 ALL = SeriesQuery("reading", None, Fields(("n",)), None, None, 50)
 

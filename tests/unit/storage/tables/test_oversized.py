@@ -1,4 +1,4 @@
-"""Events too large for a database row are refused. One that is already in a journal does not block the replay."""
+"""Tests that events too large for a database row are refused, and do not block replay if already in a journal."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def append(number: int, **fields: object) -> Append:
 def test_an_oversized_journal_entry_is_applied_with_its_payload_in_a_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log is replayed twice, because a power cut may come before the applied entries are committed."""
+    """The log is replayed twice, as happens if the power fails before the first replay is committed to SQLite."""
     for module in (engine_module, oversized):
         monkeypatch.setattr(module, "ROW_BYTES", ROW)
     log = [

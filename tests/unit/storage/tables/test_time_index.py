@@ -26,7 +26,10 @@ EVENTS = 16 * BLOCK + 100
 
 
 def happened_us(position: int) -> int:
-    """One event per second. The clock is a year ahead for five minutes, and is later set back by an hour."""
+    """The time of the test event at `position`. Events are one second apart, but the clock has two faults.
+
+    It is a year ahead for five minutes, and later it is set back by an hour.
+    """
     second = position - (3_600 if position > 9_000 else 0) + (31_536_000 if 4_000 < position <= 4_300 else 0)
     return FIRST_US + second * SECOND_US
 
@@ -153,8 +156,8 @@ def test_only_blocks_that_may_overlap_the_time_range_are_scanned(files, backward
     hour = Span(happened_us(7_000), happened_us(7_600))
     scanned = list(candidate_ranges(files.known, hour, 1, EVENTS, backward=backward))
     blocks = {place // BLOCK for low, high, _ in scanned for place in range(low, high + 1)}
-    # The index covers blocks of positions. The clock was set back, so these times occur in blocks 6 and 7 and again in
-    # 10. Blocks 3, 4 and 8 contain clock jumps, and block 16 is not full.
+    # The index groups events into blocks by position. Blocks 6, 7 and 10 contain the queried hour, because the clock
+    # was set back. Blocks 3, 4 and 8 are scanned because they contain clock jumps, and block 16 because it is not full.
     assert blocks == {6, 7, 10} | {3, 4, 8} | {16}
     assert scanned == sorted(scanned, reverse=backward)
 

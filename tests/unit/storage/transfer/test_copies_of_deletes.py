@@ -1,4 +1,4 @@
-"""Copying the databases to another node while streams are being deleted."""
+"""Tests for copying the databases to another node while streams are being deleted."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from tests.support.fixtures.transfers import MEMBERS, RECEIVER, StorageNode, app
 
 
 def test_events_deleted_after_they_were_sent_leave_their_ids_or_are_sent_again(tmp_path: Path) -> None:
-    """Streams `s0` and `s1` are deleted during the copy, and then two events of `s0` are appended again.
+    """A database transfer stays correct if streams are deleted after their events were sent.
 
-    `s1` was already deleted once before the copy, at feature level 1.
+    Streams `s0` and `s1` are deleted during the transfer, and then two events of `s0` are appended again. `s1` was also
+    deleted once before the transfer, at feature level 1.
     """
     with closing(StorageNode(tmp_path / "source")) as source:
         fill(source)

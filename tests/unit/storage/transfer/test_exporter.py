@@ -28,7 +28,7 @@ def source(tmp_path):
 
 
 def test_a_level_that_is_confirmed_meanwhile_ends_the_transfer(source):
-    """A new feature level changes the schema, so the tables would no longer match the manifest already sent."""
+    """Raising the feature level changes the schema, so the tables would contradict the manifest already sent."""
     exporter = Exporter(source.engine)
     exporter.begin(None)
     assert list(exporter.events())

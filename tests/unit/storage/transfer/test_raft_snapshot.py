@@ -1,4 +1,4 @@
-"""Sending a Raft snapshot from one node to another: the copy equals the source exactly."""
+"""Tests that a node that receives a Raft snapshot ends up with exactly the sender's data."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def make_target(tmp_path):
 
 
 def verify_node(node):
-    """Verify the data directory and the store that has a directory of its own."""
+    """Verify the node's data directory, and also the store `own`, which is kept in a separate directory."""
     node.engine.commit()
     path = node.engine.path_of("own")
     node.close()
@@ -102,7 +102,7 @@ def test_the_copy_equals_the_source_and_stays_equal_after_more_entries(source, m
 
 
 def test_an_install_removes_the_previous_data(source, make_target, tmp_path):
-    """The install removes the old database directory, the old journal, and old store files kept elsewhere."""
+    """Installing a snapshot removes the old journal and databases, including store files in other directories."""
     target = make_target()
     target.apply(CreateStore("gone"), CreateStore("own"))
     target.apply(append("gone", "s", 3))
@@ -128,7 +128,7 @@ def test_a_second_copy_replaces_the_first(source, make_target, times):
 
 
 def test_changes_between_the_phases_of_a_transfer_are_in_the_copy(source, make_target):
-    """The changes are appends, stores that are created, dropped or recreated, and a hard delete of a stream."""
+    """The receiver gets the appends, deletions and new stores that the sender applies during a transfer."""
 
     def between():
         source.apply(DropStore("other"), CreateStore("late"))
@@ -256,8 +256,8 @@ def test_another_sender_resumes_only_if_it_has_the_same_events(source, make_targ
         other.apply(append("main", f"o{n}", 7))
     other.engine.commit()
     exporter = Exporter(other.engine)
-    # The other sender has different events in the first two stores, so these restart from position 0. It has no events
-    # in the third store.
+    # The new sender, `other`, has different events in the first two stores, so their transfer restarts from position 0.
+    # The new sender has no events in the third store.
     assert [store.after for store in exporter.begin(cursor).stores] == [0, 0, 12]
     exporter.close()
     exporter = Exporter(source.engine)
@@ -285,7 +285,7 @@ def test_an_abandoned_transfer_is_removed(source, make_target):
 
 
 def shared(source, target, *, term=1):
-    """Copy the source's log entries into the target's journal with the given term."""
+    """Copy the entries in the journal of `source` to the journal of `target`, giving each the term `term`."""
     for record in source.journal.read(0):
         target.add(record.payload, record.kind, term)
 
@@ -350,7 +350,10 @@ def test_insufficient_space_is_reported_at_the_first_chunk(source, make_target):
 
 
 def test_a_full_disk_is_reported_even_if_sqlite_has_already_rolled_back(source, make_target, monkeypatch):
-    """Apsw's own rollback then fails too, so the disk-full error appears only as that error's `__context__`."""
+    """If SQLite has already rolled back, apsw's own rollback raises a second error.
+
+    The disk-full error is then only the `__context__` of that second error.
+    """
     importer = make_target().importer()
 
     def full(*_):

@@ -134,13 +134,13 @@ def pace(**options: int) -> BatchSizer:
 @pytest.mark.parametrize(
     ("got", "took_ms", "count"),
     [
-        (32, 100, 64),  # handling took at most a tenth of the ack timeout, so the batch doubles
+        (32, 100, 64),  # a batch handled within a tenth of the ack timeout doubles the batch size
         (32, 101, 32),
         (32, 250, 32),
-        (32, 251, 16),  # more than a quarter of the ack timeout
-        (31, 0, 32),  # the batch was not full, so its size stays the same
+        (32, 251, 16),  # handling took over a quarter of the ack timeout, so the batch size halves
+        (31, 0, 32),  # fewer events arrived than requested, so the batch size stays the same
         (1, 7, 32),
-        # A full batch at this rate would take over a quarter of the ack timeout, so the batch size is halved.
+        # One event took 8 ms, so 32 would take over a quarter of the ack timeout. The batch size is therefore halved.
         (1, 8, 16),
         (0, 9_999, 32),
     ],
@@ -150,7 +150,7 @@ def test_the_batch_grows_for_a_fast_consumer_and_shrinks_for_a_slow_one(got, too
     measured.fetched(got, 5_000)
     measured.consumed(5_000 + took_ms)
     assert measured.count == count
-    measured.consumed(99_000)  # no effect without a fetch since the last call
+    measured.consumed(99_000)  # a second `consumed` without a `fetched` in between has no effect
     assert measured.count == count
 
 
@@ -159,7 +159,7 @@ def test_a_short_consumer_timeout_also_shrinks_the_batch():
     measured.fetched(32, 0)
     measured.consumed(101)
     assert measured.count == 16
-    assert not measured.may_have_expired(401)  # the consumer timeout alone does not expire the leases
+    assert not measured.may_have_expired(401)  # leases stay valid even after the consumer timeout
 
 
 def test_the_batch_size_stays_within_its_limits():
@@ -431,7 +431,7 @@ async def test_permanent_errors_and_errors_on_exit_are_not_retried():
         async with consumer:
             with pytest.raises(NotFound):
                 await anext(consumer)
-            consumer._acks.add("l1")  # exiting must not wait for the node to come back
+            consumer._acks.add("l1")  # sending this ack on exit fails, and must not be retried
     assert subscriptions.asked("leave") == ["me"]
 
 

@@ -37,7 +37,7 @@ async def node():
 
 
 def conditions(node, entry=-1):
-    """Returns the conditions of an entry as they were written to the journal."""
+    """Returns the append condition of each command in a proposed log entry, by default the latest entry."""
     return [command.condition for command in node.proposed[entry][0].commands]
 
 
@@ -61,7 +61,8 @@ async def test_a_match_found_by_the_search_refuses_the_append(node):
     assert refused.exception().position == 7
     ((search,), (condition,)) = node.searches, conditions(node)
     assert (search.store, search.query, search.low, search.high) == ("main", QUERY, 1, 10)
-    assert condition == Condition(QUERY, 6)  # a replay does not need to search earlier positions
+    # The logged condition starts just before the match, so replaying the log need not search earlier positions.
+    assert condition == Condition(QUERY, 6)
 
 
 async def test_the_proposed_condition_begins_where_the_search_ended(node):
@@ -96,7 +97,10 @@ async def test_a_condition_beyond_the_head_is_refused_before_it_is_proposed(node
 
 
 async def test_a_condition_after_a_committed_but_undecided_position_waits_for_that_position(node):
-    """A client can learn a position from a follower before the leader has synced and applied that entry."""
+    """A condition may refer to a position that the leader has not applied yet, so the leader must wait.
+
+    This happens when a client reads the event from a follower that applied it first.
+    """
     node.read_at = 1
     first, condition = node.append("s"), node.append(condition=Condition(QUERY, 11), lane=1)
     await node.turn()
@@ -145,7 +149,10 @@ async def test_a_match_counts_only_if_no_delete_has_hidden_it_since(node):
 
 
 async def test_a_delete_in_the_same_loop_iteration_is_decided_first(node):
-    """The append is deferred to the next entry. By then, the event that would fail its condition is deleted."""
+    """A conditional append submitted with a delete waits for the next log entry.
+
+    It then succeeds, because the event that would have failed its condition is deleted.
+    """
     node.heads["s"] = Head(3)
     node.found = [Hit(7, "s", 3), None]
     node.append("under way")
@@ -288,7 +295,10 @@ async def test_a_search_is_repeated_if_its_store_was_recreated(node):
 
 
 async def test_a_condition_is_searched_in_a_store_created_after_the_append_was_queued(node):
-    """A follower can apply the entry that creates a store, and forward an append, before the leader applies it."""
+    """An append's condition is checked even if its store did not exist yet when the append was queued.
+
+    This happens if a follower applies the creation of the store before the leader does, and then forwards an append.
+    """
     memory = node.sequencer.decider.stores.pop("main")
     pending = Pending(Append("main", [], CONDITION), 10, 10_000, asyncio.get_running_loop().create_future())
     node.serves = False

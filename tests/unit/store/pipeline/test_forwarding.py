@@ -1,4 +1,7 @@
-"""A forwarded command is applied once and returns a result, despite losses, duplicates and elections."""
+"""Tests that a command forwarded to the leader is applied exactly once, and returns its result.
+
+This must hold when messages are lost or duplicated, and when the leader changes.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from tests.support.fakes.sequencer_harness import SequencerHarness
 
 
 class Pair:
-    """A follower and its leader. Messages from the follower wait in `wire`."""
+    """A follower and its leader. The follower's messages are queued in `wire` until the test delivers them."""
 
     def __init__(self) -> None:
         self.wire: list[Forward] = []
@@ -183,7 +186,11 @@ async def test_commands_refused_by_a_closing_leader_keep_their_order(pair):
 
 
 async def test_a_condition_is_forwarded_unchanged(pair):
-    """Only the leader checks the condition, because the store may be recreated before the command arrives."""
+    """A follower leaves an append's condition for the leader to check.
+
+    The follower's own check could be outdated, because the store may be recreated before the command reaches the
+    leader.
+    """
     pair.follower.memory.state.position = pair.follower.memory.base = 10
     condition = Condition(Query((QueryItem(types=("e",)),)), after=3)
     pair.follower.append(condition=condition)
@@ -375,7 +382,7 @@ async def test_a_deposed_leader_keeps_its_own_commands_for_the_next_leader(pair)
 
 
 async def test_a_deposed_leader_drops_commands_that_were_forwarded_to_it(pair):
-    """Otherwise both the follower and the deposed leader would send the commands to the new leader."""
+    """The follower resends its commands to the new leader. If the old leader did too, they would arrive twice."""
     pair.follower.append()
     await pair.follower.turn()
     await pair.deliver()

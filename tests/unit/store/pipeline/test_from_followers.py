@@ -1,4 +1,7 @@
-"""How a leader reports errors of forwarded commands to followers, and how it closes with commands in flight."""
+"""Tests that a leader reports to a follower when a command that the follower forwarded fails.
+
+They also cover shutting down while forwarded commands are in flight.
+"""
 
 from __future__ import annotations
 

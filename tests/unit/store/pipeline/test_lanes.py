@@ -1,4 +1,4 @@
-"""Lanes are the bounded queues in which commands wait for a log entry. No lane starves, and no command is lost."""
+"""Tests for lanes, the bounded queues in which commands wait to be proposed. No lane starves or loses a command."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def take(lanes):
 
 
 async def test_every_lane_gets_its_turn(lanes, monkeypatch):
-    """A command in a quiet lane gets into the next log entry, even if a busy lane could fill that entry."""
+    """A command in a nearly empty queue (lane) gets into the next log entry, however busy another lane is."""
     monkeypatch.setattr(module, "ENTRY_COMMANDS", 10)
     busy = [put(lanes, lane=0) for _ in range(100)]
     quiet = put(lanes, lane=1)
@@ -74,7 +74,7 @@ async def test_a_full_lane_is_too_busy_and_others_are_not(lanes):
 
 async def test_queued_commands_are_bounded_in_bytes(lanes, monkeypatch):
     monkeypatch.setattr(module, "QUEUED_BYTES", 1_000)
-    put(lanes, size=5_000)  # a single command may exceed the limit
+    put(lanes, size=5_000)  # an empty queue accepts even a command above the limit
     with pytest.raises(TooBusy):
         put(lanes, size=1)
     take(lanes)
@@ -110,9 +110,9 @@ async def test_a_condition_waits_behind_a_delete_of_its_store_only(lanes):
 
 @pytest.mark.parametrize("store_command", [CreateStore("main"), DropStore("main")])
 async def test_commands_after_the_creation_or_drop_of_their_store_go_into_another_entry(lanes, store_command):
-    """The data that a log entry needs is read before the entry is applied.
+    """Before a log entry is applied, the data for all its commands is read from the store.
 
-    That data would be wrong for a command that follows the creation or drop of its store in the same entry.
+    If the entry created or dropped the store, that data would be wrong for the entry's later commands.
     """
     before, change = put(lanes), put(lanes, store_command)
     after, elsewhere = put(lanes), put(lanes, Append("other", []))

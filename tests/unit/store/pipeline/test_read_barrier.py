@@ -1,4 +1,4 @@
-"""Tests that a consistent read runs while its read index is being fetched, and is repeated if it may be stale."""
+"""Tests that a consistent read runs in parallel with its ReadIndex request, and runs again if it may be stale."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from shoal.store.pipeline.context import StoreContext
 
 
 class Follower:
-    """Fake dependencies of a store. Tests set the read and applied indexes. `steps` records the calls."""
+    """A fake follower node for a store to read from.
+
+    Tests choose its read index and its applied index. `steps` records the calls that it receives.
+    """
 
     def __init__(self, applied_index: int) -> None:
         self.applied_index = applied_index

@@ -1,4 +1,4 @@
-"""The sequencer queues commands fairly, proposes one entry at a time, and gives each command one accurate result."""
+"""Tests that the sequencer queues commands fairly, proposes them serially, and reports correct results."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ async def test_a_cancelled_command_is_not_proposed(node):
 async def test_a_full_lane_is_too_busy_and_others_are_not(node):
     await node.turn()
     node.append(lane=0)
-    await node.turn()  # the first command is in flight, so the lane is empty again
+    await node.turn()  # the first command leaves its lane (queue) and is now in flight
     for _ in range(3):
         node.append(lane=0, lane_limit=3)
     with pytest.raises(TooBusy) as caught:
@@ -288,9 +288,9 @@ async def test_evicted_heads_are_fetched_again_correctly(node, monkeypatch):
 
 
 async def test_the_tail_stays_while_an_entry_is_undecided(node):
-    """Rows stay in memory after they are committed to SQLite, until the pending log entry is applied.
+    """While a log entry waits to be applied, rows stay in memory even after they are committed to SQLite.
 
-    The data for that entry may have been read from SQLite before those rows were committed.
+    The entry's data may have been read from SQLite before that commit, and would then lack those rows.
     """
     node.append("a")
     await node.through()
@@ -335,7 +335,7 @@ async def test_commands_for_a_dropped_store_never_reach_the_recreated_store(node
 
 
 async def test_a_retry_after_a_full_disk_waits_for_entries_committed_by_another_leader(node):
-    """The node loses and regains leadership while it is still reading the command's data from a slow SD card."""
+    """The node loses and regains leadership while a slow disk read for the retried command is in progress."""
     delete = node.sequencer.submit(DeleteStream("main", "s", ANY_VERSION, False), 10)
     await node.turn()
     node.sync(DiskFull("full"))

@@ -1,4 +1,4 @@
-"""Tests that the sequencer batches entries for the writer thread, and that a bad command fails alone."""
+"""Tests that the sequencer batches entries for the writer thread, and that a bad command fails no other command."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def node():
 
 
 async def decide_under_load(node, entries):
-    """Commits and applies log entries one after another, always with the next command already waiting."""
+    """Commits and applies `entries` log entries in turn, while another append is always queued."""
     node.append()
     await node.through()
     node.flushes.clear()
@@ -101,7 +101,7 @@ async def test_a_concurrent_configuration_entry_is_decided_in_log_order(node):
 
 
 async def test_cached_heads_that_an_entry_needs_stay_in_memory_until_it_is_decided(node, monkeypatch):
-    """A membership change commits before the entry. It must not evict the cached stream heads that the entry needs."""
+    """Applying a membership change must not evict the cached stream heads that a pending append still needs."""
     monkeypatch.setattr(memory, "HEADS_CACHED", 10)
     for number in range(12):
         node.append(f"s{number}")

@@ -1,4 +1,4 @@
-"""The leader periodically adds a digest of its state to an entry, so that members can detect divergence."""
+"""Tests that members detect diverged state through the state digest that the leader adds to some log entries."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def digests(node: SequencerHarness, entries: int) -> list[StateDigest | No
 
 
 async def follower(node: SequencerHarness, **state: int) -> SequencerHarness:
-    """Returns a follower that starts from the given state and applies the entries of `node`."""
+    """Returns a follower with the initial `state` that has applied the log entries proposed by `node`."""
     other = SequencerHarness("other")
     other.serves, other.role = False, "follower"
     other.sequencer.decider.stores["main"].state = StoreState(**state)
@@ -69,7 +69,7 @@ async def test_a_diverged_member_stops_before_it_applies_the_entry(node: Sequenc
 
 
 async def test_a_digest_for_another_index_is_ignored(node: SequencerHarness) -> None:
-    """A state digest is computed for the next log index, but a membership change then takes that index."""
+    """A membership change takes the log index for which a state digest was computed, so the digest is stale."""
     await digests(node, 4)
     node.append()
     await node.turn()

@@ -1,4 +1,4 @@
-"""A store's memory holds uncommitted rows, heads and deletes until SQLite has committed them."""
+"""Tests that `StoreMemory` keeps new rows, stream heads and deletes until they are committed to SQLite."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def appended(*rows):
 
 @pytest.fixture
 def memory():
-    """Positions 1 to 6 hold a0 b0 a1 a2 b1 a3 (stream and version), each in its own entry."""
+    """A store's memory with six events, one per log entry: a0 b0 a1 a2 b1 a3 (stream and version)."""
     made = StoreMemory(StoreState())
     for index, (stream, version) in enumerate(
         [("a", 0), ("b", 0), ("a", 1), ("a", 2), ("b", 1), ("a", 3)], start=1
@@ -144,7 +144,7 @@ def test_trimming_keeps_the_heads_of_uncommitted_streams(memory, monkeypatch):
     monkeypatch.setattr(module, "HEADS_CACHED", 1)
     memory.cache_head("cold", Head(9))
     memory.cache_head("a", Head(0))
-    assert memory.heads["a"] == Head(3)  # the stale Head(0) did not replace the newer head
+    assert memory.heads["a"] == Head(3)  # `cache_head` kept the newer Head(3), and ignored the stale Head(0)
     memory.apply(7, StreamDeleted("deleted", Head(-1, 0, tombstoned=True)))
     memory.forget(4, 4)
     memory.trim()
@@ -163,7 +163,8 @@ def test_a_head_fetched_by_a_read_is_cached_only_if_nothing_was_evicted_since(me
     monkeypatch.setattr(module, "HEADS_CACHED", 3)
     memory.cache_head_from_read("no room", Head(1), before)
     memory.forget(7, 6)
-    # After an eviction, a head from an older database read may be stale, and must not be cached.
+    # Evict stream heads from the cache. A head that was read from SQLite before the eviction may be stale, so it must
+    # not be cached.
     memory.trim()
     assert memory.times_trimmed > before
     memory.cache_head_from_read("read", Head(3), before)
@@ -186,9 +187,10 @@ def test_an_event_is_readable_until_a_delete_may_have_hidden_it(memory):
     memory.apply(7, StreamDeleted("a", Head(3, 4)))
     assert memory.deletes == 1
     assert not memory.is_readable("a", 3, 0)
-    # This stream's head is in memory, which shows that it was not deleted.
+    # The state of stream "b" is cached in memory, and shows that "b" was not deleted.
     assert memory.is_readable("b", 1, 0)
-    assert not memory.is_readable("elsewhere", 3, 0)  # not in memory, so the delete may have affected it
+    # This stream is not in memory, so any delete might have hit it.
+    assert not memory.is_readable("elsewhere", 3, 0)
     assert memory.is_readable("elsewhere", 3, 1)
 
 

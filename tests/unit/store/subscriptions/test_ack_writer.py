@@ -1,4 +1,4 @@
-"""Tests that a waiting caller gets the outcome of writing acks, and that no error is logged if nobody waits."""
+"""Tests that the result of writing acks reaches a waiting caller, and that no error is logged if no caller waits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes remember lease extensions for a limited time, so that the next leader can honour them."""
+"""Tests that nodes remember lease extensions for a limited time, so that the next leader can honour them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The wakeup index routes new rows by stream, type, tag, prefix or pattern, or to all listeners."""
+"""Tests that the wakeup index passes each new event to the listeners whose filters match it."""
 
 from __future__ import annotations
 

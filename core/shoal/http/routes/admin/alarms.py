@@ -23,9 +23,9 @@ ROUTES: Final = RouteTable(problems=(NotFound,), all_streams=True, by_leader=Tru
 
 
 def _explain_refusal(call: Call, body: bytes) -> None:
-    """Raise a clear error if the alarm rule uses fields that need a feature level that is not yet active.
+    """Raise a clear error if the alarm rule has fields that the cluster's feature level does not allow yet.
 
-    A leader on an older release would only report the fields as unknown.
+    Without this check, a leader on an older release would just report "unknown" fields.
     """
     if call.context.node.feature_level.status().confirmed < SEPARATE_ALARMS:
         rule = decode(body, call.request.headers.get("Content-Type"), AlarmRule, call.context.limits)

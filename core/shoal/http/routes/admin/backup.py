@@ -18,7 +18,7 @@ from shoal.http.protocol.routing import Response, RouteTable
 
 
 class BackupQuery(msgspec.Struct, frozen=True):
-    """Returns a full backup. With `since`, returns only the data that is newer than that earlier backup."""
+    """Returns a full backup. If `since` identifies an earlier backup, returns only the data added after it."""
 
     since: (
         Annotated[

@@ -62,10 +62,10 @@ class EventsAhead(msgspec.Struct, frozen=True):
 
 
 class ClusterTime(msgspec.Struct, frozen=True):
-    """The time on the responding node and on all nodes. `apart_ms` is the largest difference between two nodes.
+    """The current time on the responding node, and on each node of the cluster.
 
-    `events_ahead` describes events that are dated in the future. A token that is limited to some streams gets an empty
-    list.
+    `apart_ms` is the largest difference between the times of any two nodes. `events_ahead` describes events that are
+    dated in the future. It is empty if the token is limited to some streams.
     """
 
     node_id: str

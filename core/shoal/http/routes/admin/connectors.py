@@ -18,14 +18,20 @@ from shoal.http.protocol.routing import Body, Response, RouteTable
 
 
 class InputBody(InputDefinition, frozen=True):
-    """The definition of an input. `name` and `status` are ignored, so that the response to a GET can be sent back."""
+    """An input connector's definition.
+
+    `name` and `status` are accepted but ignored, so that a client can send back what it received from a GET.
+    """
 
     name: str = ""
     status: dict[str, Any] = {}  # noqa: RUF012 - msgspec copies the default
 
 
 class OutputBody(OutputDefinition, frozen=True):
-    """The definition of an output. `name` and `status` are ignored, so that the response to a GET can be sent back."""
+    """The definition of an output connector.
+
+    `name` and `status` are ignored, so that a client can send the body of a GET response back in a PUT.
+    """
 
     name: str = ""
     status: dict[str, Any] = {}  # noqa: RUF012 - msgspec copies the default
@@ -39,9 +45,9 @@ async def _connectors(call: Call) -> StoreConnectors:
 
 
 def _explain_refusal(call: Call, _body: bytes) -> None:
-    """Raise an error that asks for an update if the cluster's feature level is too low for connectors.
+    """If the cluster's feature level is too low for connectors, raise an error that says to update.
 
-    A leader on an older release would only report an unknown path.
+    Otherwise the request could be forwarded to a leader on an older release, which would report only an unknown path.
     """
     check_level(call.context.node.feature_level.status().confirmed)
 
@@ -76,7 +82,7 @@ def _add_routes(kind: Kind, body: type, view: type, views: type) -> None:
 
     @ROUTES.add("DELETE", one, "admin", f"Delete an {kind}", Response("It is deleted"))
     async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
-        """Delete the definition and its progress. Events that were already transferred remain."""
+        """Delete the connector's definition and its saved progress. Events that were already transferred remain."""
         connectors = await _connectors(call)
         await connectors.remove(kind, call.ids["name"])
         return web.Response(status=204)

@@ -152,7 +152,7 @@ async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 def _connectors(call: Call) -> list[StoreConnectors]:
-    """The connectors that this node runs. A token that is limited to some streams sees none."""
+    """Return the connectors that this node runs, or an empty list if the token is limited to some streams."""
     runner = call.context.connectors
     return [] if runner is None or call.access.patterns else runner.running()
 

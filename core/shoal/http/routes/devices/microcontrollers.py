@@ -148,7 +148,7 @@ def _fleet(call: Call) -> Fleet:
 
 
 async def _current_fleet(call: Call) -> Fleet:
-    await call.store.read_barrier(None)  # a partitioned leader must not serve a stale registry
+    await call.store.read_barrier(None)  # a partitioned leader must not serve a stale device list
     return _fleet(call)
 
 

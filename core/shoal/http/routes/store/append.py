@@ -55,9 +55,9 @@ E = TypeVar("E")
 """The type of an event in a request: SentEvent in JSON, SentValue in CBOR."""
 
 _ARRAY_DEPTH: Final = 2
-"""The number of JSON levels around a payload in the body `[event]`.
+"""How many JSON arrays and objects enclose an event's payload in a request body of the form `[event]`.
 
-The body `{"events": [...]}` has one level more, and the body of a multi-stream append has three more.
+The form `{"events": [...]}` adds one level. The body of a multi-stream append adds three.
 """
 
 _CONFLICTS: Final = (WrongExpectedVersion, EventIdReused, EventDeleted, StreamTombstoned, BodyTooLarge)
@@ -191,7 +191,7 @@ async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
     events, body = await context.bodies.parse(_events, raw, content_type, context.limits, ids)
     store, path = call.store, call.request.raw_path.partition("?")[0]
     appending = _submit(store, stream_id, query, events, body, preconditions.expected_by_header(call), path)
-    del raw, events, body  # frees the memory of a large body while the append waits
+    del raw, events, body  # let a large body be freed while waiting for the append to finish
     status, headers, result = await appending
     if call.media != JSON:
         return call.respond(result, status=status, headers=headers | {"Content-Type": call.media})
@@ -201,7 +201,10 @@ async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
 async def append_json(
     context: Context, store: LocalStore, stream_id: str, query: AppendQuery, path: str, raw: bytes
 ) -> bytes:
-    """Like `append`, for a small JSON body without precondition headers. Returns the encoded HTTP response."""
+    """A fast version of `append` for a small JSON body, which returns the encoded HTTP response.
+
+    It does not handle precondition headers.
+    """
     events, body = _events(raw, JSON, context.limits, context.ids)
     status, headers, result = await _submit(store, stream_id, query, events, body, None, path)
     context.requests[status] += 1
@@ -340,7 +343,7 @@ def _refuse_oversized(raw: bytes, shape: Any, limits: Limits) -> None:
     try:
         sent = msgspec.json.decode(raw, type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return  # the full validation will report the error
+        return  # the full validation of the body runs later, and reports this error
     if isinstance(sent, SentWrites):
         parts = [(f"/writes/{index}/events", write.events) for index, write in enumerate(sent.writes)]
     else:

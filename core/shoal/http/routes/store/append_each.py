@@ -48,7 +48,11 @@ class SentAppends(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AppendOutcome(msgspec.Struct, frozen=True):
-    """The outcome of one append: either `appended`, or the problem document that it would have received alone."""
+    """The outcome of one append in a request with several appends.
+
+    `appended` is set on success. Otherwise `problem` contains the error that a separate request for this append would
+    have returned.
+    """
 
     appended: responses.Appended | UnsetType = UNSET
     problem: dict[str, Any] | UnsetType = UNSET
@@ -81,8 +85,8 @@ async def append_each(call: Call, query: NoQuery) -> web.StreamResponse:
         while started:
             outcomes.append(await _finish(call, *started.popleft()))
     finally:
-        # If the handler is cancelled, cancel the remaining appends too. Each is started as a task first, so that it
-        # sees the cancellation.
+        # If the handler is cancelled, cancel the remaining appends too. Let each append start running first, because a
+        # coroutine that has not started cannot handle a cancellation.
         for _, result in started:
             if not isinstance(result, ShoalError):
                 waiting = asyncio.ensure_future(result)

@@ -31,9 +31,10 @@ TraceLimit = Annotated[
 
 
 class CauseRead(ReadQuery, frozen=True, kw_only=True):
-    """Finds the event whose id is the `causation_id` of this event. `stream` is needed if several streams have this id.
+    """Returns the event that caused the given event: the one whose id is the given event's `causation_id`.
 
-    The `reason` of a 404 is `no-cause` if the event names no cause, and `missing-cause` if no event has the named id.
+    `stream` is needed if events in several streams have the given id. In a 404 response, `reason` is `no-cause` if the
+    event has no causation id, and `missing-cause` if no event has that id.
     """
 
     stream: Text | None = None
@@ -47,21 +48,28 @@ class CorrelationRead(ReadQuery, frozen=True, kw_only=True):
 
 
 class EffectsRead(CorrelationRead, frozen=True, kw_only=True):
-    """Returns the events that this event caused directly. `stream` is needed if several streams have this id."""
+    """Returns the events that the given event caused directly.
+
+    `stream` is needed if the event id occurs in several streams.
+    """
 
     stream: Text | None = None
 
 
 class ChainRead(CauseRead, frozen=True, kw_only=True):
-    """Returns the events from the root cause to this event. `stream` is needed if several streams have this id."""
+    """Returns the chain of causes that leads to the given event, starting at the root cause.
+
+    `stream` is needed if the event id occurs in several streams.
+    """
 
     limit: TraceLimit = MAX_EVENTS
 
 
 class GraphRead(ChainRead, frozen=True, kw_only=True):
-    """Returns the event's root cause and all effects of that root. The formats `dot` and `mermaid` are text.
+    """Returns the event's root cause, and every event that the root caused directly or indirectly.
 
-    If no event has the given id, the id is treated as a correlation id, and the graph has that correlation's events.
+    The formats `dot` and `mermaid` return text. If no event has the given id, it is treated as a correlation id, and
+    the graph contains the events with that correlation id.
     """
 
     format: Literal["json", "dot", "mermaid"] = "json"
@@ -74,7 +82,10 @@ class EventInTrace(event_json.RecordedEvent, frozen=True):
 
 
 class RelatedEvents(msgspec.Struct, frozen=True):
-    """A page of events. If it is `truncated`, `next` is the value of `after` for the next page, and otherwise null."""
+    """A page of events.
+
+    If `truncated` is true, pass `next` as `after` to get the next page. Otherwise `next` is null.
+    """
 
     events: list[event_json.RecordedEvent]
     next: int | None
@@ -88,10 +99,10 @@ class _Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CausationChain(_Outcome, frozen=True):
-    """The events from the root cause to an event.
+    """The chain of events that leads from a root cause to the requested event.
 
-    `cycle` means that the cause of the first event is already in the chain, and `truncated` that a limit was reached.
-    `missing_cause` is the first event's causation id if no readable event has that id.
+    `cycle` means that the first event's cause is already in the chain. `truncated` means that the chain reached a size
+    limit. `missing_cause` is set to the first event's causation id if no readable event has that id.
     """
 
     events: list[EventInTrace]
@@ -151,7 +162,7 @@ async def effects(call: Call, query: EffectsRead) -> web.StreamResponse:
 
 @ROUTES.add("GET", "/correlations/{id}", "read", "Find the events of a correlation", _PAGE, problems=())
 async def correlated(call: Call, query: CorrelationRead) -> web.StreamResponse:
-    """Respond with a page of the events of a correlation."""
+    """Respond with a page of the events that have the given correlation id."""
     read, limit = _causation(call).correlated_page, min(query.limit, MAX_EVENTS)
     return _respond_with_page(call, await read(call.ids["id"], query.after, limit))
 
@@ -164,7 +175,7 @@ async def correlated(call: Call, query: CorrelationRead) -> web.StreamResponse:
     Response("The chain", CausationChain),
 )
 async def chain(call: Call, query: ChainRead) -> web.StreamResponse:
-    """Respond with the events from the root cause to an event."""
+    """Respond with an event's causation chain, from its root cause to the event itself."""
     found = await _causation(call, query.stream).get_chain(
         call.ids["event_id"], query.stream, limit=query.limit, consistency="local"
     )
@@ -180,7 +191,7 @@ async def chain(call: Call, query: ChainRead) -> web.StreamResponse:
     Response("The graph", CausationGraph, _GRAPH_MEDIA),
 )
 async def graph(call: Call, query: GraphRead) -> web.StreamResponse:
-    """Respond with the graph of an event, as data or as the text of a diagram."""
+    """Respond with an event's causation graph, as structured data or as DOT or Mermaid source."""
     if query.format == "json":
         call.media = negotiation.response_type(call.request.headers.get("Accept"))
     found = await _causation(call, query.stream).build_graph(

@@ -24,10 +24,10 @@ from shoal.store.dashboard import (
 
 
 class Dashboard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The charts of a store, in order.
+    """The charts of a store's dashboard, in order.
 
-    Send the `revision` that you read, and the request fails with `already-exists` if the charts have changed since.
-    Without `revision`, the request replaces any charts.
+    To avoid overwriting another client's changes, send the `revision` that you last read. The request then fails with
+    `already-exists` if the charts have changed since. Without `revision`, the charts are always replaced.
     """
 
     charts: Annotated[list[DashboardChart], Meta(max_length=MAX_CHARTS)]
@@ -51,7 +51,8 @@ async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 
 def _may_see(access: Access, query: ChartQuery) -> bool:
-    # Hide a chart whose pattern is wider than the token's access, because its title and field may reveal other streams.
+    # The token must cover every stream that the chart can match, because a chart's title and field may reveal
+    # information about those streams.
     return access.covers(query.stream_pattern or "*") if query.stream is None else access.allows(query.stream)
 
 

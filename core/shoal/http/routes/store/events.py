@@ -52,7 +52,7 @@ class EventsRead(ReadQuery, frozen=True, kw_only=True):
 
 
 class QueryRead(ReadQuery, frozen=True, kw_only=True):
-    """The body selects events by type and tags; these parameters narrow the selection by stream and time."""
+    """The request body selects events by type and tags. These URL parameters also filter by stream and time."""
 
     stream_pattern: Pattern | None = None
     since: Since | None = None

@@ -54,7 +54,10 @@ ROUTES: Final = RouteTable()
     problems=(TooBusy, ShuttingDown),
 )
 async def export(call: Call, query: ExportQuery) -> web.StreamResponse:
-    """Stream the selected events. After a failure the connection is closed, and the file has no end line."""
+    """Stream the selected events as an export file.
+
+    On a failure, the connection is closed before the file's final line, which shows that the file is incomplete.
+    """
     context = call.context
     if context.exports >= EXPORTS_AT_ONCE:
         raise TooBusy(f"{EXPORTS_AT_ONCE} exports are running: try again when one has finished")

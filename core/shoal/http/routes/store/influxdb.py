@@ -57,7 +57,7 @@ _CODES: Final = {
     413: "request too large",
     415: "unsupported media type",
 }
-"""Maps the HTTP statuses of client errors to InfluxDB 2's codes. Other errors become 503, so that clients retry."""
+"""Maps 4xx HTTP statuses to InfluxDB 2's error codes. Any other error is sent as 503, so that clients retry."""
 _INLINE_BYTES: Final = 16 * 1024
 """A larger body is parsed in a thread, because it would block the event loop for milliseconds."""
 _QUERY_BYTES: Final = 16 * 1024
@@ -107,7 +107,8 @@ class InfluxApi:
             if token:
                 raise
             raise Unauthorized(
-                "send a shoal token as the password or the token (`shoal tokens create` makes one)"
+                "send a shoal token as the password or as the InfluxDB API token "
+                "(`shoal tokens create` makes one)"
             ) from error
 
     async def _write(self, request: web.BaseRequest, query: Mapping[str, str], access: Access) -> None:
@@ -115,7 +116,7 @@ class InfluxApi:
         precision = query.get("precision", "ns")
         if (unit_ns := line_protocol.PRECISIONS.get(precision)) is None:
             raise InvalidRequest(f"precision must be ns, us, ms, s, m or h, not {precision!r:.20}")
-        # InfluxDB 1.8 reads a bucket as DATABASE/RETENTION_POLICY.
+        # In InfluxDB 1.8, a bucket has the form DATABASE/RETENTION_POLICY. Use only the database as the store name.
         name = (query.get("bucket") or query.get("db") or DEFAULT_STORE).partition("/")[0]
         if name not in context.node.stores:
             await context.node.await_store(name if valid_store_name(name) else DEFAULT_STORE)
@@ -144,7 +145,7 @@ class InfluxApi:
                 points.dated_1970,
             )
         if (refusal := points.refusal()) is not None:
-            # Some clients ignore the response, so the log is the only place where their users can see the loss.
+            # Log the refusal too. Some clients ignore the response, so their users would not notice the lost points.
             self._warn("refused points from %s (logged once a minute): %s", request.remote, refusal)
             raise refusal
 

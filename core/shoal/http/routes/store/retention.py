@@ -79,7 +79,7 @@ async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with all policies."""
     policies = await call.store.retention.list()
-    # The archives are listed separately, because earlier clients refuse a listed policy with an unknown field.
+    # Older clients refuse a policy that has an `archive` field, so the archive settings go in a separate map.
     archives = {each.name: each.archive for each in policies if each.archive is not None}
     return call.respond_with_data(PolicyList([with_archive(each, None) for each in policies], archives))
 

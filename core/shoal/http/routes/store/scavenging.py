@@ -26,9 +26,12 @@ _Before = Annotated[
     ),
 ]
 EVENTS_AT_ONCE: Final = 100_000
-"""A request that removes events from many streams stops after this many events, so that it does not time out."""
+"""The limit on events removed by one request that covers many streams. It keeps the request from timing out."""
 HIDDEN: Final = "(subscriptions that the token may not use)"
-"""A placeholder in `held_by` (the subscriptions that block a removal) for names that the token may not see."""
+"""Replaces the names of subscriptions that the token may not see, in the `held_by` list of a response.
+
+`held_by` lists the subscriptions that prevent the removal of events.
+"""
 
 
 class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -40,7 +40,7 @@ MAX_POINTS: Final = 500
 RESPONSE_POINTS: Final = 50_000
 """The maximum number of time series points in one response, summed over all streams."""
 SEARCHED_STREAMS: Final = 1_000
-"""The most streams that one request examines."""
+"""The maximum number of streams that one time series request examines."""
 MAX_LATEST: Final = 200
 LATEST_BATCH: Final = 25
 
@@ -86,7 +86,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     """The minimum, maximum, mean and last value of the `count` events in one interval.
 
     `time` is the start of the interval, and `epoch_us` is the same time in microseconds since 1970. `last_epoch_us` is
-    the time of the last value. States are compared as text, and have no mean.
+    the time of the last value. In a series of text values, the values are compared as text, and there is no mean.
     """
 
     time: str
@@ -132,9 +132,10 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LatestRead(ReadQuery, frozen=True, kw_only=True):
-    """Returns the streams that meet all given conditions, in the order of their ids, beginning after the id `after`.
+    """The parameters for reading the latest values of streams.
 
-    `search` matches any part of the stream id, ignoring case. `with_values` leaves out the streams that have no fields.
+    The result has the streams that meet all given conditions, sorted by id and starting after the id `after`. `search`
+    matches any part of the stream id, ignoring case. `with_values` leaves out the streams that have no fields.
     """
 
     stream: Text | None = None
@@ -148,7 +149,7 @@ class LatestRead(ReadQuery, frozen=True, kw_only=True):
 
 
 class LatestStreams(msgspec.Struct, frozen=True):
-    """A page of streams. `next` is the `after` of the next page. A page may be empty although more follow."""
+    """A page of streams. To get the next page, pass `next` as `after`. Even an empty page may have a next page."""
 
     streams: list[LatestStream]
     next: str | None
@@ -157,7 +158,8 @@ class LatestStreams(msgspec.Struct, frozen=True):
 class RelatedRead(ReadQuery, frozen=True, kw_only=True):
     """Returns the events whose metadata has the given `correlation_id` or `causation_id`. Give exactly one of the two.
 
-    Until the index is complete, a page scans a limited number of positions, and may be empty although more follow.
+    While the index of these ids is still being built, each page scans only a limited number of positions. A page may
+    then be empty even though later pages have events.
     """
 
     correlation_id: Text | None = None
@@ -191,7 +193,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     if not in_csv:
         return call.respond_with_data(page, headers=headers)
     if page.next and query.limit is None:
-        # Refuse, because the reader of a CSV file could not tell that some streams are missing.
+        # Refuse instead of returning only the first page, because a CSV file cannot show that it is incomplete.
         raise InvalidRequest(
             "the pattern matches too many streams for one file: narrow it, ask for fewer `points`, "
             "or set `limit` and follow the header `Link`",
@@ -239,8 +241,8 @@ async def _series_of_streams(
     following = names[SEARCHED_STREAMS - 1] if len(names) > SEARCHED_STREAMS else None
     queries = [query._replace(stream_id=name) for name in names[:SEARCHED_STREAMS]]
     limit = min(requested.limit or SEARCHED_STREAMS, RESPONSE_POINTS // query.points)
-    # Include one extra stream in the time range. Otherwise that stream might have no points, and the next page would go
-    # undetected.
+    # Compute the shared time range from one more stream than fits on the page. The loop detects a next page by finding
+    # points in that extra stream, so the range must cover it.
     span = await _shared_span(call, query, queries, scope, limit + 1)
     previous = requested.previous and query.since_us is not None
     found: list[SeriesPoints] = []
@@ -266,10 +268,10 @@ async def _series_of_streams(
 async def _shared_span(
     call: Call, query: SeriesQuery, queries: list[SeriesQuery], scope: Scope, limit: int
 ) -> Span | None:
-    """Return the time range that several series share, which is the requested range if it has both bounds.
+    """Return a common time range for the series in `queries`.
 
-    Otherwise take the missing bound from the data of the first `limit` non-empty series in `queries`. Returns None if
-    all those series are empty.
+    If the request gives both start and end, they are used. A missing start or end is taken from the data of the first
+    `limit` non-empty series. Returns None if it cannot be found because all series are empty.
     """
     times = [time for time in (query.since_us, query.until_us) if time is not None]
     for each in queries if len(times) < 2 else ():
@@ -295,7 +297,7 @@ def _next_link(call: Call, after: str) -> str:
 async def _csv(
     call: Call, found: list[SeriesPoints], stream_id: str | None, headers: dict[str, str]
 ) -> web.StreamResponse:
-    """Respond with one CSV row per stream and interval. `stream_id` is the default for unnamed series."""
+    """Respond with one CSV row per stream and time interval. `stream_id` is used for a series that names no stream."""
     rows: dict[int, list[tuple[object, ...]]] = defaultdict(list)
     for one in found:
         name, sampled = escape_formulas(one.stream_id or stream_id or ""), str(one.sampled).lower()
@@ -329,7 +331,8 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
     elif query.after is not None or query.limit is not None:
         name = "limit" if query.after is None else "after"
         raise InvalidRequest(
-            f"`{name}` pages through the streams of a pattern: add stream_pattern=...", pointer=name
+            f"`{name}` applies only when reading the streams of a pattern: add stream_pattern=...",
+            pointer=name,
         )
     if query.after is not None:
         check_text(query.after, limits.stream_id_bytes, "after")

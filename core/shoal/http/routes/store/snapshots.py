@@ -1,4 +1,4 @@
-"""Routes of snapshots, which are aggregated states that clients save."""
+"""HTTP routes for snapshots. A snapshot is a stream's aggregated state, saved by a client."""
 
 from __future__ import annotations
 
@@ -98,9 +98,9 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 
 def _refuse_more_than_a_page(sizes: Mapping[int, int], limits: Limits) -> None:
-    """Raise InvalidRequest if the snapshots are too large for one response.
+    """Raise InvalidRequest if the snapshots together are too large for one response.
 
-    Sending only some of them is not safe, because the client would take the list as complete.
+    Sending only some of them is not safe, because the client would assume that the list is complete.
     """
     size = sum(sizes.values())
     if size > limits.page_bytes and len(sizes) > 1:

@@ -118,9 +118,9 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
         preconditions.refuse_unsupported(call.request, ())  # a live response has no ETag
-        # Check for a permanently deleted stream now, while an error can still set the HTTP status. A stream that does
-        # not exist yet is no error, because a client may follow it.
-        with suppress(StreamNotFound):  # the read starts after the last version, so it loads no event
+        # If the stream was deleted permanently, fail now, before the HTTP status is sent. A missing stream is not an
+        # error, because the client may be waiting for its first event.
+        with suppress(StreamNotFound):  # starting at MAX_VERSION checks the stream without loading events
             await call.store.streams.read_page(call.stream_id, MAX_VERSION, 1, consistency="local")
         selection = EventFilter(system=True, since=since, until=until)
         return await sse.tail_stream(call, selection, query.from_ or 0, resumed)
@@ -180,7 +180,7 @@ async def read_event(call: Call, query: ReadQuery) -> web.StreamResponse:
     "/streams/{stream_id}/version_at",
     "read",
     "Find the version that a stream had at a given time",
-    Response("The version, or -1 if the stream had no events yet", responses.Versioned),
+    Response("The version, or -1 if the stream had no events at that time", responses.Versioned),
     problems=_MISSING,
 )
 async def version_at(call: Call, query: VersionAt) -> web.StreamResponse:
@@ -250,9 +250,9 @@ async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsP
 
 
 def _listed(call: Call, query: StreamListing) -> str | None:
-    """Return the stream pattern that restricts the listing to streams that the token may read.
+    """Return a pattern that limits a stream listing to the streams that the token may read.
 
-    Return None if no restriction is needed, or if no single pattern can express it. Raises Forbidden.
+    Returns None if the listing needs no limit, or if no single pattern can express the limit. Raises Forbidden.
     """
     covering = call.access.covering(query.prefix) if query.pattern is None and query.prefix else None
     return covering or call.access.confine(query.pattern, "pattern")

@@ -82,7 +82,7 @@ async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     "Create a subscription",
     {
         201: Response("The subscription was created", bodies.StoredSubscription, headers=("Location",)),
-        200: Response("It already existed with the same definition", bodies.StoredSubscription),
+        200: Response("The subscription already existed with the same definition", bodies.StoredSubscription),
     },
     Body(bodies.SentSubscription),
     problems=(AlreadyExists, BodyTooLarge),
@@ -381,7 +381,7 @@ async def own_names(call: Call) -> set[str]:
 
 
 def _is_own(access: Access, kind: str, selector: Any) -> bool:
-    """Whether the token grants every stream that a subscription with this definition can deliver."""
+    """Whether the token may access every stream from which this subscription can deliver events."""
     return not access.patterns or (kind == "stream" and isinstance(selector, str) and access.allows(selector))
 
 
@@ -404,10 +404,10 @@ def _check_of(call: Call) -> SubscriptionCheck | None:
 
 
 async def _own(call: Call) -> LocalSubscriptions:
-    """Check that the token may use the subscription in the path, and return the store's subscriptions.
+    """Check that the token may use the subscription in the URL path, and return the store's subscriptions.
 
-    Call this after reading the request body. During that read, the subscription could be replaced by one that the token
-    may not use. Raises Forbidden, NotFound.
+    Call this after reading the request body. Otherwise, while the body arrives, the subscription could be replaced by
+    one that the token may not use. Raises Forbidden, NotFound.
     """
     subscriptions, check = call.store.subscriptions, _check_of(call)
     if check is not None:

@@ -22,7 +22,7 @@ _LOADS: Final[dict[str, tuple[str, Callable[..., Any], int]]] = {
     "connect-shared": ("shoal", shoal_nodes.run_connect, 1),
     "nats-shared": ("nats", nats.run_load, 1),
 }
-"""For each load: the servers that receive it, the job that generates it, and its number of connections."""
+"""Maps each workload to the system under test, the function that generates the load, and its connection count."""
 _ROWS: Final = (
     ("cluster-http", "HTTP to any node, 64 keep-alive connections", "http", "nats", 1.0),
     ("cluster-connect", "shoal.connect, 64 clients, each given one node", "connect", "nats", 0.8),
@@ -56,8 +56,8 @@ async def appends(bench: Bench) -> list[Row]:
         for phase in range(bench.sizes.phases):
             for name, (servers, job, connections) in _LOADS.items():
                 if servers in ports:
-                    # Rotate the nodes in each phase. Otherwise a single connection might always reach the leader for
-                    # one product, and a follower for another.
+                    # Start with a different node in each phase. Otherwise a one-connection run might always use the
+                    # leader of one system and a follower of another, which is unfair.
                     turned = ports[servers][phase:] + ports[servers][:phase]
                     done = await call(Load, job, turned, connections, seconds, f"{name}-{phase}")
                     found.setdefault(name, []).append(done)
@@ -65,7 +65,7 @@ async def appends(bench: Bench) -> list[Row]:
 
 
 def rows(found: dict[str, list[Load]]) -> list[Row]:
-    """Build a row for each pair of a load on shoal and the corresponding load on another product."""
+    """Build the report's rows. Each row compares shoal with another product under the same workload."""
     made = []
     for name, what, ours, theirs, least in _ROWS:
         against, advice = _RIVALS[theirs]

@@ -79,7 +79,7 @@ async def hung(bench: Bench) -> list[Row]:
 
 
 def hung_row(outages: list[float], errors: list[str]) -> Row:
-    """Build the result row for the hung-disk scenario. Even the longest outage must be within the limit."""
+    """Build the result row for the hung-disk scenario. The scenario passes if no outage is longer than 3 s."""
     what = f"a sync of the leader hangs for {_HANG_MS / 1000:g} s: longest time without a response"
     row = measured("cluster-hung-disk", f"{what}, {len(outages)} trials", "s", outages, errors=errors)
     return row.must(at_most("writes resume within 3 s", max(outages), 3))

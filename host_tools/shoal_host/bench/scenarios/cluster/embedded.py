@@ -36,7 +36,7 @@ _STORE: Final = "main"
 _TIMEOUT_S: Final = 30
 _PAUSE_S: Final = 0.05
 _READS: Final = 300
-_numbers = count(1 << 40)  # ping numbers, starting far above those that the transport uses itself
+_numbers = count(1 << 40)  # ping sequence numbers, too high to collide with the transport's own pings
 
 
 class Shape(msgspec.Struct, frozen=True):
@@ -57,7 +57,7 @@ SHAPES: Final = (
     Shape("cluster-follower-64", "follower", 64, 1, 8_000, 2),
 )
 SIDES: Final[dict[Side, float]] = {"leader": 1.3, "follower": 2.3}
-"""Maps each role to the maximum latency of a linearizable read, as a multiple of the round trip to a peer."""
+"""The latency target for a linearizable read on each role, in round-trip times to a peer."""
 
 
 class Reads(msgspec.Struct, frozen=True):
@@ -134,7 +134,7 @@ def reads_row(side: Side, found: list[Reads]) -> Row:
 
 @on_best_loop
 async def phase(directory: str, seconds: float, probe_s: float) -> Found:
-    """Start a cluster, measure on the leader, then transfer the leadership and measure as a follower.
+    """Start a cluster, and benchmark its embedded node first as the leader and then as a follower.
 
     Runs in a child process.
     """
@@ -156,7 +156,7 @@ async def phase(directory: str, seconds: float, probe_s: float) -> Found:
 
 
 async def measure_reads(store: LocalStore, peer: Peer) -> Reads:
-    """Alternate single reads and round trips, so that both run under the same conditions."""
+    """Time single reads and bare network round trips in turn, so that both are measured under the same load."""
     read = partial(store.streams.get_version, "nobody")
     turns = [
         (
@@ -208,7 +208,7 @@ async def take_role(member: ClusterNode, places: list[Place], side: Side) -> Non
     wanted = own if side == "leader" else places[1].node_id
     async with asyncio.timeout(_TIMEOUT_S):
         while (leader := member.node.driver.core.leader) is None or (leader == own) != (side == "leader"):
-            # A transfer may be refused because the leader has changed. The loop then retries.
+            # A leadership transfer may be refused if the leader has just changed. The loop then retries.
             if leader == own:
                 with suppress(ShoalError):
                     await member.members.transfer(wanted)

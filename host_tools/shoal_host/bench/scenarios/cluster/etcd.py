@@ -25,7 +25,7 @@ _OWN_CHANNEL: Final = {"grpc.use_local_subchannel_pool": 1}
 
 
 def binary() -> str | None:
-    """The path of the server, if it is installed."""
+    """Return the path of the etcd binary, or None if etcd is not installed."""
     return shutil.which("etcd")
 
 

@@ -35,7 +35,7 @@ _RAFT: Final = "shoal's own cluster of three"
 
 
 async def appends(bench: Bench) -> list[Row]:
-    """Measure appends inside the leader's process."""
+    """Measure append rates in JetStream mode, with the writers running in the leader's own process."""
     async with nats.running(bench) as servers:
         arguments = (servers.urls, servers.servers[0].port, bench.sizes.phase_s)
         single, batches = await bench.run_job(list[list[list[float]]], embedded_rates, *arguments)
@@ -55,8 +55,8 @@ def rate_row(name: str, what: str, pairs: Pairs, against: str, share: float) -> 
 async def embedded_rates(directory: str, urls: list[str], port: int, seconds: float) -> list[Pairs]:
     """Measure the append rates of single events and of batches, each paired with a baseline rate.
 
-    Runs in a child process. The followers start only for the batches, because the baseline for single events publishes
-    to NATS without any readers.
+    Single events are measured without followers, because their baseline (plain publishing to NATS) has no readers
+    either. Runs in a child process.
     """
     own, *others = await shoal_nodes.places(Path(directory, "jetstream"))
     lan = await shoal_nodes.places(Path(directory, "raft"))
@@ -94,7 +94,10 @@ async def _embedded_leader(place: Place, urls: list[str]) -> AsyncIterator[Local
 
 
 async def http(bench: Bench) -> list[Row]:
-    """Compare HTTP append rates on JetStream and on Raft. Then measure the CPU cost of receiving an output's events."""
+    """Compare HTTP append rates on JetStream and on Raft.
+
+    Then measure the CPU time that JetStream nodes need to receive events from an output connector.
+    """
     seconds = bench.sizes.phase_s
 
     async def rate(places: list[Place], prefix: str) -> float:
@@ -164,7 +167,7 @@ async def new_node(bench: Bench) -> list[Row]:
 
 @on_best_loop
 async def download(directory: str, url: str) -> backup.Saved:
-    """Download the one database copy in NATS into a single file, and sync the file. Runs in a child process."""
+    """Download the database copy from NATS into one file, and sync the file. Runs in a child process."""
     from nats import connect
 
     from shoal.jetstream.names import Names

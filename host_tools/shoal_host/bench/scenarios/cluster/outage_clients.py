@@ -83,7 +83,7 @@ async def clients(urls: Sequence[str]) -> AsyncIterator[AckLog]:
 async def _append(
     store: RemoteStore, stream_id: str, ack_log: AckLog, number: int, stop: asyncio.Event
 ) -> None:
-    """Append events until `stop` is set. An error leaves the stream's version unknown, so a new stream is begun."""
+    """Append events until `stop` is set. After an error, switch to a new stream: the old one's version is unknown."""
     append, turn = writer(store, stream_id), 0
     while not stop.is_set():
         began = time.monotonic()

@@ -93,7 +93,7 @@ async def _leader(cluster: LocalCluster) -> int:
 
 
 async def _first_after(ack_log: AckLog, fault_at: float) -> float:
-    """Return the seconds from `fault_at` to the first ack of a later append, or `_LIMIT_S` on a timeout."""
+    """Return the seconds from a fault until an append begun after it is acknowledged, or `_LIMIT_S` on a timeout."""
     while (first := ack_log.first_after(fault_at)) is None and time.monotonic() < fault_at + _LIMIT_S:  # noqa: ASYNC110 - polls a list
         await asyncio.sleep(0.02)
     return _LIMIT_S if first is None else first
