@@ -1,8 +1,8 @@
 """Mutation tests for Raft: each mutant breaks one rule, and the test listed for that rule must detect it.
 
 `make mutants` tries all mutants in tests/mutants/*.toml, each in a copy of the package, and prints the score. A mutant
-is killed only if its test fails an assertion. It survives if the test hangs or cannot run, or if the code to mutate
-does not occur exactly once.
+is killed only if its test fails an assertion. A mutant does not count as killed if the test hangs or cannot run, or if
+the code to mutate does not occur exactly once.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def table(outcomes: dict[Mutant, str]) -> Iterable[str]:
 
 
 def main() -> int:
-    """Test the Raft mutants (injected bugs). Arguments select those whose description contains every given word."""
+    """Test the Raft mutants whose rule, name or test contains all the words on the command line."""
     wanted = sys.argv[1:]
     outcomes = try_all([m for m in read_mutants() if all(word in f"{m} {m.test}" for word in wanted)])
     sys.stdout.writelines(line + "\n" for line in table(outcomes))

@@ -18,7 +18,10 @@ from shoal.store.local import LocalStore
 from shoal.store.pipeline.context import RETRY_INTERVAL_S
 
 _NAME_BYTES: Final = 230
-"""The maximum length of a store's name. With a suffix added, it must fit the 255-byte limit of a file name."""
+"""The maximum length of a store's name, in bytes.
+
+With a suffix added, the name must fit the 255-byte limit of a file name.
+"""
 
 
 class _Opening(AbstractAsyncContextManager[LocalStore]):

@@ -547,7 +547,10 @@ class Delivered(Event):
 
 
 class ParkedEvent(Event):
-    """An event that a subscription has parked (set aside). `replaying` is true while it is being redelivered."""
+    """An event that a subscription has set aside as a dead letter.
+
+    `replaying` is true while the event is being redelivered.
+    """
 
     reason: str = ""
     attempts: int = 0

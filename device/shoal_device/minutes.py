@@ -74,7 +74,10 @@ class Minutes:
         return NewEvent(SUMMARISED, data, event_id=self._event_id(), occurred_at=self._occurred_us)
 
     def _event_id(self) -> str:
-        """Return a deterministic UUIDv7 for the event that summarises this minute's readings."""
+        """Return a deterministic UUIDv7 for this minute's summary event.
+
+        The id is derived from the minute, the stream id and the first reading's version.
+        """
         digest = blake2b(f"{self._first} {self._stream_id}".encode(), digest_size=10).digest()
         milliseconds = self._minute * MINUTE_US // 1000 % 2**48
         number = milliseconds << 80 | int.from_bytes(digest)

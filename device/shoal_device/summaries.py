@@ -106,7 +106,7 @@ class Summaries:
         self._minutes_saved = PeriodicSnapshots(self._store, self._minutes_id, SUMMARIES_PER_SNAPSHOT)
 
     async def run(self) -> None:
-        """Append per-minute summaries of the readings, until cancelled or until an append fails permanently."""
+        """Append per-minute summaries, until cancelled or until the store refuses a call permanently."""
         while True:
             more = False
             try:

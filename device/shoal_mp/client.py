@@ -93,8 +93,8 @@ class Client:
                     if not self.retry_s and ("/" in url or len(tried) < 2):
                         reason = "%s: %r" % (url, error)
                     self.retry_s = max(self.retry_s, connection.retry_s)
-                    # The first attempt may have failed only because the open connection was stale. Do not count that
-                    # node as tried, unless it refused the request.
+                    # Index 0 is the already open connection, which may have failed only because it was stale. Do not
+                    # count its node as tried, unless that node refused the request.
                     if index or self.retry_s:
                         tried.append(url)
                         if index < searched and "/" in url:

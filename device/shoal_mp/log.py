@@ -109,7 +109,8 @@ class Log:
                         raise
                     if len(self._firsts) < 2 and self._size:
                         # The flash is full, and there is no older segment to drop. A new segment may still fit, because
-                        # littlefs stores a small file in its directory's block.
+                        # littlefs stores a small file in its directory's block. The old segment's block is freed once a
+                        # node has acknowledged its records.
                         self._size = 0
                     elif self.full == "refuse" or len(self._firsts) < 2:
                         raise

@@ -57,7 +57,10 @@ class Refused(Exception):
 
 
 def second_reader(raw: bytes) -> Any:
-    """A reference JSON decoder, built on the standard library. Refuses duplicate keys, NaN and too deep nesting."""
+    """A strict reference JSON decoder, built on the standard library.
+
+    It refuses duplicate keys, non-finite numbers, invalid Unicode and nesting that is too deep.
+    """
 
     def members(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         if len(pairs) != len(dict(pairs)):

@@ -1,7 +1,4 @@
-"""Property tests for folding events into a state.
-
-Folding in two steps gives the same result as folding in one. Sums do not depend on the order of the events.
-"""
+"""Tests that folding events in two steps equals folding them in one, and that sums do not depend on event order."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Property tests for the selectors that choose a subscription's events.
-
-A compiled selector must match the same events as a naive implementation. Equal selectors must have the same encoding.
-"""
+"""Tests that a compiled selector agrees with a naive implementation, and that equal selectors encode alike."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ def every_five_minutes(oldest: int = WEEK, newest: int = 0) -> range:
 
 
 def daily(ago: float, middle: float, swing: float, random: Random) -> float:
-    """A simulated sensor value that follows a daily cycle, plus a faster variation and random noise."""
+    """A simulated sensor value that follows a daily cycle, plus a slower cycle for weather and random noise."""
     wave = math.cos(ago / DAY * math.tau + 1) + 0.4 * math.sin(ago / 900) + random.uniform(-0.04, 0.04)
     return round(middle + swing * wave, 1)
 

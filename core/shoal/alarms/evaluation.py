@@ -69,10 +69,7 @@ class Overflow:
 
     def __init__(self, announced: int) -> None:
         self.subjects: dict[str, None] = {}
-        """The subjects (such as streams) for which the alarm cannot fire, because it already fires for `MAX_FIRING`.
-
-        The dict serves as an ordered set.
-        """
+        """The subjects beyond the limit `MAX_FIRING`. The dict serves as an ordered set."""
         self.announced = announced
         self._new: dict[str, None] = {}
         self._restored = announced
@@ -149,10 +146,7 @@ class Evaluator:
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """Return when each pending subject, such as a stream, began to meet the alarm's condition.
-
-        A subject is pending if it meets the condition but has not fired yet.
-        """
+        """Map each subject that meets the condition, but is not firing yet, to the time when the condition began."""
         observed = {name: self._subjects[name].since_ms for name in self.holding if name not in self._firing}
         return self._restored | observed
 
@@ -241,10 +235,7 @@ class Evaluator:
 
 
 def and_more(subjects: list[str]) -> str:
-    """Return the message "and N more: ...", which names the last few of `subjects`.
-
-    `subjects` are what an alarm fires for beyond its limit of `MAX_FIRING`.
-    """
+    """Return the message "and N more: ...", which names the newest of the `subjects` beyond `MAX_FIRING`."""
     names = ", ".join(map(short, reversed(subjects[-NAMED_SUBJECTS:])))
     return f"and {len(subjects):,} more: {names}{', ...' if len(subjects) > NAMED_SUBJECTS else ''}"
 

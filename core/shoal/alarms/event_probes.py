@@ -91,8 +91,8 @@ class _EventProbe(Probe[C]):
     ) -> None:
         """Read a stream backward, and pass each matching event to the callback `take`.
 
-        The read starts at version `start`, or at the newest if that is None, and stops at version `known`. `take`
-        returns a timestamp that says how far back to read, or None to stop.
+        The read starts at version `start`, or at the newest if that is None. It covers only versions above `known`.
+        `take` returns a timestamp that says how far back to read, or None to stop.
         """
         types, since, position = self._selection.types, None, None
         count, read = min(FIRST_PAGE, self._page), 0

@@ -49,7 +49,7 @@ class Probe(ABC, Generic[C]):
 
     interval_s = 1.0
     scanning = False
-    """Whether the probe's initial scan of the things that the alarm watches is still in progress."""
+    """Whether the probe is still scanning the alarm's subjects, and so has not checked all of them yet."""
 
     def __init__(self, condition: C, state: AlarmState, sources: Sources) -> None:
         self._condition = condition

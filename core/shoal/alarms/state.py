@@ -31,10 +31,10 @@ class Notice(msgspec.Struct, frozen=True):
 
 
 def marked_id(uuid: str, store: str, history: str) -> str:
-    """Return `uuid` with its last 12 digits replaced by a hash that identifies the sending store.
+    """Return `uuid` with its last 12 digits replaced by a hash of its other digits, `store` and `history`.
 
-    The result is used as a notification id. If a notification comes back through an MQTT input, the store recognises it
-    as its own. Applying this function twice gives the same id.
+    The result is used as a notification id. If the notification comes back through an MQTT input, the store recognises
+    it as its own. Marking an id a second time does not change it.
     """
     return uuid[:24] + blake2b(f"{uuid[:24]} {store} {history}".encode(), digest_size=6).hexdigest()
 

@@ -46,8 +46,9 @@ def time_of(event: Event, now: WallReading) -> int:
 def age_ms(event: Event, now: WallReading, *, just_arrived: bool) -> int:
     """Return how many milliseconds ago an event happened.
 
-    The age is the event's delay in reaching the store, plus the time since it was stored. With `just_arrived`, the time
-    since it was stored counts as zero, even if the clock has jumped.
+    The age is the event's delay in reaching the store, plus the time since the event was stored. A delay that is
+    negative or above `MAX_DELAY_US` is ignored. With `just_arrived`, the time since the event was stored counts as
+    zero, even if the clock has jumped.
     """
     arrived_us = min(event.epoch_us, now.epoch_us)
     delay_us = arrived_us - time_of(event, now)

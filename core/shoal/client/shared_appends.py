@@ -1,7 +1,7 @@
-"""Combines into one request all appends that start in the same iteration of the event loop.
+"""Combines appends that start in the same iteration of the event loop into shared requests.
 
-Only an append's first attempt is combined with others. If that attempt fails or is slow, the append is retried on its
-own, like any other call.
+Only an append's first attempt is shared. If that attempt fails or is slow, the append continues on its own, with the
+same retries, deadline and errors as any other call.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class _Append:
             futures.resolve(self.late, reply)
 
     def fail(self, node: Endpoint, error: Exception) -> None:
-        """Fail this append with `error`, which came from the request to `node`."""
+        """Report `error` from `node` as the result of this append's first attempt. The caller may retry."""
         self.resume_caller(node)
         if self.late is not None:
             futures.fail(self.late, error)

@@ -339,7 +339,7 @@ def _definition(kind: Any, selector: Any) -> Definition:
 
 
 def _is_position(start: Beginning | int | None) -> bool:
-    """Return whether `start` is a specific event position. Restoring a backup can invalidate positions."""
+    """Return whether `start` is a specific event position, which a restore or a recovery may invalidate."""
     return isinstance(start, int) and start > 0
 
 

@@ -347,10 +347,7 @@ class _Attempts:
         return await self._continue()
 
     async def take_over(self, node: Endpoint, timeout_ms: int, sending: SendState) -> Response:
-        """Like `run`, but first continue an attempt that `HttpExchange.try_post` began on `node`.
-
-        That attempt's request may already have been sent.
-        """
+        """Like `run`, but first continue an attempt on `node` that `HttpExchange.try_post` may have begun."""
         self._add(asyncio.ensure_future(self._send(node, timeout_ms, sending)), node, sending)
         return await self._continue(overdue=self._options.attempt_ms <= sending.waited_ms < timeout_ms)
 

@@ -139,7 +139,8 @@ class Bootstrap:
     def _restart_wait(self, now_ms: int) -> None:
         """Restart the `STABLE_MS` timer, because the set of known nodes has changed.
 
-        When the timer expires, this node asks the other nodes to agree to form the cluster.
+        The timer runs only on the eligible node with the lowest id, and only if a cluster can be formed. When the timer
+        expires, that node asks the other nodes for their promises to join.
         """
         if self._promise is None:
             mine = not self._why_not_ready() and min(self._eligible()) == self._own.node_id

@@ -111,7 +111,7 @@ class CatchUp:
                 str(error) or "the node does not respond",
             )
             await asyncio.sleep(RETRY_S)
-        except Exception as error:  # noqa: BLE001 - any other error must stop the node
+        except Exception as error:  # noqa: BLE001 - stop the node, or it would stay behind forever
             self._node.fail(error)
         else:
             _log.warning(

@@ -45,7 +45,7 @@ class DuplicateIdentities:
         return sorted({address for address, _ in self._contacts.values()})
 
     def conflict(self) -> str:
-        """Return a message for the operator about other nodes with this node's identity, or "" if there are none."""
+        """Return a message for the operator about the nodes that duplicate this identity, or "" if there are none."""
         addresses = self.addresses()
         if not addresses:
             return ""

@@ -101,7 +101,7 @@ class MemberProcesses:
         return bool(known.hardware and now.digests) and not set(known.hardware) & set(now.digests)
 
     def remember(self, seen: PeerSeen) -> bool:
-        """Record which process a member is running, as stated in its hello message.
+        """Record a member's current process from an accepted hello.
 
         Return whether the record changed and must be saved.
         """

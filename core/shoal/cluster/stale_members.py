@@ -95,15 +95,15 @@ class StaleMemberDetector:
         self._accepted: tuple[bytes, ...] = ()
         self._reported_by = ""
         self._later_boot: int | None = None
-        """The start count that a peer remembers for this node, if it shows that this node's data is an old copy.
+        """The boot number that a peer sent when it reported that this node runs from an old copy of its data.
 
-        It is reset to None once this node has recorded on disk that it lost data.
+        The value is reset to None once this node has recorded the data loss on disk.
         """
         self._logged_error = ""
         self.instance = ProcessInstance(node.dependencies.entropy(8))
 
     async def begin(self) -> None:
-        """Increment the boot counter on disk. Call this before contacting any peer. Raises OSError."""
+        """Durably increment the boot number. Call this before contacting any peer. Raises OSError."""
         helper, data_dir = self._node.helper, self._node.config.data_dir
         self._saved = await run_job(helper, partial(load_record, data_dir))
         self._processes.restore(self._saved.processes)
@@ -240,7 +240,7 @@ class StaleMemberDetector:
         if refusal.reason == MOVED:
             self._wait()
             return
-        # Another node has the same identity, and has log entries that this copy lacks.
+        # A running node has the same id, so this node is a clone and may lack that node's newer log entries.
         if refusal.reason == COPIED:
             self._copied, self._copied_ms = refusal.detail, self._now_ms()
         if not self.instance.forgot:
@@ -337,7 +337,7 @@ class StaleMemberDetector:
     def _may_rejoin(self) -> bool:
         """Return whether this node, which has lost data, may clear its data-loss flag.
 
-        The cluster's only voter may always clear it. Any other node must first be demoted to a learner, so that no
+        The cluster's only voter may always clear the flag. Any other node must first stop being a voter, so that no
         quorum depends on the lost data.
         """
         log, own_id = self._driver.core.log, self._members.own_id
@@ -378,8 +378,8 @@ class StaleMemberDetector:
         if self._later_boot is not None:
             self._start(self._record_data_loss)
         elif self.instance.hardware.waits and self._driver.core.is_alone:
-            # This node's data has moved to new hardware, which normally needs approval. The node is the only member, as
-            # after `shoal cluster recover`, so it approves the move itself.
+            # Moving to new hardware normally needs approval. This node is the only voter, as after `shoal cluster
+            # recover`, so it approves its own move.
             self._start(self._accept_own)
         elif self.instance.forgot and self._driver.leader is not None and self._may_rejoin():
             self._start(self._clear_data_loss)

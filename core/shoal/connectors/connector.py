@@ -123,8 +123,7 @@ class ConnectorContext(NamedTuple):
 
     `id` is 16 random hexadecimal digits that identify the connector. `save` stores the connector's state as JSON, and
     returns once the state is replicated. It may raise Unavailable. `saved` is the last saved state, initially `null`.
-
-    `id` and `saved` survive changes of the leader and of the connector's definition.
+    `id` and `saved` survive changes of the leader and of the connector's definition, but not the connector's removal.
     """
 
     name: str

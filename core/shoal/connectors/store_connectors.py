@@ -150,7 +150,10 @@ class StoreConnectors:
         }
 
     async def _replace(self, key: str, new: tuple[_Stored, Definition] | None, *, release: bool) -> None:
-        """Replace the connector at `key` with `new`. If `new` cannot be saved, restart the old connector."""
+        """Stop the connector at `key`, and replace it with `new`, or delete it if `new` is None.
+
+        If the change cannot be saved, restart the old connector.
+        """
         former = self._connectors.get(key)
         try:
             if former is not None:

@@ -22,7 +22,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Marks(msgspec.Struct, frozen=True, array_like=True):
-    """The last stored record of each of a device's logs, starting with the log that advanced most recently.
+    """The high-water marks of a device's logs, starting with the log that advanced most recently.
 
     `conflict_ms` is the time of the device's last `device.conflict` event.
     """
@@ -43,11 +43,7 @@ class Notice(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """The data that a node must save after a device has sent a batch of log records.
-
-    `records` are the new records. `notices` are reports such as `device.gap`. `marks` has the last stored record number
-    for each of the device's logs.
-    """
+    """The data to save for a device's batch: new records, notices such as `device.gap`, and high-water marks."""
 
     records: list[Record]
     notices: list[Notice]
@@ -55,7 +51,7 @@ class Progress(NamedTuple):
 
 
 def contradicts(batch: Batch, mark: Mark) -> bool:
-    """Return whether the batch has a different CRC for the last record that the node has already stored."""
+    """Return whether the batch conflicts with the stored records, by having a different CRC for the last one."""
     return _crcs(batch).get(mark.hwm, mark.crc) != mark.crc
 
 

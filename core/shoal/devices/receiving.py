@@ -51,7 +51,7 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
     mark, *others = progress.marks.logs
     earlier = [] if parent is None else others
     id_conflicts: set[str] = set()
-    # Retry if a stream refuses the write. This terminates, because each retry avoids the errors seen so far.
+    # Retry if a stream refuses the write. The loop ends, because no stream fails twice for the same reason.
     while True:
         drafts = await _drafts(store, source, progress)
         # An event id conflict suggests that these records are already stored, and that the node has forgotten their

@@ -102,7 +102,10 @@ class Releases:
         self._lock = asyncio.Lock()
 
     async def version(self, target: str) -> int:
-        """Return the version of the latest release published for `target`, or 0 if there is none."""
+        """Return the version of the release that is offered to `target`.
+
+        Returns 0 if the target never had a release, or if its release was withdrawn.
+        """
         if target not in (await self._targets()).value:
             return 0
         latest = (await self._latest(target)).value

@@ -1,7 +1,8 @@
 """Rebuilds a signed firmware bundle by applying a delta to the boot and root images that are running.
 
-A delta holds a header, the bundle's length-prefixed signature, and one zstd patch for each segment of the bundle's
-payload. Each patch reads only a fixed-size part of the running images, so memory use does not grow with their size.
+A delta holds a header, the bundle's signature followed by its length, and one zstd patch for each segment of the
+bundle's payload. Each patch reads only a fixed-size part of the running images, so memory use does not grow with their
+size.
 """
 
 from __future__ import annotations

@@ -78,7 +78,10 @@ class Connection:
         self._logged: set[str] = set()
 
     async def open(self, name: str, patience_s: float) -> None:
-        """Connect to NATS for the first time. Raises Unavailable if that takes more than `patience_s` seconds."""
+        """Connect to NATS for the first time.
+
+        Raises ConfigError if the operator must act, and Unavailable if no server responds within `patience_s` seconds.
+        """
         settings = self.settings
         if settings.credentials_file is not None:
             await asyncio.to_thread(UserKey, settings.credentials_file)

@@ -6,7 +6,7 @@ safe, even if it is interrupted or two nodes copy at once:
 - Each copy has a new folder, so nothing is ever overwritten.
 - A copy is verified and read back before it is recorded.
 - The log keeps all entries after the second newest copy, so either of the two newest copies is usable.
-- A node deletes only copies that are older than the one it has just made.
+- A node never deletes a copy that is newer than the latest recorded copy that the node knows.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Checks that the JetStream stream still holds the log that this node has applied so far.
 
-If the stream's creation time changes, the stream may have been deleted and recreated. That is not proof, because NATS
-sometimes changes the time of an intact stream. The node therefore looks for the last message that it read, and stops
-only if that message is missing.
+A changed creation time suggests that the stream was deleted and recreated, but NATS sometimes changes the time of an
+intact stream too. The node therefore looks for the last message that it read, and stops if that message is missing or
+different.
 """
 
 from __future__ import annotations

@@ -190,7 +190,8 @@ class JetStreamLog:
     def has_lease(self, now_ms: int) -> bool:
         """Whether this node holds the leader lease, and so is certain to have every acknowledged entry.
 
-        Returns False while this node is publishing an entry, because NATS may deliver that entry to a follower first.
+        Returns False while this node is publishing any message, because NATS may deliver that message to a follower
+        first.
         """
         return self.serves and self._write is None and now_ms < self._lease_ms
 
@@ -324,8 +325,7 @@ class JetStreamLog:
             self._must_fetch = True
             self._fetch(now_ms)
         elif why == "server full":
-            # The NATS server is full. Step down as leader, or new appends would queue behind this message and time out
-            # with no explanation.
+            # Step down, or new appends would queue behind this message and time out with no explanation.
             self._step_down()
         elif not write.open_attempts and write.record.kind != RecordKind.CLAIM:
             # NATS has refused every attempt, so no delayed attempt can still store the message. It is safe to report a
@@ -396,9 +396,10 @@ class JetStreamLog:
             self._step_down()
 
     def _displaced(self, write: _Write | None, record: Record | None) -> None:
-        """Handle a message that NATS stored in place of this node's write. Fail all of this node's pending writes.
+        """Handle a stored message that this node is not currently publishing. Fail all pending writes.
 
-        `record` is None if the message is not a valid log record, in which case all nodes skip it.
+        `record` is None if all nodes skip the message, because it is not a log record or belongs to another term.
+        Otherwise this node also stops being the leader.
         """
         if write is not None:
             self._complete_reads(write.reads, -1)

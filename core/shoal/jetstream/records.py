@@ -104,10 +104,12 @@ def _yields(record: Record | None, entry: Entry) -> bool:
 
 
 class Replay:
-    """Converts the JetStream messages after `index` into log entries, in the same way on every node.
+    """Converts the JetStream messages after `index` into log entries.
 
-    A large entry is split across several messages. It gets the index of its first message, and is returned once its
-    last message has been read.
+    Every node gets the same entries, whichever index it starts from.
+
+    A large entry is split across several messages. The entry gets the index of its first message, and is returned once
+    its last message has been read. A node that restarts between two of these indexes therefore already has the entry.
     """
 
     def __init__(self, index: int, term: int) -> None:

@@ -1,8 +1,8 @@
 """Restores backup files into an empty JetStream log, for `shoal restore --nats`.
 
-The restored databases are uploaded to NATS as the first database copy. New log entries are numbered from the backup's
-last index onwards, because the databases refer to entries by index. The restore takes effect only when the copy is
-recorded in the log, so an interrupted restore can be run again.
+The restored databases are uploaded to NATS as the first database copy. The log continues after the backup's last index,
+because the databases refer to entries by index. The restore takes effect only when the copy is recorded in the log, so
+an interrupted restore can be run again.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from shoal.store.common.archives import Archived, ArchiveUnavailable
 
 CHECK_S: Final = 3.0
 WRITE_S: Final = 60.0
-"""How long checking or writing to an archive directory may take before it is treated as unresponsive."""
+"""How long a write to an archive directory may take before the directory is treated as unresponsive."""
 FAILURE_REPORTED_S: Final = 900.0
 """How long the health report shows a failed archive write, unless the write is retried."""
 

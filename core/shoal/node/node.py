@@ -294,7 +294,7 @@ class Node:
         self.leadership.on_change.append(self._transfer_if_full)
 
     async def _begin_group(self) -> None:
-        """Set the initial feature level if the cluster is new, which means that it has never had a store.
+        """Set the history id and feature level of a new cluster, meaning one that has never had a store.
 
         An existing cluster keeps its feature level, so that its nodes can still be downgraded.
         """

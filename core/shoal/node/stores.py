@@ -140,7 +140,7 @@ class Stores:
         await self._until_served(name)
 
     async def await_store(self, name: str) -> None:
-        """If the store is not open on this node, catch up with the Raft log, in case the store was just created.
+        """If the store is not open on this node, catch up with the log, in case the store was just created.
 
         Raises NoLeader, Timeout.
         """

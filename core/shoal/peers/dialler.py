@@ -136,7 +136,10 @@ class Dialler:
                 link.ping(self._round_trips.sent(self._clock.monotonic_ms()) if link is self.control else 0)
 
     def on_pong(self, link: Link, number: int) -> int | None:
-        """Handle a pong, and return the round-trip time. Only pongs on the control connection are timed."""
+        """Handle a pong. Return the round-trip time, or None if the ping was not timed.
+
+        Only pings on the control connection are timed.
+        """
         if link is not self.control:
             return None
         return self._round_trips.on_pong(number, self._clock.monotonic_ms())

@@ -32,9 +32,9 @@ def prefixes(retired: bytes) -> list[bytes]:
 
 
 def is_mark(prefix: bytes) -> bool:
-    """Return whether an entry of `retired_keys` marks a restore from a backup, instead of being a key's hash.
+    """Return whether an entry of `retired_keys` is a history mark, instead of a key's hash.
 
-    A real key hash is mistaken for such a marker with a probability of 1 in 4 billion.
+    A real key hash is mistaken for a history mark with a probability of 1 in 4 billion.
     """
     return prefix.startswith(_LEAD)
 

@@ -56,15 +56,18 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """The cluster's members and its feature level. Commands may use only features up to that level."""
+    """The cluster's members, and the feature level that all of them support.
+
+    Commands may use only features up to that level.
+    """
 
     members: tuple[Member, ...] = ()
     feature_level: int = 1
     retired_keys: bytes = b""
     """The node keys that are never accepted again, because they were replaced or their members were removed.
 
-    Each key is stored as the first 8 bytes of its hash, and these items are concatenated. One item may instead identify
-    the cluster's latest restore from a backup (see shoal.raft.history).
+    Each key is stored as the first 8 bytes of its hash, and these items are concatenated. One item may instead be the
+    history mark, which identifies the cluster's timeline of events (see shoal.raft.history).
     """
 
     @property

@@ -128,8 +128,8 @@ def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
 def after_change(before: Configuration, after: Configuration) -> Configuration:
     """Return the configuration `after`, with the keys of removed or rekeyed members added to `retired_keys`.
 
-    If that list is full, its oldest keys are dropped. The list also holds a marker of the latest restore (see
-    shoal.raft.history), which is never dropped.
+    If that list is full, its oldest keys are dropped. The list also holds the history mark (see shoal.raft.history),
+    which is never dropped.
     """
     marks = [prefix for prefix in prefixes(after.retired_keys) if is_mark(prefix)]
     used = {member.key_hash[:KEY_PREFIX_BYTES] for member in after.members}

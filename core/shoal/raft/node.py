@@ -415,7 +415,10 @@ class RaftNode:
         return self._leading is not None and self._leading.has_commit_to_announce
 
     def announce_commit(self, now_ms: int) -> None:
-        """On a leader, send the commit index to followers that lack it, without waiting for the next heartbeat."""
+        """On a leader, send the commit index to followers that lack it, without waiting for the next heartbeat.
+
+        These messages only reduce latency. Raft is correct without them.
+        """
         self._state.now_ms = now_ms
         if self._leading is not None:
             self._leading.announce_commit()

@@ -153,7 +153,7 @@ class Replication:
         return min(held, default=0)
 
     def heartbeat(self) -> None:
-        """Send a heartbeat to every member. If a member's match index is unknown, the heartbeat also probes its log."""
+        """Send a heartbeat to every member. For a member in probe mode, the heartbeat also serves as a probe."""
         state = self._state
         self.heartbeat_ms = state.now_ms + max(1, state.timeout_ms // HEARTBEATS)
         for node_id, progress in self.progress.items():

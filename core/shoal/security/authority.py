@@ -46,7 +46,10 @@ class Authorities(NamedTuple):
 
 
 def create_authority(directory: Path, cluster_id: str) -> Authorities:
-    """Create a certificate authority in `directory`. Raises ConfigError, OSError, CertificateError."""
+    """Create a certificate authority in `directory`.
+
+    Raises ConfigError if the directory already contains an authority. Also raises OSError, CertificateError.
+    """
     if (directory / CA_KEY_FILE).exists() or (directory / CA_FILE).exists():
         raise ConfigError("--ca-dir", f"{directory} already contains an authority: choose another directory")
     made = make_ca(cluster_id)

@@ -431,7 +431,7 @@ def _quarantine_all(files: Files, layout: DataLayout, generation: str) -> None:
 
 
 def _remove_summaries(files: Files, layout: DataLayout) -> None:
-    """Durably delete the cached time series, because the databases that they came from are being discarded."""
+    """Durably delete the time series summaries, because unusable databases may have given them wrong values."""
     if layout.summaries.is_dir():
         empty(files, layout.summaries)
         files.sync_dir(layout.summaries)

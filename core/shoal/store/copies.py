@@ -128,9 +128,9 @@ def _missing(
 
 
 def _origins(stream_id: str, prefixes: Collection[str]) -> list[str]:
-    """Return the ids that the stream may have had before it was copied to this store.
+    """Return the ids that a stream may have had in this store, if `stream_id` is a copy that has come back.
 
-    An output connector may add one of `prefixes` to the id of a stream that it copies.
+    `prefixes` are the prefixes that this store's output connectors add to stream ids.
     """
     return [
         stream_id[at + len(prefix) :]

@@ -136,8 +136,8 @@ class PrivateCollection:
         """Save the items in `changes`. A value of None removes the item.
 
         At older feature levels, all items share one document. At newer levels, each item has its own document, and this
-        call first migrates any items that remain in the shared one. Raises Unavailable, after which the caller must
-        save the same items again.
+        call first migrates any items that remain in the shared one, even if `changes` is empty. Raises Unavailable,
+        after which the caller must save the same items again.
         """
         if not self.separate:
             if changes:

@@ -48,7 +48,7 @@ HELD_S: Final = 600.0
 """If a subscription still needs a stream's old events, retention skips that stream for this many seconds."""
 
 NOTES_MAX: Final = 10
-"""The most notes in a `RetentionPlan`. Each note is about a stream whose old events cannot be removed."""
+"""The most streams that get their own note in a `RetentionPlan` because their old events cannot be removed."""
 
 _log = logging.getLogger("shoal.store")
 

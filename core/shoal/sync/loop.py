@@ -1,8 +1,8 @@
 """Runs an event loop in a dedicated thread, and lets other threads run coroutines on that loop.
 
-A finalizer may close a store in any thread, whenever the garbage collector runs. To avoid deadlocks, this module
-follows two rules. First, a thread never waits for a lock that it may already hold. Second, a thread never waits for a
-loop that may be waiting for that thread.
+A finalizer may close a store, a tail or a consumer in any thread, whenever the garbage collector runs. To avoid
+deadlocks, this module follows two rules. First, a thread never waits for a lock that it may already hold. Second, a
+thread never waits for a loop that may be waiting for that thread.
 """
 
 from __future__ import annotations

@@ -308,7 +308,10 @@ def _gaps(history: History) -> Iterator[str]:
 
 
 def _range(history: History, operation: Operation) -> Iterator[HistoryEvent]:
-    """Return the stored events between the read's starting point and the latest event that the read reported."""
+    """Return the stored events that a read could have returned.
+
+    These events range from the read's starting point to the head of the stream or store that the read reported.
+    """
     if operation.kind == "read":
         stream = history.streams.get(operation.stream_id, {})
         head = -1 if operation.version is None else operation.version

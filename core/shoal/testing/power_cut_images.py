@@ -73,7 +73,7 @@ def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image
 
 
 def build_image(log: WriteLog, target: Path, cut: int, seed: int) -> Image:
-    """Build a directory as a power cut might leave it after the first `cut` file operations in `log`.
+    """Build a directory as a power cut might leave it after the first `cut` entries of `log`.
 
     `seed` decides which unsynced changes survive. To reproduce an image, pass its `Image.seed`.
     """

@@ -262,7 +262,7 @@ class SimNode:
     def _left(self, entries: list[Any]) -> list[Any]:
         """Return the recorded disk writes in `entries` that happened before the simulated power cut.
 
-        Each worker job that was still running is cut off at a random point, and its later writes are dropped.
+        If a worker in `CUT_WITHIN` was still running a job, that job loses its writes from a random point onwards.
         """
         left: list[Any] = list(entries)
         for name in CUT_WITHIN:

@@ -20,8 +20,8 @@ JOB_S_MAX: Final = 0.0003
 class SimWorker:
     """A worker with `threads` simulated threads.
 
-    The callback `written` returns the number of disk writes so far. `running` maps each unfinished job to the range of
-    disk writes that the job made. A simulated power cut uses this range to discard the job's later writes.
+    The callback `written` returns the current length of the disk's write log. `running` maps each unfinished job to the
+    range of log entries that the job wrote. A simulated power cut uses this range to discard the job's later writes.
     """
 
     def __init__(

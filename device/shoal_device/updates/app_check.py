@@ -30,9 +30,9 @@ class AppCheck:
         self._now_s = now_s
 
     def state(self, service: ServiceStatus | None) -> AppState:
-        """Classify the user program as running, finishing or stopped, from its service status.
+        """Classify the user's program as running, finishing or stopped, from its service status.
 
-        After an update, the program's state must be no worse than before.
+        The state before an update determines what `examine` requires of the program afterwards.
         """
         if service is None:
             return "stopped"
@@ -43,7 +43,7 @@ class AppCheck:
     def examine(self, before: AppState) -> FailedCheck | None:
         """Check the user's program, and return a reason to reject the new firmware, or None.
 
-        The rejected firmware may be installed again, because the cause may be a loose sensor or the program itself.
+        Such a rejection never bans the firmware, because the cause may be a loose sensor or the program itself.
         """
         service = self._service
         if service is None:

@@ -83,9 +83,9 @@ class UpdateSteps:
         return pending
 
     def write(self, pending: Pending, fill: Callable[[Slot], None]) -> bool:
-        """Call `fill` to write the update into its boot slot, and return whether that succeeded.
+        """Call `fill` to write the boot slot, and return whether that succeeded.
 
-        A failure is saved in the update record.
+        Save any failure in the update record.
         """
         try:
             fill(pending.slot)

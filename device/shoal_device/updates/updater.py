@@ -26,10 +26,7 @@ from shoal_device.updates.record import Connectivity, FailedCheck, Pending, Upda
 from shoal_device.updates.steps import UpdateSteps
 
 STEADY_S: Final = 10
-"""New firmware is made permanent after passing its health checks for this long.
-
-The store must not restart during that time.
-"""
+"""New firmware becomes permanent after passing its health checks for this long without a restart of the store."""
 GIVE_UP_S: Final = TRIAL_S - 60
 """The uptime at which the agent rolls back new firmware that still fails its health checks.
 

@@ -63,8 +63,9 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
 def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone: tzinfo | None) -> int:
     """Convert a local date or time to microseconds since 1970.
 
-    A date without a time is ambiguous, and so is a time during a daylight saving change. If `edge` is "until", the
-    latest meaning is used. If it is "since", the earliest is used.
+    A date without a time is ambiguous, and so is a time during a daylight saving change. The `edge` "until" takes the
+    latest meaning, and "since" takes the earliest. The `edge` "at" raises `_AmbiguousTime` for an ambiguous time of
+    day.
     """
     if day == "yesterday":
         on = today - timedelta(days=1)

@@ -21,10 +21,7 @@ from shoal_host.cards.sudo import give_to_caller
 
 
 class InventoryEntry(msgspec.Struct, frozen=True):
-    """The settings with which one SD card was provisioned.
-
-    They are recorded on the developer's computer, because they cannot be read from the card once it has booted.
-    """
+    """The facts about one provisioned SD card that cannot be read from the card once it has booted."""
 
     https: bool
     join_token_sha256: str

@@ -18,7 +18,10 @@ _FILE_BYTES_MAX: Final = 64 * 1024
 
 
 class WifiTable(msgspec.Struct, frozen=True):
-    """The `[wifi]` table. `password` is always required. For an open network, set it to an empty string."""
+    """The `[wifi]` table. For an open network, set `password` to an empty string.
+
+    `password` is always required, so that a forgotten password is noticed.
+    """
 
     ssid: str
     password: str

@@ -218,7 +218,7 @@ class _Array:
         self.closed = False
         self._line = line
         self._held = bytearray()
-        self._start = 0  # where the current JSON element starts in `_held`
+        self._start = 0  # the current element's offset in `_held`; `_line` is its line number
         self._at = 0  # how far `_held` has been scanned
         self._depth = 0
         self._in_text = False

@@ -93,8 +93,8 @@ _ZONE_IN_FORMAT: Final = re.compile(
 def checked_format(form: str) -> str:
     """Validate the time format `form`, and return it normalised for `time_reader`.
 
-    Any time zone in the format is replaced by a trailing `%z`. Raises ValueError if the format is incomplete, for
-    example if it has no year.
+    Any time zone in the format is replaced by a trailing `%z`. Raises ValueError if the format is invalid or would lose
+    a part of the time, such as the year or PM.
     """
     if form in {"%s", "%s.%f"}:
         return "seconds"

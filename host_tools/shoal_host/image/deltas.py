@@ -1,4 +1,4 @@
-"""Caches recently built firmware versions, and computes delta updates from them."""
+"""Caches the firmware versions most recently built or bundled on this computer, and makes deltas from them."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class Fault(msgspec.Struct, frozen=True):
 
     A one-way cut blocks outgoing traffic if `outwards` is true, and otherwise incoming traffic. `amount_ms` is the
     added network or disk latency. If `once` is set, `amount_ms` is instead the length of a single disk stall. If
-    `until_failover` is set, a NATS server's fault lasts until the nodes work without that server.
+    `until_failover` is set, a NATS server's fault lasts at least until the nodes work without that server.
     """
 
     kind: Kind

@@ -33,10 +33,7 @@ from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, Failure
 
 _REREAD_S: Final = 2
 REQUEST_S: Final = 15
-"""The deadline for sending a restart request to a board, counted from when the rollout's plan records that restart.
-
-After this time, the request must not be sent.
-"""
+"""A board's restart must be requested within this many seconds of being recorded in the rollout's plan."""
 TAKE_OVER_S: Final = 3 * REQUEST_S
 """How long to wait after taking over a rollout from another process, which may still restart a board."""
 

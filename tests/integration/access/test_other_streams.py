@@ -401,7 +401,7 @@ async def test_the_token_still_gets_all_events_of_its_own_streams(tmp_path: Path
 async def test_a_series_is_exact_if_only_other_streams_have_many_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exact_rows: int
 ) -> None:
-    """With the smaller `exact_rows`, a stream has too many events for index lookups, so the fallback query runs."""
+    """With the smaller `exact_rows`, the token's streams have too many events to be read by the stream index."""
     monkeypatch.setattr(series_candidates, "EXACT_ROWS", exact_rows)
     count = sum(name in OWN and one.event_type == "a" for name, one in history(0, 0))
     async with node(tmp_path / "node", SEVERAL, 0, 0) as client:

@@ -94,7 +94,7 @@ async def test_a_renamed_copy_of_a_member_is_added_as_a_new_node(cluster: InProc
 
 
 async def test_a_copy_of_a_running_member_does_not_replace_it(cluster: InProcessCluster) -> None:
-    """A node started from a cloned SD card is refused and reported, however often it starts."""
+    """A node on a cloned SD card is refused and reported, and its data is never trusted, however often it starts."""
     first = await cluster.grow()
     await cluster.stop("n3")
     await asyncio.to_thread(copy_card, cluster, "n3", "copy")

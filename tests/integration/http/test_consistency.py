@@ -39,7 +39,11 @@ READS = sorted(
         and not route.path.startswith(("/events/{event_id}/", "/correlations/"))  # these need SQLite too
     }
 )
-"""The read routes that take a `consistency` parameter. Those of subscriptions and retention policies do not."""
+"""The read routes to test with each `consistency` value.
+
+Subscriptions and retention policies offer no choice of consistency, so their routes are left out. So are the routes
+that need SQLite.
+"""
 BODIES = {"/query": {"items": [{"types": ["t"]}]}}
 QUERIES = {"/streams/{stream_id}/version_at": "&at=2200-01-01T00:00:00Z"}
 UNRECORDED = {"append_proposed", "save_encoded", "tail"}

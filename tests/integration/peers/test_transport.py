@@ -321,10 +321,9 @@ async def test_http_of_a_removed_node_is_closed(cluster: PeerNetwork) -> None:
 
 
 async def test_closing_an_http_connection_twice_is_harmless(cluster: PeerNetwork) -> None:
-    """Aiohttp closes a connection twice, so this test does too.
+    """The aiohttp library closes a connection twice, so this test does too.
 
-    The second close makes asyncio discard its TLS state. The node must not use the asyncio transport after that,
-    because the call would fail.
+    The second close makes asyncio discard its TLS state, and later calls on the transport fail.
     """
     one, two = await cluster.pair(http=Impatient)
     reader, writer = await open_http(one, two)

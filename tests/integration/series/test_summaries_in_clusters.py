@@ -43,7 +43,7 @@ async def record(node: Node, numbers: Iterable[int], stream: str = "s") -> None:
 
 
 async def change_the_past(node: Node) -> None:
-    """Remove the 10 oldest events of stream "s", then append 30 events that arrive late."""
+    """Remove the values 100 to 109 from stream "s", then append the values 0 to 29 as late events."""
     await node.store("main").streams.scavenge("s", keep_versions=90, require_snapshot=False)
     await record(node, range(30), "late")
 

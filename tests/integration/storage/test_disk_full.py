@@ -260,7 +260,7 @@ def _also_first(first, second):
 
 
 async def test_nothing_is_appended_while_the_reserve_cannot_be_allocated(tmp_path, caplog):
-    """The reserve is a file that the node deletes when the disk fills, so that SQLite has room to recover."""
+    """The reserve is a file that the node deletes when the disk fills. Without it, SQLite might never recover."""
     files = FailingFiles()
     files.free = 5 * SEGMENT
     caplog.set_level("INFO")

@@ -1,6 +1,6 @@
 """Tests that duplicate event ids are still detected when SQLite lookups are skipped.
 
-The lookup is skipped for a UUID that is greater than every stored id.
+The lookup is skipped for a UUID that is greater than every stored UUID.
 """
 
 from __future__ import annotations

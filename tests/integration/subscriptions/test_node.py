@@ -228,7 +228,7 @@ async def test_a_reset_redelivers_events_to_a_waiting_consumer(node, subscriptio
 
 
 async def test_a_pull_that_is_cancelled_holds_no_event(node, subscriptions, monkeypatch):
-    """One pull is cancelled while it waits for events. Another is cancelled after it has leased an event."""
+    """One pull is cancelled while it waits for events, and another while it reads the event that it has leased."""
     await subscriptions.create("all", None, "sub", strategy="round_robin")
     waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
     await until(lambda: subscriptions._wakeups._count)

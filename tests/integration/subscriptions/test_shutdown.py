@@ -89,8 +89,7 @@ async def test_leases_that_are_open_when_a_store_closes_do_not_count_as_failures
     for _ in range(4):
         async with opened(small(tmp_path)) as node:
             subscriptions = node.store("main").subscriptions
-            # With `max_retries=0`, the first attempt is also the last. An event's last attempt is delivered in a batch
-            # of its own.
+            # With `max_retries=0` every attempt is the last, so each event is delivered alone.
             assert places(await subscriptions.pull("sub", 10, 0, "one")) == [1]
             waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "one"))
             await asyncio.sleep(0)

@@ -89,9 +89,10 @@ class Sender:
         return Ack(reply.status, hwm, crc, time_ms, reply.body[16:-32])
 
     async def send(self, *log: int | bytes, first: int = 1) -> tuple[int, int]:
-        """Send `log` as records numbered from `first`.
+        """Send the records of `log`, starting at record number `first`.
 
-        Returns the status and the node's last received record number.
+        `log` is the device's whole log, as numbers or payloads. Returns the response's status and the number of the
+        last record that the node has.
         """
         payloads = [each if isinstance(each, bytes) else payload(each) for each in log]
         return (await self.ask("events", batch(payloads, first)))[:2]

@@ -135,8 +135,8 @@ def read_file(connection: apsw.Connection, position: int) -> Found:
 class Reference:
     """The expected contents of a store, taken from a run without a power cut.
 
-    It holds the store's rows, and the store's state after each change. `base` is the number of changes that were
-    already on disk when the test began to record writes.
+    The store's rows and its state after each change are indexed, because thousands of disk images are compared with
+    them. `base` is the number of changes that were already on disk when the test began to record writes.
     """
 
     def __init__(self, name: str, found: Found, model: Model, base: int, marks: Iterable[object]) -> None:

@@ -86,9 +86,9 @@ def record(path: Path, *, follows: bool, again: bool = False) -> Installed:
 
 
 def check_image(installed: Installed, image: Image) -> str:
-    """Opens a disk image, and returns "old" if it has the state from before the snapshot was installed.
+    """Opens a disk image, and returns "old" or "new" for the state before or after the snapshot's install.
 
-    Returns "new" if it has the state from afterwards. Raises AssertionError, or any error from opening the image.
+    Raises AssertionError, or any error from opening the image.
     """
     target = open_target(image.path)
     try:

@@ -278,7 +278,7 @@ class Workload:
         )
 
     async def save_large_snapshot(self, store: Store) -> Callable[[], Awaitable[None]]:
-        """Saves a snapshot that spans several SQLite pages. Returns a function that deletes the snapshot again."""
+        """Saves a snapshot that spans several SQLite pages. Returns a function that deletes it, freeing the pages."""
         stream_id = next(name for name in STREAMS if self.model.actual(name) >= 0)
         version = self.model.actual(stream_id)
         data = "large" * 2_500

@@ -81,8 +81,8 @@ def forbids(types: tuple[str, ...], tags: tuple[str, ...] = (), after: int = 0) 
 def entries(generation_of: Callable[[str], int]) -> Iterator[list[Command]]:
     """Yields one list of commands for each log entry, in log order.
 
-    `generation_of` returns the current epoch of a subscription in the store `main`. Like a real leader, this function
-    never uses a store later in the entry that creates or drops that store.
+    `generation_of` returns the current generation of a subscription in the store `main`. If an entry creates or drops a
+    store, no later command of that entry uses the store. A real leader follows the same rule.
     """
     yield [CreateStore(MAIN), CreateStore("second")]
     yield from _appends()

@@ -1,7 +1,4 @@
-"""Writes every kind of data with a released version of shoal, and records its files and responses.
-
-See tests/released/make.py.
-"""
+"""Records the files and responses of a shoal release that stores every kind of data. See tests/released/make.py."""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ async def write_first_run(writer: Writer) -> None:
 
 
 async def write_second_run(writer: Writer) -> None:
-    """Makes the writes of the second run. The node is then killed before they reach SQLite."""
+    """Makes the writes of the second run. The node is then killed, so the last writes are only in the journal."""
     await writer.append("sensor-0", readings(0, 2), status=200)  # a duplicate
     await writer.call("DELETE", "stores/dropped", status=204)
     await writer.call("PUT", "stores/dropped", status=201)

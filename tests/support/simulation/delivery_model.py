@@ -261,8 +261,9 @@ class Leader:
         """Handles the end of an event's lease.
 
         If the consumer has skipped the event, only this lease expires. If the consumer is still processing the event
-        and was recently active, the lease is extended. If it was not recently active, the leases of the events queued
-        behind this one expire too.
+        and was recently active, the lease is extended. Otherwise the leases of the events queued behind this one
+        expire. This event's lease then expires too, unless the event is on its last attempt in the latest call of a
+        consumer that is still present.
         """
         call, lapsed = event.call, [event]
         assert call is not None

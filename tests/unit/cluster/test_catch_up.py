@@ -1,4 +1,4 @@
-"""Tests for a lagging node that fails to receive a Raft snapshot: it either retries, or stops with an error."""
+"""Tests for sending and receiving a Raft snapshot. After a failure, the node retries or reports the error."""
 
 from __future__ import annotations
 

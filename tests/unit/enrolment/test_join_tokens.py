@@ -102,8 +102,7 @@ def test_a_token_never_outlives_its_lifetime_and_restarts_only_shorten_it(tmp_pa
     tokens = JoinTokens(tmp_path)
     secret, _ = tokens.add(lifetime_s=300, created_us=0)
     for _ in range(4):
-        # Simulate a restart: at startup, as in every minute, the enrolment server deducts 60 s from each token's
-        # lifetime.
+        # Simulate a restart. At startup, the enrolment server deducts 60 s from each token's lifetime.
         JoinTokens(tmp_path).age(60, None)
         tokens.find(secret, None)
     tokens.age(60, None)

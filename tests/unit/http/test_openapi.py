@@ -61,7 +61,7 @@ def test_schema_names_are_valid() -> None:
 
 @pytest.mark.parametrize(("method", "path", "operation"), OPERATIONS, ids=lambda value: str(value)[:60])
 def test_each_operation_is_complete(method: str, path: str, operation: dict[str, Any]) -> None:
-    """Each operation has unique parameters, documents success and the common errors, and lists no unused status."""
+    """Each operation has unique parameters, a success, the common errors, and only statuses that shoal uses."""
     parameters = [(each["in"], each["name"]) for each in operation["parameters"]]
     assert len(set(parameters)) == len(parameters)
     assert {name for place, name in parameters if place == "path"} == set(re.findall(r"\{(\w+)\}", path))

@@ -1,4 +1,4 @@
-"""Tests that a tunnel either delivers bytes in order or breaks, and that it limits its buffering."""
+"""Tests that a tunnel delivers bytes in order or breaks, and buffers at most its window for a slow reader."""
 
 from __future__ import annotations
 

@@ -113,7 +113,7 @@ def test_the_round_that_a_follower_caused_brings_it_the_commit_index() -> None:
 
 
 def test_a_read_request_confirms_the_leader_if_both_form_a_quorum() -> None:
-    """A follower's read request shows that it still follows this leader. Together, the two nodes form a quorum.
+    """The leader and the requesting follower form a quorum, and neither has voted in a later term.
 
     No newer leader can then exist, so no heartbeat round is needed. See docs/design/raft.md.
     """
@@ -286,10 +286,7 @@ def test_a_read_whose_request_is_lost_times_out() -> None:
 
 
 def test_a_learner_whose_leader_is_gone_fails_its_reads_too() -> None:
-    """A voter fails its pending reads when it starts an election.
-
-    A learner never starts one, but must fail them too.
-    """
+    """A learner never starts an election, which is what fails the pending reads of a voter."""
     cluster = led_by_a("ABC", members=configuration("AB", "C"))
     cluster.crash("A")
     cluster.crash("B")

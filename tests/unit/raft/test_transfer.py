@@ -103,7 +103,10 @@ def test_the_default_target_is_the_most_up_to_date_live_voter() -> None:
 
 
 def test_a_member_that_cannot_lead_is_refused_as_the_target() -> None:
-    """Leadership can only be transferred to another voter that is alive and is not a witness."""
+    """A transfer to a learner, a witness, a non-member or the leader itself is refused.
+
+    A transfer without a target is refused if no other voter is alive.
+    """
     cluster = led_by_a("ABLW", members=configuration("AB", "L", "W"))
     for target in ("L", "W", "X", "A"):
         with pytest.raises(ChangeRefused, match="cannot become the leader"):

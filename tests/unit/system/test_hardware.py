@@ -1,4 +1,7 @@
-"""Tests that a machine is identified by its hardware serial numbers, and that a container has none."""
+"""Tests that a machine is identified by its hardware serial numbers, and that a container has none.
+
+Serial numbers are used because they do not move to another machine with the SD card.
+"""
 
 from __future__ import annotations
 

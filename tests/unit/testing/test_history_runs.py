@@ -1,4 +1,7 @@
-"""Tests that the consistency checkers accept the histories of a correct store, and reject corrupted ones."""
+"""Tests that the consistency checkers accept a correct store's histories, and reject corrupted ones.
+
+A correct store's history must pass however slow its calls are.
+"""
 
 from __future__ import annotations
 

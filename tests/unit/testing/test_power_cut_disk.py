@@ -47,7 +47,7 @@ def final_images(disk: PowerCutDisk, count: int = 60) -> Iterator[Image]:
 
 
 def contents(disk: PowerCutDisk, name: str, count: int = 60) -> set[bytes | None]:
-    """The set of contents that a file could have after a power cut now. None stands for a missing file."""
+    """Return the contents that a file has in a sample of simulated power cuts. None means a missing file."""
     found = set()
     for image in final_images(disk, count):
         path = image.path / name
@@ -56,7 +56,7 @@ def contents(disk: PowerCutDisk, name: str, count: int = 60) -> set[bytes | None
 
 
 def names(disk: PowerCutDisk) -> set[tuple[str, ...]]:
-    """Each combination of file names that a power cut now could leave on the disk."""
+    """Return each combination of file names that is found in a sample of simulated power cuts."""
     return {
         tuple(sorted(str(path.relative_to(image.path)) for path in image.path.rglob("*") if path.is_file()))
         for image in final_images(disk)

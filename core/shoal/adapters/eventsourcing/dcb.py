@@ -24,7 +24,11 @@ from shoal.types import ANY_VERSION, Condition, Event, EventFilter, NewEvent, Qu
 
 
 class ShoalDCBRecorder(DCBRecorder):
-    """Stores an application's events in one stream. A tag that identifies the application is added to each event."""
+    """Stores an application's events in one stream.
+
+    Each event gets an extra tag that identifies the application. That tag must come last, because reads strip the last
+    tag.
+    """
 
     def __init__(self, datastore: Datastore, application: str) -> None:
         self.datastore = datastore

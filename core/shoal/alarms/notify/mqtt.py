@@ -57,9 +57,9 @@ def new_client_id() -> str:
 
 
 class Connection(Client):
-    """An MQTT client that limits what a broker may send it, according to the given `Attempt`.
+    """An MQTT client whose reads obey the time and size limits of the given `Attempt`.
 
-    Without this, the paho library would accept packets of up to 256 MB.
+    The paho library alone would accept packets of up to 256 MB.
     """
 
     def __init__(self, version: MQTTProtocolVersion, attempt: Attempt, session: Session) -> None:
@@ -106,10 +106,10 @@ class Connection(Client):
             connection.close()
 
     def handle(self, packet: bytes, hint: str) -> None:
-        """Process one complete MQTT packet that the caller has read. Raises NotDelivered.
+        """Process one complete MQTT packet that the caller has read.
 
-        A caller that does its own socket I/O must first set `outgoing`, which collects the bytes that paho wants to
-        send.
+        Raises NotDelivered if the connection ends. `hint` is added to the error message if the broker gave no reason. A
+        caller that does its own socket I/O must first set `outgoing`, which collects the bytes that paho wants to send.
         """
         self._incoming[:] = packet
         self.read_until(lambda: not self._incoming, hint)

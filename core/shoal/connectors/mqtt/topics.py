@@ -63,10 +63,7 @@ def without_overlaps(filters: Iterable[str]) -> list[str]:
 
 
 def _cover(first: str, second: str) -> str | None:
-    """Merge two overlapping MQTT topic filters into the narrowest filter that covers both.
-
-    Returns None if the filters do not overlap.
-    """
+    """Return the narrowest MQTT topic filter that covers both filters, or None if no topic matches both."""
     if first.startswith("$") != second.startswith("$"):
         return None
     levels: list[str] = []

@@ -53,8 +53,8 @@ _log = logging.getLogger("shoal.connectors")
 class _Saved(msgspec.Struct, frozen=True):
     """The replicated state of an output, which sends events to an external system.
 
-    `after` is the output's progress: it sends the events that follow this position. `created` is the position of the
-    store's last event when the output was created. `target_id` identifies the external system.
+    `after` is the output's starting point: it sends the events that follow this position. `created` is the store's head
+    position when the output was created. `target_id` identifies the external system that received the events.
     """
 
     after: int

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 SSL_MODES: Final = ("disable", "prefer", "require", "verify-ca", "verify-full")
 
-# To work with PgBouncer, every statement runs in a transaction, and settings are changed only with SET LOCAL.
+# To work with PgBouncer, every statement runs in a transaction, and changed settings apply only to that transaction.
 _BEGIN: Final = (
     "BEGIN ISOLATION LEVEL READ COMMITTED; "
     # If the leader loses power during a transaction, PostgreSQL must soon release the row locks, because the next

@@ -40,8 +40,8 @@ class _Series(NamedTuple):
 def point_id(series: bytes, time_ns: int, data: bytes) -> bytes:
     """Return a deterministic UUIDv8 for an InfluxDB data point, so that a retried write is deduplicated.
 
-    Never change this derivation. Like a UUIDv7, the id starts with the time, so new ids are inserted at the end of the
-    index.
+    Never change this derivation, or a retried point would be stored twice. Like a UUIDv7, the id starts with the time,
+    so that new ids are inserted near the end of the index.
     """
     digest = xxh3_128_intdigest(b"%b %d %b" % (series, time_ns, data))
     return ((time_ns // 1_000_000 & _MILLISECONDS) << 80 | _UUID_8 | digest & _HASH_BITS).to_bytes(16)
@@ -127,8 +127,8 @@ class Points:
     def refusal(self) -> InvalidRequest | Forbidden | None:
         """Return an error that lists the first few refused lines, or None if no line was refused.
 
-        The error is Forbidden if the token forbids every line, and InvalidRequest otherwise. Some clients resend the
-        whole batch after a 403, which would repeat the lines that were stored.
+        The error is Forbidden only if the token forbids every line, because some clients resend the whole batch after a
+        403. Otherwise the error is InvalidRequest.
         """
         if not self._refused:
             return None

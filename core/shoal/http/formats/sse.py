@@ -72,7 +72,7 @@ async def push(call: Call, batches: AsyncGenerator[list[Delivered], None]) -> we
 async def last_event_id(call: Call) -> int | None:
     """Return the event position in the `Last-Event-ID` header, or None if the header is absent.
 
-    Raises InvalidRequest, and the errors of `Store.require_reached`.
+    Raises InvalidRequest, and the errors of `StoreContext.require_reached`.
     """
     last = call.header("Last-Event-ID")
     if last is None:

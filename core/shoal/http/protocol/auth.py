@@ -241,7 +241,7 @@ def _within(pattern: str, own: str) -> bool:
     """Return True if the token's stream pattern `own` is sure to match every stream that `pattern` matches.
 
     The check treats `pattern` as a stream id, and matches `own` against it. A `?` in `own` could then wrongly match a
-    `*` in `pattern`. If both characters occur, the two patterns must therefore be equal.
+    `*` in `pattern`. So if `own` has a `?` and `pattern` has a `*`, the two patterns must be equal.
     """
     if "?" in own and "*" in pattern:
         return pattern == own

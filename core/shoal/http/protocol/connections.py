@@ -62,8 +62,8 @@ _log = logging.getLogger(__name__)
 class Connections(web.Server):
     """aiohttp's server with a connection limit. Connections beyond the limit get a 503 response and are closed.
 
-    `served` is called after each request. Its argument is the larger of the request body's size and the number of bytes
-    sent so far.
+    `served` is called after each request, with the larger of two byte counts: the bytes received in the request body,
+    and the bytes sent so far.
     """
 
     def __init__(

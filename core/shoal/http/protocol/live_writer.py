@@ -1,7 +1,8 @@
 """Writes events to a streaming HTTP response, using little memory even if the client stops reading.
 
 While the socket's send buffer is full, unsent events are kept briefly, within a shared memory budget. After that they
-are discarded, and the caller rereads them from the store once the client resumes.
+are discarded, so a stalled client costs only its connection's buffer. The caller rereads the events from the store once
+the client resumes.
 """
 
 from __future__ import annotations
@@ -18,11 +19,7 @@ from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.pacing import LARGE_BYTES, LiveBudget
 
 HOLD_S: Final = 1.0
-"""How long unsent events stay in memory while the client's socket is full.
-
-After this time, the events are dropped from memory and later read from the store again. They are therefore reread at
-most once per this interval.
-"""
+"""How long unsent events stay in memory while the socket is full. This also limits how often they are reread."""
 _JOINED_BYTES: Final = 32 * 1024
 
 
@@ -35,11 +32,11 @@ class LiveWriter:
         self._budget = budget
         self._connection = cast("Connection", request.protocol)
         self._offset = 0
-        """How many bytes of the current chunk of data have been sent, or 0 if no chunk is partly sent."""
+        """How many bytes of the current block have been sent, or 0 if no block is partly sent."""
         self._checksum: int | None = None
-        """The CRC of a partly sent chunk of data that was dropped from memory.
+        """The CRC of a partly sent block that was dropped from memory.
 
-        When the caller supplies the chunk again, the CRC verifies that the chunk has not changed.
+        When the caller supplies the block again, the CRC verifies that the block has not changed.
         """
         self._is_reading = False
         """Whether the client is still reading: true if the socket became writable again during the latest wait."""
@@ -68,10 +65,7 @@ class LiveWriter:
         return sent
 
     async def write_between_blocks(self, text: bytes) -> None:
-        """Write a short `text` between two server-sent events.
-
-        Does nothing if the send buffer is full, or if a batch of events is only partly written.
-        """
+        """Write a short `text` between two events. Does nothing if the socket is full or an event is partly written."""
         if not (self._offset or self._connection.writing_paused):
             await self._write(text)
 

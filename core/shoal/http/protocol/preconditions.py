@@ -48,7 +48,8 @@ def refuse_unsupported(request: web.BaseRequest, honoured: tuple[str, ...]) -> N
         if name not in headers or name in honoured:
             continue
         if reads and name == NONE_MATCH and headers[name].strip() != "*":
-            continue  # `If-None-Match` can be ignored: a response without an ETag never matches it.
+            # A response without an ETag cannot match the ETags in this header, so ignore the header.
+            continue
         raise InvalidRequest(
             f"{name} is refused because this resource has no ETag: leave it out, or see /openapi.json for alternatives",
             pointer=name,

@@ -128,13 +128,13 @@ class Consumers:
         return grant.pushed and grant.late
 
     def may_lease(self, name: str, options: SubscriptionOptions) -> bool:
-        """Return whether the consumer may receive events. It must be active, and must not be overdue with its acks."""
+        """Return whether the consumer may receive events, which requires that it is active and not `is_late`."""
         return self.is_active(name, options) and not self.is_late(name)
 
     def unreported_active(self, name: str) -> str | None:
         """Return the active consumer's name, so that the standby consumer `name` can be told whom it waits for.
 
-        Return None if `name` has already been told.
+        Return None if `name` has already been told about that same active consumer.
         """
         consumer, active = self._known.get(name), self.active()
         if consumer is None or active is None or consumer.waited_for == active:

@@ -118,7 +118,7 @@ class Delivery:
         return max(0, self.options.max_in_flight + AHEAD_ITEMS - known)
 
     def ready(self, consumer: str) -> int:
-        """Return how many events are ready for the consumer, including those that wait for another's retry."""
+        """Return how many events are ready for the consumer, including those queued behind a delayed retry."""
         return sum(self._ready_queues.ready(consumer))
 
     @property
@@ -269,7 +269,7 @@ class Delivery:
                 continue
             if item.maybe_poison and self.in_flight and self._needs_isolation(item):
                 self.blocked_by_isolation = not taken
-                # A possible poison event must be delivered alone, and later events must not overtake it.
+                # This event may have crashed a node, so it must go alone. Later events must not overtake it.
                 break
             self._take(item, grant)
             taken.append(item)
@@ -321,7 +321,7 @@ class Delivery:
             self._window.set_deadline(first, LEASED, first.due_ms)
 
     def _needs_isolation(self, item: Item) -> bool:
-        """Whether this possible poison event must be delivered alone, so that a consumer crash can be traced to it."""
+        """Whether the event must be delivered alone, so that a crash of the node counts against no other event."""
         return item.maybe_poison and (item.failures > 0 or not self.options.max_retries)
 
     def _count_failure(self, item: Item) -> bool:
@@ -356,7 +356,7 @@ class Delivery:
             item.sent = True
 
     def must_record(self, items: Iterable[Item]) -> bool:
-        """Whether any of `items` is a possible poison event, so the delivery attempt must be stored before sending."""
+        """Whether the delivery attempt must be stored before sending, because one of `items` may crash the node."""
         return any(item.maybe_poison for item in items)
 
     def lease_of(self, item: Item) -> Lease:

@@ -68,7 +68,7 @@ class LeasedRanges:
         return None if self._leased is None else self._leased.due_ms
 
     def first(self) -> int | None:
-        """The position of the first event in the leased ranges, including acked events, or None if there is none."""
+        """The position of the first event in any range, whether leased or acknowledged, or None if there is none."""
         ranges = self._proposed or self._acked
         return ranges[0].positions[0] if ranges else self.first_unsettled()
 

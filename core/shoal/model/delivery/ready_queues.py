@@ -68,9 +68,9 @@ class _Lane:
         return None
 
     def owner(self) -> str | None:
-        """Return which consumer may lease the events of this delivery queue.
+        """Return the only consumer that may lease this lane's events.
 
-        The result is a consumer's name, ANY_CONSUMER if every consumer may, or None if no consumer may.
+        Returns ANY_CONSUMER if every consumer may lease them, and None if no consumer may.
         """
         if not self.holders:
             return ANY_CONSUMER
@@ -155,7 +155,7 @@ class ReadyQueues:
             item = lane.first(in_order=self._ordered)
             if item is None or not self._ordered or self._follows(item):
                 return item
-            # Skip this queue while earlier events of its stream are in flight.
+            # Skip this lane while earlier events of its stream are in flight.
             self._enqueue(lane, None, None)
 
     def may_lease_again(self, item: Item) -> bool:
@@ -169,7 +169,7 @@ class ReadyQueues:
     # -- changes of items ------------------------------------------------------------------------
 
     def add(self, item: Item) -> None:
-        """Count `item` in its queue's size. Call this when the item's event is loaded into memory for delivery."""
+        """Count `item` in its lane's size. Call this when the item is added to the window."""
         self._lane(item).size += 1
 
     def remove(self, item: Item) -> None:
@@ -199,10 +199,7 @@ class ReadyQueues:
         self._reposition(item, lane)
 
     def lease(self, item: Item) -> None:
-        """Dequeue an item that has just been leased.
-
-        If delivery is by stream, reserve the stream for the item's consumer.
-        """
+        """Dequeue a newly leased item. With `by_stream` or `ordered`, reserve its stream for its consumer."""
         self._count(self._lane(item), -1)
         item.call = self._call
         if self._by_stream:  # usually false, so testing it here saves a call to `hold`

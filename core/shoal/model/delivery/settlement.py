@@ -98,7 +98,10 @@ class UnreplicatedChanges:
         self._pending.update((item.position, (LEASED, item.due_ms)) for item in newer)
 
     def is_settled(self, position: int) -> bool:
-        """Whether the event is acked, skipped or parked, even if not durably. Only for events not held for delivery."""
+        """Return whether an event is acknowledged, skipped or parked, even if not yet durably.
+
+        The result is valid only for events outside the delivery window.
+        """
         return position <= self.checkpoint or position in self.settled or position in self.early
 
     def overflow_position(self) -> int | None:

@@ -43,10 +43,7 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
         return min(visible_from, self.known_from + forgotten * ids // (self.total - before))
 
     def before_known(self, visible_from: int) -> int:
-        """Return the store-wide count of event ids that were deleted earlier than this stream's remembered ones.
-
-        Deleted ids are remembered for a while, to detect late retries.
-        """
+        """Return the store's count of removed ids from just before this stream's oldest remembered id was removed."""
         return self.total - (visible_from - self.known_from) if self.uncounted is None else self.uncounted
 
 

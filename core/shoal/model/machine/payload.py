@@ -119,7 +119,7 @@ def _from_fields(event: Any) -> NewEvent:
 def _prepare_simple(
     events: Sequence[NewEventLike], limits: Limits, ids: EventIds
 ) -> list[ProposedEvent] | None:
-    """A fast path for events that have only a type and flat dict data. Returns None if any event has more."""
+    """A fast path for events that have only a type and flat dict data. Returns None if any event does not qualify."""
     values: list[Any] = []
     # The last event type that was validated. It starts as `values`, an object that no event type can be.
     checked_type: object = values

@@ -114,7 +114,8 @@ def end_limited_by_snapshot(latest: Snapshot | None, first: int, end: int, last:
     """Return the first version that retention must keep, in a stream whose versions run from `first` to `last`.
 
     The policy alone would keep the events from version `end`. The events after the snapshot `latest` are kept too,
-    because aggregation needs them. A snapshot is ignored if more than `KEPT_AFTER_SNAPSHOT` events follow it.
+    because aggregation needs them. The snapshot is ignored if more than `KEPT_AFTER_SNAPSHOT` events follow it, or if
+    some of those events are already removed.
     """
     if latest is None or latest.version + 1 < first or last - latest.version > KEPT_AFTER_SNAPSHOT:
         return end

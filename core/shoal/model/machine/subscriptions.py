@@ -30,7 +30,7 @@ OUTPUT_PREFIX: Final = "$output:"
 OUTPUT_OPTIONS: Final = SubscriptionOptions(max_in_flight=0)
 """The options that identify a subscription as belonging to an output connector.
 
-The subscription's name is not enough for that, because clients may choose any name.
+A client may give its subscription any name, but cannot set `max_in_flight` to 0.
 """
 
 

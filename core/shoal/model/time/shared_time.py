@@ -19,9 +19,9 @@ from shoal.base.clock import BUILD_EPOCH_US
 from shoal.model.time.event_time import LAST_US
 
 LIVE_MS: Final = 10_000
-"""How long a node's clock still counts as synchronised after its last successful check.
+"""How long a node's clock still counts as synchronised after its last synchronised reading.
 
-The clock is checked once a second.
+Polls are one second apart.
 """
 HOPS_MAX: Final = 8
 TRIP_MS_MAX: Final = 2_000
@@ -29,9 +29,9 @@ TRIP_MS_MAX: Final = 2_000
 READING_US: Final = 10_000
 """The error allowed in a reading of a peer's clock, in addition to half the round-trip time."""
 LATER_MS: Final = 5_000
-"""An operator's time replaces a node's time only if it was obtained at least this much more recently.
+"""The margin for measurement error when deciding whether a time that an operator set is newer.
 
-The margin allows for measurement error.
+That time replaces a node's current time only if it was set at least this long after the current time was obtained.
 """
 
 
@@ -150,10 +150,10 @@ def choose(
 
 
 def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> KnownTime:
-    """Return the median of the known times, using one time from each source node.
+    """Return the lower median of the known times, using one time from each source node.
 
-    `before` is the previous result. If the node that supplied it is still close to the median, that node's time is
-    returned instead.
+    `before` is the previous result. If the node that supplied `before` is still within its measurement error of the
+    median, that node's time is returned instead.
     """
     nearest: dict[str, KnownTime] = {}
     for one in sorted(each, key=lambda one: one.hops):

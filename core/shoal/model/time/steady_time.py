@@ -81,9 +81,10 @@ class SteadyTime:
         self.observed = observed
         """The clock observation to save, so that tracking can resume after a restart."""
         self._first: tuple[Observed, int] | None = None
-        """The reference point for detecting clock jumps: a clock reading, and its monotonic time in ms.
+        """The reference point for detecting clock jumps: an observation, and its monotonic time in ms.
 
-        It is the first reading since the process started, or since the clock last jumped.
+        It is the first synchronised reading since the process started, or since the clock last jumped or lost
+        synchronisation.
         """
 
     def observe(self, reading: WallReading, monotonic_ms: int) -> ClockState:

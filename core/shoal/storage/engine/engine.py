@@ -128,7 +128,7 @@ class Engine:
                     self.notes.append(f"{self.path_of(name)} was missing; it is rebuilt from the journal")
                 self.stores[name] = self._open_store(name)
             self.indexing = any(has_backlog(store.db.connection) for store in self.stores.values())
-            """Whether a store's metadata index still lacks older events, which the next SQLite commit should add."""
+            """Whether the next commit should add older events to a store's causation and correlation index."""
         except BaseException:
             self.close()
             raise

@@ -157,7 +157,7 @@ class StoreDb:
         """Apply changes in the open transaction. `state` is the store's state after the changes."""
         self.db.begin()
         self.db.meta |= {"position": state.position, "epoch_us": state.epoch_us}
-        if state.deleted_ids:  # always empty at feature level 1, whose files must lack this key
+        if state.deleted_ids:  # always 0 at feature level 1, whose files must lack this key
             self.db.meta["deleted_ids"] = state.deleted_ids
         appended: list[RowsAppended] = []
         for change in simple_changes(changes):

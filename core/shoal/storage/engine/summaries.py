@@ -32,9 +32,9 @@ from shoal.store.common.ports import ScanView, Scope
 from shoal.types import decode_payload
 
 STORED_EVENTS: Final = 256
-"""A time series summary is saved to disk only once it covers at least this many new events.
+"""The newest events of a time series are saved as a summary only once there are this many.
 
-Until then, each request rereads the new events. Refreshing a chart therefore rarely writes to disk.
+Until then, each request rereads those events. Refreshing a chart therefore rarely writes to disk.
 """
 PARTIAL_CHUNKS: Final = 16
 """When a time series summary has more partly filled chunks than this, they are rebuilt as larger chunks."""
@@ -174,7 +174,8 @@ def _step(
         raise _SummariesFullError
     series, known = found
     chunks = db.chunks(series)
-    # Drop cached summaries that cover positions beyond the store's last event. A power cut can leave such summaries.
+    # Drop cached summaries that extend beyond the last event in the store's file. After a power cut, that file may have
+    # lost commits that the summaries still include.
     obsolete = {number for number, chunk in chunks.items() if chunk.stop > view.base + 1}
     if now.removed < known.removed or _is_other_timeline(connection, chunks):
         obsolete.update(chunks)

@@ -52,7 +52,7 @@ class JournalCache:
     def close(self) -> None:
         """Queue the final write to the local journal.
 
-        This is done even after a failure: if NATS has lost its log, the journal may hold the only copy.
+        Call this even if the node has failed. If NATS has lost its log, the journal may hold the only copy.
         """
         if self._timer is not None:
             self._timer.cancel()
@@ -69,7 +69,7 @@ class JournalCache:
     def write(self) -> None:
         """Make all queued entries durable. Blocks, and is safe to call from any thread. Raises DiskFull, OSError."""
         with self._lock:
-            # After a failed write or sync, writing more entries could leave a gap.
+            # No entry may be written after a failed write, which leaves a gap, or after a failed sync.
             if self._error is not None:
                 raise self._error
             entries = [self._unwritten.popleft() for _ in range(len(self._unwritten))]

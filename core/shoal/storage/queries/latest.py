@@ -34,12 +34,12 @@ from shoal.types import MAX_VERSION, decode_payload, timestamp
 
 RECENT_EVENTS: Final = 16
 SEARCHED_EVENTS: Final = 100_000
-"""The most events that one query examines to find the newest events of streams whose times are out of order.
+"""One query's budget of events to examine when it looks for the newest events of streams.
 
-All such streams in the query share this limit.
+Only streams whose event times are out of order need this search. Those streams share the budget equally.
 """
 MIN_SEARCHED_EVENTS: Final = 2_048
-"""The minimum number of events searched per stream, even if its share of `SEARCHED_EVENTS` is smaller."""
+"""The smallest search budget that a stream gets, however many streams share `SEARCHED_EVENTS`."""
 RECENT_BYTES: Final = 64 * 1024
 """The maximum amount of event data that is decoded per stream to find its latest values."""
 

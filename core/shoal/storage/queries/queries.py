@@ -95,7 +95,7 @@ def last_event_us(connection: apsw.Connection) -> int | None:
 
 def greatest_uuid(connection: apsw.Connection) -> bytes:
     """Return the greatest event id that is a UUID, or empty bytes if there is none."""
-    # UUIDs are stored as blobs, which SQLite sorts after all text ids. So the maximum is a UUID if any exists.
+    # SQLite sorts blobs (UUIDs) after text ids, so the maximum is a UUID if any exists.
     found = connection.execute("SELECT max(event_id) FROM event").get
     return found if isinstance(found, bytes) else b""
 
@@ -303,7 +303,8 @@ def first_match(
 ) -> Hit | None:
     """Return the first readable event from position `low` to `high` that matches `query`, or None.
 
-    If no readable event matches but a removed event might have, the result is a `Hit` without a stream id.
+    Removed events cannot be tested exactly. If no readable event matches but a removed event might have, the result is
+    a `Hit` without a stream id.
 
     Two arguments describe changes that are not yet committed to SQLite. `hidden` maps each newly deleted stream to its
     first readable version. `removed` describes newly removed events.
@@ -502,9 +503,9 @@ def parked_in_range(
 
 
 def parked_before(connection: apsw.Connection, name: str, position: int) -> int | None:
-    """Return the position of the first event that is parked ahead of the one at `position`, in the same stream.
+    """Return the position of the earliest parked event in the same stream as the parked event at `position`.
 
-    Returns None if there is no such event. Events that are being replayed are ignored.
+    Returns None if no parked event of that stream precedes `position`. Events that are being replayed are ignored.
     """
     first: int | None = connection.execute(
         "SELECT min(position) FROM parked WHERE subscription = ?1 AND position < ?2 AND NOT replaying "

@@ -71,7 +71,7 @@ class Database:
         self.shrinking = False
         """Whether more free pages remain to be released to the file system."""
         self.shrunk = False
-        """Whether the file still has to be truncated after pages were released. A full WAL checkpoint does that."""
+        """Whether pages were released but the file is not truncated yet. A completed `wal_checkpoint` truncates it."""
         self.free_bytes = 0
         """The free space in the file at the last commit. New rows reuse it before the file grows."""
         self.size_bytes = 0

@@ -50,7 +50,7 @@ def unindexed_through(connection: apsw.Connection) -> int:
 
 
 def has_backlog(connection: apsw.Connection) -> bool:
-    """Whether the metadata index exists, but some older events have not been added to it yet."""
+    """Whether the index of correlation and causation ids exists, but still lacks some older events."""
     return 0 < unindexed_through(connection) < MAX_VERSION
 
 

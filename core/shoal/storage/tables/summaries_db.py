@@ -56,7 +56,10 @@ _log = logging.getLogger(__name__)
 
 
 class SummariesLostError(Exception):
-    """The summaries file was discarded after an error. The store's own database is not affected."""
+    """The summaries file was discarded after an error.
+
+    This separate type keeps the error from being mistaken for damage to a store.
+    """
 
 
 class Changes(NamedTuple):
@@ -270,10 +273,7 @@ class SummariesDb:
         return int(number)
 
     def remove(self, series: int, chunks: Iterable[int], now: Changes) -> None:
-        """Delete some of a time series' cached summary chunks, and mark its other chunks as up to date.
-
-        `now` holds the current counters of event removals and clock corrections.
-        """
+        """Delete chunks of a series, and record that its remaining chunks reflect the changes in `now`."""
         self._rows(
             "BEGIN; DELETE FROM chunk WHERE id IN (SELECT value FROM json_each(?)); "
             "UPDATE series SET removed = ?, corrections = ? WHERE id = ?; COMMIT",

@@ -52,8 +52,9 @@ CLOCK_US: Final = _corrected(f"({_READING_US})", "c.value ->> 3", "e.position", 
 HAPPENED_US: Final = f"coalesce(e.occurred_us, {CLOCK_US})"
 """SQL for the time supplied by an event's sender, falling back to `CLOCK_US`. Needs the `occurred_us` column."""
 
-# SQL for the first and last position of a block. The expressions below use these to compute the block's time range. A
-# clock correction may apply to only some of a block's events, so the range covers both corrected and uncorrected times.
+# SQL for the first and last position of a block, used below to compute the block's time range. `clock_block` stores
+# uncorrected times, and a clock correction may apply to only part of a block. The range therefore covers both the
+# corrected and the uncorrected times.
 _ENDS: Final = (f"block * {BLOCK}", f"block * {BLOCK} + {BLOCK - 1}")
 _LOWEST_US: Final = _corrected("lowest_us", "min(c.value ->> 3, 0)", *_ENDS)
 _HIGHEST_US: Final = _corrected("highest_us", "max(c.value ->> 3, 0)", *_ENDS)
@@ -82,10 +83,7 @@ class PositionRange(NamedTuple):
 
 
 def add_blocks(connection: apsw.Connection, position: int) -> bool:
-    """Extend the time index, which records the time range of each block of `BLOCK` events.
-
-    Adds every newly completed block, and backfills a few older blocks. Returns whether more backfilling is needed.
-    """
+    """Add newly completed blocks, and a few older ones, to the time index. Return whether older blocks remain."""
     if not has_times(connection):
         return False
     full = (position + 1) // BLOCK

@@ -73,7 +73,8 @@ def files_in(folder: Path) -> list[ArchiveFile]:
 def events_in(file: ArchiveFile, stream_id: str) -> Iterator[Event]:
     """Yield the events in an archive file.
 
-    Raises DamagedFile if the file is damaged, or if its events do not match the versions in its name. Raises OSError.
+    Raises DamagedFile if the file is damaged, or if its events do not match the stream or the versions in the file's
+    name. Raises OSError.
     """
     expected = file.first
     with file.path.open("rb") as opened:

@@ -116,7 +116,7 @@ class BackupWriter:
         return self._counted(_LEAD.pack(MAGIC, FORMAT) + _framed(msgspec.msgpack.encode(head)))
 
     def chunk(self, chunk: bytes) -> bytes:
-        """Return one chunk of database data, framed for writing to the backup file."""
+        """Frame one chunk of the database transfer for writing to the backup file."""
         return self._counted(_framed(chunk))
 
     def foot(self, foot: Foot) -> bytes:

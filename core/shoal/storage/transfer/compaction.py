@@ -24,7 +24,7 @@ from shoal.storage.tables.database import Database
 from shoal.storage.transfer.live_copy import Copy, CopyStopped
 
 LEAST_BYTES = 1024 * 1024
-"""A database file is compacted only if it contains at least this many unused bytes."""
+"""A database file triggers compaction only if it contains at least this many unused bytes."""
 FREE_SHARE = 4
 """A file triggers compaction only if at least 1 / FREE_SHARE of its size is free space."""
 RETRY_S = 60.0

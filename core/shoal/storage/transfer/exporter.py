@@ -131,7 +131,7 @@ class Exporter:
     def rest(self) -> Iterator[bytes]:
         """Yield the remaining chunks, from the SQLite read transactions that `hold` opened.
 
-        These transactions keep the WAL files growing. Raises TooBusy if one grows too large.
+        The WAL files cannot be truncated meanwhile. Raises TooBusy if a WAL file grows too large.
         """
         state = self._held
         yield self._writer.write(state)

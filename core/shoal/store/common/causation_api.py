@@ -21,8 +21,8 @@ class Causation(Protocol):
     ) -> TracedEvent | None:
         """Return the event's cause, or None if it has no causation id. Raises NotFound if the cause is missing.
 
-        Events in several streams may have the cause's id. In that case, the result is the newest of them that precedes
-        the given event, and it is marked as `ambiguous`.
+        If several streams have the cause's id, the result is marked as `ambiguous`. It is the last event with that id
+        before the given event, or the first with that id if none is earlier.
         """
 
     async def get_effects(

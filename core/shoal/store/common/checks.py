@@ -73,7 +73,10 @@ def flag(name: str, value: object) -> bool:
 
 
 def removal_flags(require_snapshot: object, force: object, dry_run: object) -> tuple[bool, bool, bool]:
-    """Validate the flags of a scavenge request, and return them as bools. `require_snapshot` defaults to True."""
+    """Validate the flags of a scavenge request, and return them as bools.
+
+    None selects a flag's safe default, which is True for `require_snapshot` and False for the others.
+    """
     protected = require_snapshot is None or flag("require_snapshot", require_snapshot)
     return protected, flag("force", force), flag("dry_run", dry_run)
 

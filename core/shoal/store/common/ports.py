@@ -132,7 +132,7 @@ class Consensus(Protocol):
         """
 
     async def change(self, configuration: Configuration) -> int:
-        """Commit a membership change, and return its log index. Raises NoLeader, Superseded, ChangeRefused."""
+        """Commit `configuration` as a log entry, and return its index. Raises NoLeader, Superseded, ChangeRefused."""
 
     def send_bulk(self, node_id: str, value: Any) -> bool:
         """Send a message to another node, outside of the log. Returns False if it was dropped."""
@@ -178,7 +178,7 @@ class Applier(Protocol):
 
 
 class Need(msgspec.Struct):
-    """The data that must be read from a store's database before a log entry can be applied."""
+    """The stream heads, event ids and document revisions to read from SQLite before a log entry is applied."""
 
     store: str
     heads: set[str] = msgspec.field(default_factory=set)
@@ -191,7 +191,7 @@ class Need(msgspec.Struct):
 
 
 class ReadSet(msgspec.Struct):
-    """The data that was read from SQLite so that the state machine can apply a log entry."""
+    """The data that was read from SQLite for a `Need`, so that the state machine can apply a log entry."""
 
     heads: dict[str, Head | None] = msgspec.field(default_factory=dict)
     ids: dict[tuple[str, bytes | str], StoredId] = msgspec.field(default_factory=dict)
@@ -493,8 +493,9 @@ class Reader(Protocol):
     async def run(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
         """Run `query` on a read connection, which sees only data committed to SQLite. Raises Timeout.
 
-        Under load, `query` may run twice: first with tight limits, and again if it exceeds them. A query that takes a
-        `Bounds` argument must return its rows, alone or as the first item of a tuple.
+        Under load, `query` may run twice: first with tight limits, and again if it exceeds them. The reader inspects
+        the rows of a query that takes a `Bounds` argument. Such a query must return its rows alone or as the first item
+        of a tuple.
         """
 
     async def run_on_writer(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:

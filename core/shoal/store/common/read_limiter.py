@@ -24,9 +24,9 @@ class ReadLimiter:
 
     @asynccontextmanager
     async def take(self) -> AsyncIterator[None]:
-        """Wait for a turn to read.
+        """Wait for a turn to read, and hold the turn until the `async with` block ends.
 
-        Raises TooBusy if too many reads are waiting, and Timeout if the wait is too long.
+        Raises TooBusy at once if too many reads are waiting, and Timeout if the wait is too long.
         """
         if self._waiting >= self._max_waiting:
             raise TooBusy(

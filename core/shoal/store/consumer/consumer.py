@@ -26,9 +26,9 @@ WAITING_ACKS = 256
 ACK_AFTER_MS = 100
 
 OnAttempt = Callable[[ShoalError | None], Awaitable[None]]
-"""A callback that is awaited after each attempt of a request.
+"""A callback that is awaited after a request succeeds or fails with a retryable error.
 
-After a retryable failure, it receives the error and should pause before the retry. After a success, it receives None.
+After a failure, the callback receives the error and should pause before the retry. After a success, it receives None.
 """
 KeepAlive = Callable[[str, str], Coroutine[Any, Any, None]]
 """A function that takes a subscription name and a consumer name, and sends keep-alives until cancelled."""
@@ -93,7 +93,7 @@ class Acks:
         self.limit = WAITING_ACKS
 
     def idle(self) -> None:
-        """Record the current time as the last moment at which no acks were waiting to be sent."""
+        """Restart the timer that `due` checks. Call this method when no acks are waiting to be sent."""
         self._idle_ms = self._now_ms()
 
     def add(self, lease: str) -> bool:

@@ -121,8 +121,7 @@ class Pool:
         while worker.events:
             event = worker.events[0]
             worker.since_ms = self._now_ms()
-            # The periodic lease extension is late, because a handler hangs or blocked the event loop. Extend the leases
-            # now.
+            # A handler that hangs or blocks the event loop can delay the periodic lease extension.
             if self._settler.is_overdue:
                 await self._extend()
             # Skip the event if its lease was lost. In an ordered subscription, also skip it if an earlier event of its

@@ -245,9 +245,10 @@ class StoreContext:
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
     async def require_history(self, history: str) -> None:
-        """Raise OtherHistory unless `history` equals `Store.history`, an id that changes when a backup is restored.
+        """Raise OtherHistory unless `history` equals `Store.history`, the id of the store's event log.
 
-        A different id means that the caller's saved positions may be invalid. Also raises the errors of `read_barrier`.
+        The id changes when a backup is restored, for example. The caller's saved positions may then be invalid. Also
+        raises the errors of `read_barrier`.
         """
         if history == self.history():
             return

@@ -95,7 +95,7 @@ class Lanes:
         return sum(map(len, self._queues.values())) + sum(map(len, self._held.values()))
 
     def put(self, pending: Pending, limit: int) -> None:
-        """Add a command to the queue of its lane (writer partition). Raises TooBusy if the queue is full."""
+        """Add a command to the end of its lane. Raises TooBusy if the lane is full or too many bytes are queued."""
         key = (pending.command.store, pending.lane)
         queue = self._queues.get(key)
         if queue is None:
@@ -129,7 +129,7 @@ class Lanes:
             self._queues.setdefault(pending.key, deque()).append(pending)
 
     def drop(self, pending: Pending) -> bool:
-        """Remove a command that is waiting to be proposed. Return False if it is no longer waiting."""
+        """Remove a command that is held back. Return False if the command is not held, even if it is queued."""
         held = self._held.get(pending.key, {})
         if pending not in held:
             return False

@@ -37,7 +37,7 @@ from shoal.types import timestamp
 _log = logging.getLogger("shoal.store")
 
 DIGEST_ENTRIES = 1_000
-"""Every Nth log entry carries a digest of the state before that entry. This is N."""
+"""The interval, in log entries, at which an entry carries a digest of the state before that entry."""
 
 
 class InFlight(msgspec.Struct, eq=False):
@@ -58,9 +58,9 @@ class InFlight(msgspec.Struct, eq=False):
 def needs_space(command: Command) -> bool:
     """Return whether the command must be refused while the disk is full.
 
-    Acks, nacks and commands that free space are still accepted. Appends to system streams are accepted because they
-    record the removal of events. Saves of internal documents are accepted because an alarm must save its state to
-    report the full disk.
+    Acks, nacks, commands that free space and commands marked `urgent` are still accepted. Appends to system streams are
+    accepted because they record the removal of events. Snapshots of private streams hold internal documents, and are
+    accepted because an alarm must save its state to report the full disk.
     """
     if isinstance(command, AppendAndSave):
         return not command.urgent

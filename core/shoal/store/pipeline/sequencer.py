@@ -260,7 +260,7 @@ class Sequencer:
             self._fetcher.fetch(needs, partial(self._on_fetched, in_flight))
 
     def _propose_storable(self, batch: list[Pending], *, use_reserve: bool) -> None:
-        """Propose a batch without its invalid commands, so that they do not make the valid ones fail."""
+        """Propose a batch without the commands that cannot be stored, so that they do not make the others fail."""
         good = storable(batch, self.decider)
         # Proposing the batch failed, yet every command in it is valid. Dropping commands cannot help, so stop the node.
         if len(good) == len(batch):
@@ -418,7 +418,11 @@ class Sequencer:
             self._wake()
 
     def _may_propose_again(self, batch: list[Pending]) -> bool:
-        """Whether this node is still the leader in the same term, and no committed entries wait to be applied."""
+        """Return whether the commands of `batch` can be proposed again at once.
+
+        This node must still be the leader, with no committed entries waiting to be applied. Any forwarded command must
+        have been accepted in the current term.
+        """
         term = self._consensus.term
         same_term = all(pending.origin is None or pending.origin.term == term for pending in batch)
         return self._consensus.serves and same_term and not self.committed_entries

@@ -1,7 +1,8 @@
 """A store's in-memory state: its stream heads, and its tail (the events not yet committed to SQLite).
 
-Reads get events up to position `base` from SQLite, and later events from the tail. The tail is never trimmed while a
-log entry is being applied. That entry may use an older view of SQLite, which lacks the events that would be trimmed.
+SQLite commits rarely, so reads get events up to position `base` from SQLite, and later events from the tail. The tail
+is never trimmed while a log entry is in flight. That entry may use an older view of SQLite, which lacks the events that
+would be trimmed.
 """
 
 from __future__ import annotations

@@ -116,7 +116,7 @@ class InProcessStreams(Streams):
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
         """Like `tail`, but yield small pages as (events, head) pairs. The caller may clear each `events` list.
 
-        `head` is the store's last position once the tail has caught up, and None before that. `consistency` is used
+        `head` is the store's last position if the page reaches that position, and None otherwise. `consistency` is used
         only for the initial read that validates `selection.since`.
         """
 

@@ -58,10 +58,7 @@ def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | No
 async def backlogs(
     context: StoreContext, stream_id: str, first: int, end: int, *, only_outputs: bool = False
 ) -> list[Backlog]:
-    """Return a `Backlog` for each subscription that may still need events in a range of the stream's versions.
-
-    The range is `first` to `end - 1`.
-    """
+    """Return a `Backlog` for each subscription that may still need any version from `first` to `end - 1`."""
     found: list[Backlog] = []
     removed: Removed | None = None
     for each in list(context.memory.subscriptions.values()):

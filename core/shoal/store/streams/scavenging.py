@@ -54,7 +54,10 @@ async def size_before(context: StoreContext, stream_id: str, head: Head, end: in
 
 
 def require_archive(context: StoreContext, name: str, *, everywhere: bool = False) -> None:
-    """Check that the feature level supports archives, then call `Archives.require`. Raises InvalidRequest."""
+    """Check that the feature level supports archives, and that the archive `name` is configured.
+
+    Raises InvalidRequest. With `everywhere`, may also raise Unavailable (see `Archives.require`).
+    """
     require_level(context.leadership.feature_level, ARCHIVES, "an archive", pointer="archive")
     context.archives.require(name, everywhere=everywhere)
 

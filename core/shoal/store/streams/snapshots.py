@@ -148,7 +148,10 @@ class LocalSnapshots(InProcessSnapshots):
         return await context.read_applied(context.queries.covering_snapshot, stream_id, version)
 
     async def sizes(self, stream_id: str) -> dict[int, int]:
-        """Map each snapshot version of the stream to the snapshot's size in bytes. The result may be stale."""
+        """Map each snapshot version of the stream to the snapshot's size in bytes.
+
+        This method does not await the read barrier, so the result may be stale.
+        """
         context = self._context
         check_stream_id(stream_id, context.limits)
         return await context.read_applied(context.queries.snapshot_sizes, stream_id)

@@ -143,9 +143,10 @@ async def find_head(context: StoreContext, stream_id: str) -> Head | None:
 async def tail_stream(
     context: StoreContext, stream_id: str, at: int, when: Span, matches: Matches | None
 ) -> AsyncIterator[tuple[list[Event], int | None]]:
-    """Yield pages of a stream's events after position `at`, and keep yielding as new events arrive.
+    """Yield pages of a stream's events after position `at`, without end, as (events, head).
 
-    `store_reads.tail_all` does the same for all streams.
+    `head` is None while more pages remain. Once the read has caught up, `head` is the store's last position, and the
+    caller must wait for new events before continuing.
     """
     version = await context.reader.run(context.queries.version_after, stream_id, at)
     if version is None:

@@ -72,7 +72,7 @@ class AckWriter:
             fail(waiting, error)
 
     def stop(self, error: ShoalError) -> None:
-        """Discard the acks not yet submitted to the log, and fail their waiting callers with `error`."""
+        """Cancel the `Settle` command that is not submitted yet, and fail the callers that wait for it with `error`."""
         waiting, self.requested = self.requested, None
         if waiting is not None:
             fail(waiting, error)

@@ -377,8 +377,8 @@ class Dispatcher:
             raise
         delivery.offer_parked(found)
         if len(found) == REPLAY_ROWS and not delivery.replays_wanted and delivery is self.delivery:
-            # The page is full, so more parked events may follow. Continue after this page next time. (A new replay
-            # request during the read would have required starting from the beginning.)
+            # The page is full and no new replay was requested during the read, so the next load continues after this
+            # page.
             self._replayed_through = found[-1][0]
             delivery.replays_wanted = True
 

@@ -1,7 +1,8 @@
 """Tracks the progress of each output connector in a replicated subscription that has no consumers.
 
-The subscription stores the checkpoint and the parked events, and keeps retention from removing unsent events. An output
-reads its events without leases, so nothing times out while its destination is unreachable.
+The subscription stores the checkpoint and the parked events, and provides the output's lag. It also keeps retention
+from removing unsent events. An output reads its events without leases, so nothing times out while its destination is
+unreachable.
 """
 
 from __future__ import annotations

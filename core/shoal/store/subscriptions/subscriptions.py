@@ -507,7 +507,7 @@ class LocalSubscriptions(Subscriptions):
         """Discard the dispatchers of subscriptions that have no consumers and nothing left to save."""
         for name in [name for name, dispatcher in self._dispatchers.items() if dispatcher.idle]:
             self._counts[name] = self._delivered(name)
-            # Called for its side effect: it updates the subscription's lag counter.
+            # Copy the dispatcher's progress to the lag counter before the dispatcher is discarded.
             self._lag(self._state(name))
             self._dispatchers.pop(name).end()
         self._drop_at = 2 * len(self._dispatchers) + IDLE_DISPATCHERS

@@ -1,4 +1,4 @@
-"""Reads the data for an export: the store's events up to a fixed position, and the snapshots of their streams."""
+"""Reads the data for an export: the events up to a fixed position, and snapshots that replace removed events."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Export:
     async def pages(self) -> AsyncGenerator[list[Event | Beginning], None]:
         """Yield the items to export, one page at a time.
 
-        Raises Unavailable if events are removed during the export, so that a stream would be incomplete.
+        Raises Unavailable if a removal or deletion during the export would leave a stream incomplete.
         """
         while self.position < self.head:
             page = await self._store.streams.read_events(
@@ -83,7 +83,7 @@ class Export:
             yield items
 
     async def _beginning(self, event: Event) -> Beginning | None:
-        """If the events before `event` were removed from its stream, return a `Beginning` record, otherwise None."""
+        """Return a `Beginning` if `event` is the oldest event that a removal left in its stream, and otherwise None."""
         try:
             page = await self._store.streams.read_page(
                 event.stream_id, None, 1, consistency=self._consistency
@@ -115,9 +115,10 @@ class Export:
         return None
 
     async def _forget_streams(self) -> None:
-        """Clear the record of the last exported version of each stream, after checking that no event was missed.
+        """Clear the record of the last exported version of each stream.
 
-        Raises Unavailable if events were removed from any of these streams before they could be exported.
+        Raises Unavailable if one of these streams no longer exists. At the end of an export of whole streams, also
+        raises Unavailable if a stream's next event was removed before it could be exported.
         """
         unseen, self._last_versions = self._last_versions, {}
         after = None

@@ -329,7 +329,7 @@ def _why_not_continued(last: Event, first: Event, held: int | None, recreated_fr
 
     Deleting and recreating a stream shifts its versions, so event counts are compared as well as versions. `held` is
     the number of events that the stream has in the store, or None if old events were removed. `recreated_from` is the
-    first version of the exported stream.
+    version at which the stream was recreated in the source store, or 0 if no recreation is known.
     """
     begins = f"the file has it from version {first.version}"
     if held != first.version - recreated_from:

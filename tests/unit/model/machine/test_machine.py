@@ -443,7 +443,10 @@ def test_snapshots_get_a_timestamp_and_are_deleted_singly_or_together(store):
 
 
 def test_events_are_later_than_all_snapshots_saved_before_them(store):
-    """An event's timestamp is later than that of any snapshot saved before it, even if the clock goes back."""
+    """An event's timestamp is later than that of any snapshot saved before it, even if the clock goes back.
+
+    Readers compare these timestamps to detect a snapshot that was saved before the event at its version.
+    """
     saved = store.do(SaveSnapshot("main", "new", 0, b"1"), clock_us=9_000).change
     store.append("new", NO_STREAM, event(), clock_us=9_000)
     store.append("new", 0, event(), clock_us=10)

@@ -252,7 +252,7 @@ def large(part, number):
 
 @pytest.mark.parametrize("part", ["data", "metadata", "tags", "snapshot"])
 def test_any_large_part_of_a_command_makes_a_commit_due(tmp_path, part):
-    """Data stays in memory until the SQLite commit, so metadata must also count towards `commit_bytes`."""
+    """Metadata must count towards `commit_bytes`, or uncommitted events could exhaust the memory."""
     settings = Settings(commit_rows=1_000, commit_bytes=10_000, cache_bytes=1 << 20, wal_limit_bytes=1 << 24)
     made = engine(tmp_path / "db", settings)
     made.replay([record(1, CreateStore("a"))])

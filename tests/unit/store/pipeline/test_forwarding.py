@@ -292,7 +292,10 @@ async def test_the_outcome_is_not_applied_without_a_leader(pair):
 
 @pytest.mark.parametrize("outcome", ["late", "failed"])
 async def test_the_outcome_is_unknown_if_the_follower_cannot_decide_the_entry(pair, outcome):
-    """The follower receives the entry with its forwarded command, but cannot apply it. The caller must get an error."""
+    """A follower's caller gets an error if the follower receives the command's entry but cannot apply it.
+
+    The command has already left the follower's table of forwarded commands at that point.
+    """
     future = pair.follower.append(expected=NO_STREAM, timeout_ms=100)
     await pair.follower.turn()
     await pair.deliver()

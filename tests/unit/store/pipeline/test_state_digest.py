@@ -69,7 +69,10 @@ async def test_a_diverged_member_stops_before_it_applies_the_entry(node: Sequenc
 
 
 async def test_a_digest_for_another_index_is_ignored(node: SequencerHarness) -> None:
-    """A membership change takes the log index for which a state digest was computed, so the digest is stale."""
+    """A membership change takes the log index for which a state digest was computed.
+
+    That digest is then stale, and the following entry carries a new digest.
+    """
     await digests(node, 4)
     node.append()
     await node.turn()

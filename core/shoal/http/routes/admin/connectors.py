@@ -47,7 +47,8 @@ async def _connectors(call: Call) -> StoreConnectors:
 def _explain_refusal(call: Call, _body: bytes) -> None:
     """If the cluster's feature level is too low for connectors, raise an error that says to update.
 
-    Otherwise the request could be forwarded to a leader on an older release, which would report only an unknown path.
+    This runs after the leader has refused a forwarded request. A leader on an older release reports only an unknown
+    path.
     """
     check_level(call.context.node.feature_level.status().confirmed)
 

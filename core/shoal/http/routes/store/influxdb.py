@@ -57,7 +57,7 @@ _CODES: Final = {
     413: "request too large",
     415: "unsupported media type",
 }
-"""Maps 4xx HTTP statuses to InfluxDB 2's error codes. Any other error is sent as 503, so that clients retry."""
+"""InfluxDB 2's error codes, by HTTP status. A status that is not listed becomes 503, so that clients retry."""
 _INLINE_BYTES: Final = 16 * 1024
 """A larger body is parsed in a thread, because it would block the event loop for milliseconds."""
 _QUERY_BYTES: Final = 16 * 1024

@@ -45,7 +45,7 @@ def ports_of(layout: list[Place]) -> list[int]:
 
 @on_best_loop
 async def run_connect(ports: list[int], clients: int, seconds: float, prefix: str) -> Load:
-    """Run the writers over `clients` connections, each to one node. Runs in a child process."""
+    """Spread the writers over `clients` shoal clients, each given one node's URL. Runs in a child process."""
     async with AsyncExitStack() as stack:
         urls = [f"http://127.0.0.1:{ports[number % len(ports)]}" for number in range(clients)]
         stores = [await stack.enter_async_context(shoal.connect(url)) for url in urls]
