@@ -123,7 +123,7 @@ SETS: Final = (
     LongSet(
         "jetstream",
         2,
-        "clusters on JetStream under faults of nodes and NATS servers",
+        "JetStream clusters whose nodes and NATS servers fail",
         ("tests", "-m", "soak", "-k", "jetstream"),
         expected_s=240,
     ),

@@ -130,7 +130,7 @@ def to_reachable(value: Any) -> str:
     """Validate a HOST:PORT address that other machines can connect to: no wildcard host and no port 0."""
     text = to_address(value)
     host, port = split_address(text)
-    if port == 0 or host in {"0.0.0.0", "::"}:  # noqa: S104 - refused
+    if port == 0 or host in {"0.0.0.0", "::"}:  # noqa: S104 - these addresses are refused, not bound
         raise ValueError("write the HOST:PORT that others connect to")
     return text
 

@@ -50,7 +50,7 @@ class _Stored(msgspec.Struct):
 
 
 class StoreConnectors:
-    """The running connectors of a store. Call `start` first. `on_outdated` is called if the store is dropped."""
+    """The running connectors of a store. Call `start` first. `on_outdated` is called when they must be replaced."""
 
     def __init__(self, store: LocalStore, clock: Clock, on_outdated: Callable[[], None]) -> None:
         self._store = store

@@ -385,5 +385,5 @@ async def _until(condition: Callable[[], bool], timeout_s: float | None) -> None
     """Wait until `condition` holds or the time is up."""
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
-            while not condition():  # noqa: ASYNC110 - the conditions have no common event
+            while not condition():  # noqa: ASYNC110 - poll, because no single asyncio.Event signals all the conditions
                 await asyncio.sleep(POLL_S)

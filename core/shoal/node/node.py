@@ -181,7 +181,7 @@ class Node:
     def driver(self) -> RaftDriver:
         """The Raft driver. Raises TypeError if this node uses a different consensus backend."""
         if not isinstance(self.consensus, RaftDriver):
-            raise TypeError("this node does not run Raft: use `consensus`")
+            raise TypeError("this node has no Raft driver: use the attribute `consensus` instead")
         return self.consensus
 
     def _take_locks(self) -> None:

@@ -21,7 +21,7 @@ _log: Final = logging.getLogger(__name__)
 
 
 async def bind_address(address: str) -> list[socket.socket]:
-    """Return sockets bound to `HOST:PORT`, one for each IP address of the host. `[::]` also accepts IPv4.
+    """Return sockets bound to `HOST:PORT`, one for each IP address that HOST resolves to. `[::]` also accepts IPv4.
 
     If the machine has none of the addresses yet, a warning is logged, and the sockets become reachable once an address
     is assigned. Raises OSError, for example if the port is in use, and ValueError.

@@ -22,7 +22,7 @@ or is not installed. `unknown` means that the previous firmware did not record t
 
 
 class Connectivity(msgspec.Struct, frozen=True):
-    """What a board can reach. To be kept, new firmware only has to reach what the old firmware could."""
+    """The board's network connectivity. An update is rolled back only if it has less than the old firmware had."""
 
     network: bool = False
     peers: frozenset[str] = frozenset()

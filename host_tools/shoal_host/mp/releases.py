@@ -80,7 +80,9 @@ def _portable_bytecode(path: Path) -> bytes | None:
 
 def _require_portable(path: Path) -> None:
     if not path.is_file():
-        raise Failure(f"{path} is not a file, and an application has no subdirectories: move it away", USAGE)
+        raise Failure(
+            f"{path} is not a file, and an application may not have subdirectories: move it away", USAGE
+        )
     if not ota.is_file_name(path.name):
         raise Failure(f"rename {path}: a name has at most 64 ASCII letters, digits, '_', '-' and '.'", USAGE)
     if path.name == KEY_FILE:

@@ -26,7 +26,7 @@ class Wifi(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_field
     country: Annotated[str, msgspec.Meta(pattern=r"^[A-Z]{2}\Z")] | None = None
     """The two-letter country code, which determines the Wi-Fi channels that a Pico W may use."""
     wpa3: bool = False
-    """Whether a Pico W offers WPA3 as well as WPA2."""
+    """Whether a Pico W may join the network with WPA3 as well as with WPA2."""
 
 
 class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

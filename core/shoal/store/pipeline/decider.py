@@ -316,7 +316,7 @@ class Decider:
 
     @property
     def has_full_batch(self) -> bool:
-        """Whether enough applied entries are waiting for SQLite to justify waking the writer thread."""
+        """Whether enough entries have been applied in memory to justify waking the thread that writes to SQLite."""
         return self._held_commands >= HELD_COMMANDS or self._held_bytes >= HELD_BYTES
 
     def flush(self) -> None:

@@ -238,7 +238,7 @@ class Lanes:
 
 
 def _note(command: Command, deleting: set[str], remade: set[str]) -> None:
-    """Record the command's store in `deleting` for a stream delete, or in `remade` for a store create or drop."""
+    """Add the command's store to `deleting` if it deletes a stream, or to `remade` if it creates or drops the store."""
     if isinstance(command, DeleteStream):
         deleting.add(command.store)
     elif isinstance(command, CreateStore | DropStore):
