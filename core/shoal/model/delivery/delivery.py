@@ -18,8 +18,8 @@ from typing import Final
 
 from shoal.errors import InvalidRequest, LeaseExpired
 from shoal.model.delivery.consumers import Consumers
-from shoal.model.delivery.lease_checks import LeaseChecks
 from shoal.model.delivery.lease_tokens import Lease, expired, first_tokens
+from shoal.model.delivery.lease_validation import LeaseChecks
 from shoal.model.delivery.leased_ranges import LeasedRanges
 from shoal.model.delivery.parked_streams import ParkedStreams
 from shoal.model.delivery.ready_queues import ReadyQueues

@@ -10,7 +10,7 @@ from shoal.base.clock import Clock
 from shoal.errors import NoLeader, ShoalError, ShuttingDown, Timeout, TooBusy
 from shoal.model.machine.commands import Append, Settle
 from shoal.store.common.ports import Consensus
-from shoal.store.pipeline.conditions import Conditions
+from shoal.store.pipeline.condition_search import Conditions
 from shoal.store.pipeline.decider import Counters
 from shoal.store.pipeline.forwarding import Forwarding, Refused
 from shoal.store.pipeline.lanes import Lanes, Pending

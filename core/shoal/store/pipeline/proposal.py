@@ -28,7 +28,7 @@ from shoal.model.machine.commands import (
 )
 from shoal.model.time.event_time import Disagreement, EventTime, Times, disagreement
 from shoal.store.common.ports import Proposed, ReadSet
-from shoal.store.pipeline.conditions import proposed_command
+from shoal.store.pipeline.condition_search import proposed_command
 from shoal.store.pipeline.decider import Decidable, Decider
 from shoal.store.pipeline.lanes import Pending
 from shoal.store.pipeline.state_digest import FORM, digest_of

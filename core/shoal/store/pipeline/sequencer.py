@@ -28,7 +28,7 @@ from shoal.model.time.event_time import EventTime
 from shoal.raft.messages import Entry
 from shoal.store.common.ports import Applier, Consensus, Fetcher, Proposed, ReadSet, Superseded
 from shoal.store.pipeline.command_queue import SWEEP_MS, CommandQueue, unknown_outcome
-from shoal.store.pipeline.conditions import Conditions, look_up
+from shoal.store.pipeline.condition_search import Conditions, look_up
 from shoal.store.pipeline.decider import Decidable, Decider, committed_entry, size_of
 from shoal.store.pipeline.forwarding import Forwarding, FromFollowers, Refused
 from shoal.store.pipeline.lanes import Lanes, Pending
