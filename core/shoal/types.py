@@ -21,6 +21,10 @@ CBOR: Final = "application/cbor"
 BINARY: Final = "application/octet-stream"
 
 Direction = Literal["forward", "backward"]
+# The indexes of the last two fields of a stored row. They repeat `shoal.model.rows`, which is in a higher layer.
+_CLOCK_US: Final = 11
+_OCCURRED_US: Final = 12
+
 Moment = int | str | datetime
 """Microseconds since 1970, RFC 3339 with a time zone, or an aware datetime."""
 Consistency = Literal["local", "leader", "linearizable"]
@@ -122,9 +126,9 @@ class Event(_Clocked):  # noqa: PLW1641 - events are mutable, so they are not ha
     @classmethod
     def of_row(cls, row: tuple[Any, ...], **more: Any) -> Self:
         """Create an event from a stored row. `more` holds the additional fields of a subclass."""
-        event = cls(*row[:11], **more)
+        event = cls(*row[:_CLOCK_US], **more)
         # Setting the attribute is faster than passing it to the constructor by keyword.
-        event.clock_raw = row[11] if row[12] is None else row[12]
+        event.clock_raw = row[_CLOCK_US] if row[_OCCURRED_US] is None else row[_OCCURRED_US]
         return event
 
     @property
@@ -540,8 +544,11 @@ class Delivered(Event):
         """Create a first-attempt delivery for each stored row. This is faster than calling `of_row` for each."""
         events = []
         for row, lease in zip(rows, leases, strict=True):
-            event = cls(*row[:11])
-            event.clock_raw, event.lease = row[11] if row[12] is None else row[12], lease
+            event = cls(*row[:_CLOCK_US])
+            event.clock_raw, event.lease = (
+                row[_CLOCK_US] if row[_OCCURRED_US] is None else row[_OCCURRED_US],
+                lease,
+            )
             events.append(event)
         return events
 

@@ -1,4 +1,7 @@
-"""Fakes, fault injection, simulation and consistency checkers, used by the tests, `shoal lab` and the benchmark."""
+"""Fakes, fault injection, simulation and consistency checkers, used by the tests, `shoal lab` and the benchmark.
+
+A node never imports this package. Helpers that only shoal's own tests need belong in `tests/support`.
+"""
 
 from shoal.testing.power_cut import PowerCutDisk, RecordingFiles, scratch_root
 from shoal.testing.power_cut_images import Image, build_image, images

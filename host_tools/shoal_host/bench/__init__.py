@@ -1,4 +1,7 @@
-"""Implements `shoal bench`, which measures this machine's disk, shoal on that disk, and other stores."""
+"""Implements `shoal bench`, which measures this machine's disk, shoal on that disk, and other stores.
+
+Each measurement belongs in `scenarios`, and the code that several measurements share in `harness`.
+"""
 
 from __future__ import annotations
 

@@ -87,7 +87,7 @@ async def test_the_leader_and_the_target_are_killed_at_random_moments(tmp_path):
         try:
             for turn in range(6):
                 await asyncio.sleep(random.uniform(0.3, 1.2))
-                leaders = [member.node for member in members if await member.ask("/readyz?leader=true")]
+                leaders = [member.node for member in members if await member.get_json("/readyz?leader=true")]
                 victim = leaders[0] if leaders and turn % 2 else target
                 await victim.kill9()
                 await victim.start()

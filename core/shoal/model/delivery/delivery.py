@@ -18,6 +18,7 @@ from typing import Final
 
 from shoal.errors import InvalidRequest, LeaseExpired
 from shoal.model.delivery.consumers import Consumers
+from shoal.model.delivery.lease_expiry import expire_lease
 from shoal.model.delivery.lease_tokens import Lease, expired, first_tokens
 from shoal.model.delivery.lease_validation import LeaseChecks
 from shoal.model.delivery.leased_ranges import LeasedRanges
@@ -407,30 +408,11 @@ class Delivery:
         return gone
 
     def _expire_lease(self, item: Item) -> None:
-        """Handle an event whose ack timeout has expired.
-
-        If the consumer has moved on to a later event, only this lease ends. Otherwise, if the consumer was recently
-        active, the timeout restarts. If it was not, this lease and the leases of the events sent after it end. As an
-        exception, an event on its last retry stays leased until the consumer leaves or starts a new request.
-        """
-        grant = item.grant
-        self.last_expired, lapsed = item, [item]
-        if item is grant.current:
-            again_ms = self.consumers.last_seen_ms(grant) + self.options.ack_timeout_ms
-            if again_ms > self._now_ms:
-                self._window.set_deadline(item, LEASED, again_ms)
-                return
-            if item.failures >= self.options.max_retries and self.consumers.is_latest_call(grant):
-                self._start_timeout(item)
-                lapsed.clear()
-            lapsed += [each for each in grant.ahead if each.state == LEASED and each.grant is grant]
-            grant.ahead.clear()
-            grant.lapsed += lapsed
-            self.consumers.mark_late(grant, self._now_ms)
-        if item in lapsed:
-            item.pending_failure = f"not acked in {self.options.ack_timeout_ms} ms"
-        self.release(lapsed)
-        self._release_later_events(item)
+        self.last_expired = item
+        ended = expire_lease(item, self._window, self.consumers, self.options, self._now_ms)
+        if ended is not None:
+            self.release(ended)
+            self._release_later_events(item)
 
     def _note_activity(self, item: Item) -> None:
         """Record that a consumer is working on `item`. Renew its expired leases on events that are still unassigned."""

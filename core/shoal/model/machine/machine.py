@@ -37,6 +37,7 @@ from shoal.model.machine.commands import (
 )
 from shoal.model.machine.deleted_ids import cut, delete
 from shoal.model.machine.duplicates import all_skipped, duplicate_of, with_skipped, without_known
+from shoal.model.machine.expected_version import actual_version, check_expected_version
 from shoal.model.machine.feature_levels import DELETED_IDS_REFUSED, LATEST_LEVEL
 from shoal.model.machine.head import Head, require_live, successive_heads
 from shoal.model.machine.removed_positions import Removed
@@ -54,7 +55,6 @@ from shoal.model.time.event_time import happened_us
 from shoal.types import (
     ANY_VERSION,
     NO_STREAM,
-    STREAM_EXISTS,
     Appended,
     AppendedMany,
     Condition,
@@ -280,15 +280,17 @@ def _append(
         if level >= DELETED_IDS_REFUSED:
             freed = _free_deleted_ids(state, command, heads, stored)
         if isinstance(command, AppendSkipping):
-            duplicate = all_skipped(writes, stored, [*map(_actual, heads)])
+            duplicate = all_skipped(writes, stored, [*map(actual_version, heads)])
             writes = without_known(writes, stored)
         else:
-            duplicate = duplicate_of(writes, stored, lambda stream_id: _actual(view.head(stream_id)), level)
+            duplicate = duplicate_of(
+                writes, stored, lambda stream_id: actual_version(view.head(stream_id)), level
+            )
         if duplicate is not None:
             return Decision(None, duplicate)
     for write, head in zip(writes, heads):  # noqa: B905 - equal lengths; `strict` is slow
         if write.expected_version != ANY_VERSION:
-            _check_version(write, head)
+            check_expected_version(write, head)
     if command.condition is not None:
         _check_condition(view, command.condition)
     if isinstance(command, AppendSkipping):  # AppendSkipping may have several writes to the same stream
@@ -377,15 +379,6 @@ def _record(
     return Decision(RowsAppended(rows, own, new_heads, reading_us), AppendedMany(position, results))
 
 
-def _check_version(write: Write, head: Head | None) -> None:
-    expected = write.expected_version
-    if head is not None and head.visible_from <= expected == head.version:
-        return  # the version matches; the caller has already checked for a tombstone
-    actual = NO_STREAM if head is None else head.actual
-    if actual != expected and not (expected == STREAM_EXISTS and actual >= 0):
-        raise WrongExpectedVersion(write.stream_id, expected, actual)
-
-
 def _check_condition(view: View, condition: Condition) -> None:
     hit = view.first_match(condition.query, condition.after)
     if hit is not None:
@@ -431,10 +424,6 @@ def _free_deleted_ids(
     return freed
 
 
-def _actual(head: Head | None) -> int:
-    return NO_STREAM if head is None else head.actual
-
-
 def _known_from(state: StoreState, head: Head) -> int:
     """Return the stream's oldest version whose event id still counts in duplicate checks. Older ids may be reused."""
     if head.deletion is None:
@@ -444,9 +433,9 @@ def _known_from(state: StoreState, head: Head) -> int:
 
 def _delete(state: StoreState, view: View, command: DeleteStream, clock_us: int, level: int) -> Decision:
     head = view.head(command.stream_id)
-    actual = _actual(head)
+    actual = actual_version(head)
     if command.expected_version != ANY_VERSION:
-        _check_version(Write(command.stream_id, command.expected_version, []), head)
+        check_expected_version(Write(command.stream_id, command.expected_version, []), head)
     if head is None:
         if not command.hard:
             return _NOTHING
