@@ -20,11 +20,11 @@ JSON: Final = "application/json"
 CBOR: Final = "application/cbor"
 BINARY: Final = "application/octet-stream"
 
-Direction = Literal["forward", "backward"]
 # The indexes of the last two fields of a stored row. They repeat `shoal.model.rows`, which is in a higher layer.
 _CLOCK_US: Final = 11
 _OCCURRED_US: Final = 12
 
+Direction = Literal["forward", "backward"]
 Moment = int | str | datetime
 """Microseconds since 1970, RFC 3339 with a time zone, or an aware datetime."""
 Consistency = Literal["local", "leader", "linearizable"]
