@@ -176,13 +176,16 @@ class Supervisor:
         if within_ms < 100:  # `send_within_s` = 0 means one attempt with no time limit
             await device.flush()
             return
+        # If the last wake failed too, give an open connection extra time. Otherwise a device with a slow Wi-Fi join or
+        # TLS handshake would be interrupted at every wake, and never deliver.
+        extra_ms = 1000 * device.config.get("timeout_s", 15) if device.config.get("last_error") else 0
         task, connect_s, mark = asyncio.create_task(self._deliver()), connection.connect_s, 0
         while not task.done():
             now = device.clock.now()
             if 0 < mark < log.mark:  # More events were acknowledged, so restart the timeout.
                 began_ms = now
             mark, left_ms = log.mark, began_ms + within_ms - now
-            if left_ms <= 0:
+            if left_ms + (extra_ms if connection.writer else 0) <= 0:
                 task.cancel()
                 device.error = device.error or "no response within send_within_s"
                 break

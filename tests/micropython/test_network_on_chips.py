@@ -157,6 +157,36 @@ async def test_the_next_wake_continues_an_attempt_that_ran_out_of_time(tmp_path,
     assert json.loads((tmp_path / "dev.json").read_text())["first_step"] == 0
 
 
+async def test_a_later_wake_uses_the_result_of_a_lookup_that_took_all_the_time(tmp_path, node):
+    install(tmp_path, SLEEPER, urls=[node.named_url])
+    state = {}
+    for _ in range(3):
+        state = (await run(tmp_path, "ESP32", names=NAMES, lookup_ms=14_000, **state)).state
+        assert json.loads((tmp_path / "dev.json").read_text()).get("addresses") == NAMES
+    assert node.data("measured") == [1, 1, 1]
+
+
+@pytest.mark.parametrize(("handshake_s", "stored"), [(14, [1, 1]), (1000, [])])
+async def test_after_a_failed_wake_an_open_connection_gets_more_time(tmp_path, node, handshake_s, stored):
+    slow_handshake = f"""
+import asyncio
+async def main(device):
+    connect = device.connection.open
+    async def connect_slowly(*arguments):
+        await connect(*arguments)
+        await asyncio.sleep({handshake_s})
+    device.connection.open = connect_slowly
+    device.emit("measured", 1)
+    return 600
+"""
+    install(tmp_path, slow_handshake, urls=[node.url])
+    first = await run(tmp_path, "ESP32")
+    second = await run(tmp_path, "ESP32", **first.state)
+    assert first.awake_ms < 15_500
+    assert second.awake_ms < 30_500
+    assert node.data("measured") == stored
+
+
 async def test_a_device_stays_awake_while_a_node_takes_its_backlog(tmp_path, node):
     slow_sender = """
 import time
