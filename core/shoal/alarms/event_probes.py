@@ -308,6 +308,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._timelines: dict[str, Timeline] = {}
         self._has_events = False
         self._stream_with_value: str | None = None
+        self._mismatch: str | None = None
+        """A warning, set as long as no value has had a type that can meet the condition."""
         self._unreadable: dict[str, tuple[tuple[int, int], Value]] = {}
         """Maps each stream whose latest value has the wrong type for the condition to ((time, position), value)."""
         self._late_ms: dict[str, tuple[int, int]] = {}
@@ -334,7 +336,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 self._late_ms.pop(stream_id, None)
                 # This stream was the known example of one that has the alarm's field, so scan again for another.
                 if stream_id == self._stream_with_value:
-                    self._stream_with_value, self._has_events = None, False
+                    self._stream_with_value, self._mismatch, self._has_events = None, None, False
                     self._scan_after, self.scanning = "", True
 
     async def _continue_scan(self) -> None:
@@ -488,10 +490,22 @@ class ValueProbe(_EventProbe[ValueCondition]):
             if is_latest and len(self._unreadable) < MAX_SUBJECTS:
                 self._unreadable.setdefault(stream_id, (order, value))
             return None
-        self._stream_with_value = stream_id
         holds, text = compared
-        message = f"{short(self._condition.field)} in {short(stream_id)} is {short(text)}"
-        return Reading(time_us, event.position, holds, message)
+        what = f"{short(self._condition.field)} in {short(stream_id)}"
+        if self._condition.can_match_type_of(value):
+            self._stream_with_value, self._mismatch = stream_id, None
+        elif self._mismatch or self._stream_with_value is None:
+            advice = (
+                "no boolean meets the condition: set `equals` to true or false"
+                if isinstance(value, bool)
+                else "no number meets the condition: set `equals` to a number, unless the field can be a string"
+            )
+            shown = short(msgspec.json.encode(value).decode())
+            self._stream_with_value, self._mismatch = (
+                stream_id,
+                f"may never fire: {what} is {shown}, and {advice}",
+            )
+        return Reading(time_us, event.position, holds, f"{what} is {short(text)}")
 
     def _warning(self) -> str | None:
         name = short(self._condition.field)
@@ -508,7 +522,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
             if last_ms - first_ms >= LATE_WARNING_MS:
                 return f"ignores readings in {short(stream_id)} dated before the latest reading: check their clock"
         if self._stream_with_value:
-            return None
+            return self._mismatch
         if self._has_events:
             return f"has seen no value: no recent event has the field {name}; check its spelling"
         return "has seen no value: no event matches yet"

@@ -74,6 +74,12 @@ class ValueCondition(_Condition, frozen=True, tag="value"):
             return True, f"{number:.15g}, below {self.below:.15g}"
         return False, f"{number:.15g}"
 
+    def can_match_type_of(self, value: Any) -> bool:
+        """Return whether any value of the same type as `value` meets the condition. `value` must be comparable."""
+        if isinstance(value, bool):
+            return any(compared[0] for compared in map(self.compare, (False, True)) if compared)
+        return self.equals is None or isinstance(value, str) or number_in(self.equals) is not None
+
 
 class DiskCondition(_Condition, frozen=True, tag="disk"):
     """More than `above` percent of a board's disk is used."""

@@ -394,3 +394,40 @@ async def test_an_alarm_warns_when_its_last_stream_is_deleted(node):
         await node.store.streams.delete(stream)
         await node.after()
         assert node.alarms.get("a").view().warning == warning
+
+
+@pytest.mark.parametrize(
+    ("comparison", "value", "shown"),
+    [
+        ({"equals": "open"}, True, "true"),
+        ({"equals": "2"}, False, "false"),
+        ({"equals": "ON"}, 1, "1"),
+        ({"equals": "true"}, 1, "1"),
+        ({"above": 1}, True, "true"),
+        ({"below": 0}, False, "false"),
+        ({"equals": "TRUE"}, False, None),
+        ({"equals": "1"}, False, None),
+        ({"equals": "2"}, 1, None),
+        ({"below": 1}, True, None),
+    ],
+)
+async def test_an_alarm_warns_if_the_type_of_its_values_can_never_match(node, comparison, value, shown):
+    await node.add("oven", value)
+    warning = (await node.set({"kind": "value", "field": "celsius", **comparison})).warning
+    assert f"celsius in oven is {shown}, and no " in warning if shown else warning is None
+
+
+async def test_a_field_of_mixed_types_fires_and_ends_and_warns_only_without_a_string(node):
+    await node.add("shed", 20)
+    await node.set({"kind": "value", "field": "celsius", "equals": "unavailable"})
+    await node.add("oven", "unavailable")
+    await node.add("oven", 20)
+    await node.add("shed", 20)
+    assert await node.after() == ["firing: celsius in oven is unavailable", OVER]
+    assert node.alarms.get("a").view().warning is None
+    await node.store.streams.delete("oven")
+    await node.after()
+    assert "celsius in shed is 20, and no number" in node.alarms.get("a").view().warning
+    await node.store.streams.delete("shed")
+    await node.after()
+    assert node.alarms.get("a").view().warning == "has seen no value: no event matches yet"
