@@ -117,8 +117,11 @@ class RunningAlarm:
         state = self.state.with_rule(rule)
         if rule.condition != self.state.rule.condition:
             state.position, state.pending, state.overflow = self._store.head, {}, 0
+            message = "the condition of the alarm was changed"
             for subject in self.state.firing:
-                state.record(self._notice("over", subject, "the condition of the alarm was changed"))
+                state.record(self._notice("over", subject, message))
+            if self.state.overflow:
+                state.queue(self._notice("over", "", message))
             state.past = ()  # drop past incidents, which charts would attribute to the new condition
         return state
 

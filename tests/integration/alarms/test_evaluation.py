@@ -431,3 +431,14 @@ async def test_a_field_of_mixed_types_fires_and_ends_and_warns_only_without_a_st
     await node.store.streams.delete("shed")
     await node.after()
     assert node.alarms.get("a").view().warning == "has seen no value: no event matches yet"
+
+
+async def test_a_changed_condition_also_ends_the_notification_about_further_streams(node, monkeypatch):
+    monkeypatch.setattr(evaluation, "MAX_FIRING", 1)
+    await node.set(HOT)
+    for stream in ("oven", "shed"):
+        await node.add(stream, 40)
+    assert await node.after() == [FIRING, "firing: and 1 more: shed"]
+    await node.set(HOT | {"above": 50})
+    notices = node.alarms.get("a").state.waiting_for(0)
+    assert [(each.state, each.subject) for each in notices] == [("over", "oven"), ("over", "")]
