@@ -166,36 +166,20 @@ class Supervisor:
                 return sleep_s
 
     async def send(self) -> None:
-        """Send the events that are queued in flash.
-
-        To spare the battery, give up if no event is acknowledged for `send_within_s`.
-        """
+        """Send the logged events. Retries only while that fits into `send_within_s`, to spare the battery."""
         device = self.device
-        connection, log, began_ms = device.connection, device.log, device.clock.now()
-        within_ms = self.deadline("send_within_s", max(15, device.config.get("timeout_s", 0))) - began_ms
-        if within_ms < 100:  # `send_within_s` = 0 means one attempt with no time limit
-            await device.flush()
-            return
-        # If the last wake failed too, give an open connection extra time. Otherwise a device with a slow Wi-Fi join or
-        # TLS handshake would be interrupted at every wake, and never deliver.
-        extra_ms = 1000 * device.config.get("timeout_s", 15) if device.config.get("last_error") else 0
-        task, connect_s, mark = asyncio.create_task(self._deliver()), connection.connect_s, 0
-        while not task.done():
-            now = device.clock.now()
-            if 0 < mark < log.mark:  # More events were acknowledged, so restart the timeout.
-                began_ms = now
-            mark, left_ms = log.mark, began_ms + within_ms - now
-            if left_ms + (extra_ms if connection.writer else 0) <= 0:
-                task.cancel()
-                device.error = device.error or "no response within send_within_s"
-                break
-            # Limit the connect timeout, so that an unreachable node leaves time to try the other nodes.
-            connection.connect_s = min(connect_s, max(1, left_ms / 3000))
-            await asyncio.sleep(0.05)
-        connection.connect_s = connect_s
-
-    async def _deliver(self) -> None:
-        while not (await self.device.flush() or self.device.retry_s):  # noqa: ASYNC110 - a pause between retries
+        deadline_ms = self.deadline("send_within_s", 15)
+        while True:
+            began_ms, failed = device.clock.now(), None
+            if device.lock.locked():  # the attempt that is in flight counts, so that no node is tried twice
+                await device.lock.acquire()
+                device.lock.release()
+                failed = device.error
+            if (not failed and await device.flush()) or device.retry_s:
+                return
+            # Expect another attempt to take as long as this one, after the pause.
+            if 2 * device.clock.now() - began_ms + 500 >= deadline_ms:
+                return
             await asyncio.sleep(0.5)
 
     async def update(self, *, alone: bool) -> bool:

@@ -35,10 +35,6 @@ class Client:
         self.connection = Connection(config.get("ca"), config.get("timeout_s", 15))
         self.connection.addresses.update(config.get("addresses", {}))
         self.lock = asyncio.Lock()
-        # The device tries several ways to reach a node, in order. If deep sleep interrupts the first attempt, it
-        # resumes at this step on waking. Otherwise a device that wakes only briefly might never try the later ways.
-        self.first_step: int = config.get("first_step", 0)
-        self._attempts = 0
 
     async def attempt(self, work: "Callable[..., Awaitable[Any]]", *arguments: object) -> "Any":
         """Try `work` on each node, and return the first result. If all fail, set `self.error` and return None."""
@@ -60,19 +56,8 @@ class Client:
             self.retry_s = 0
             reason = "no node found"
             tried = [""]
-            self._attempts += 1
-            is_first = self._attempts == 1
-            skipped, has_all_time = self.first_step * is_first, True
             for index, place in enumerate(places):
                 url, connection.retry_s = place, 0
-                if index < skipped:  # This address was already tried before the last deep sleep.
-                    if "/" in url and url not in tried:
-                        tried.append(url)
-                        places.append(url)
-                    continue
-                if is_first and url:
-                    # If deep sleep interrupts this step, repeat it later, unless it had the whole time awake.
-                    self.first_step, has_all_time = index + has_all_time, False
                 try:
                     if index < known:
                         new = url not in tried
@@ -100,12 +85,12 @@ class Client:
                         if index < searched and "/" in url:
                             places.append(url)
                 else:
-                    self.error, self.first_step = None, 0
+                    self.error = None
                     self.save("last_url", url)
                     if connection.addresses:
                         self.save("addresses", connection.addresses.copy())
                     return result
-            self.error, self.first_step = reason, 0
+            self.error = reason
             return None
         finally:
             self.lock.release()

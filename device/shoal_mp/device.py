@@ -133,10 +133,6 @@ class Device(Client):
         self.sync()
         if self.error:  # save the error, to report it to the node after the restart
             self.save("last_error", self.error)
-        if self.first_step or "first_step" in self.config:
-            self.save("first_step", self.first_step)
-        if self.connection.addresses:  # a slow DNS lookup may have left no time to use its result
-            self.save("addresses", self.connection.addresses.copy())
         self._save_clock(int(sleep_s * 1000))
         self.connection.close()
 
