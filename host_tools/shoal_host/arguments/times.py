@@ -10,8 +10,10 @@ import click
 
 from shoal.errors import InvalidRequest
 from shoal.model.time.timestamps import occurred, parse_timestamp
+from shoal.types import Moment
 from shoal_host.arguments.amounts import duration_us
 from shoal_host.terminal.exits import one_line
+from shoal_host.terminal.output import note
 
 Edge = Literal["since", "until", "at"]
 """Whether a time starts a range (`since`), ends a range (`until`), or says when an event happened (`at`)."""
@@ -107,6 +109,12 @@ class When(click.ParamType[int]):
             return read_time(value, self._edge, datetime.now(UTC))
         except ValueError as error:
             return self.fail(str(error), param, ctx)
+
+
+def warn_if_reversed(since: Moment | None, until: int | None) -> None:
+    """Warn if the time range ends before it begins."""
+    if isinstance(since, int) and until is not None and since > until:
+        note("shoal: --since is later than --until, so no event can match: give the earlier time to --since")
 
 
 since_option: Final = click.option(

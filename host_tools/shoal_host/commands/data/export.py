@@ -16,7 +16,7 @@ from shoal.store.transfer.exporting import Export
 from shoal.types import Event, EventFilter
 from shoal_host.arguments.options import Target, environment, examples, target_options
 from shoal_host.arguments.selection import pattern_option, type_option
-from shoal_host.arguments.times import since_option, until_option
+from shoal_host.arguments.times import since_option, until_option, warn_if_reversed
 from shoal_host.event_files.csv_export import EventTable
 from shoal_host.terminal.atomic_file import new_file
 from shoal_host.terminal.exits import USAGE, Failure, one_line
@@ -68,6 +68,7 @@ def export(
     """
     from shoal_host.event_files import signatures
 
+    warn_if_reversed(since, until)
     suffix, signature = _suffix(file), signatures.signature_path(file)
     if signature.exists() and not file.exists():
         raise Failure(

@@ -9,7 +9,7 @@ from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Direction, EventFilter, EventsPage
 from shoal_host.arguments.options import Target, examples, target_options, with_store
 from shoal_host.arguments.selection import selection_options
-from shoal_host.arguments.times import until_option
+from shoal_host.arguments.times import until_option, warn_if_reversed
 from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options
 from shoal_host.terminal.progress import ProgressBar
 
@@ -53,6 +53,7 @@ def query(
 
     With --json it prints one document: {"events", "head", "next"}; pass "next" as --after to get the next page.
     """
+    warn_if_reversed(selection.since, until)
     direction: Direction = "backward" if backward else "forward"
     selection = msgspec.structs.replace(selection, until=until)
     with EventOutput(count, as_json=as_json, as_csv=as_csv, bom=bom) as output:

@@ -13,7 +13,7 @@ from shoal.model.time.timestamps import ALWAYS, Span, between
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Consistency, Direction, StreamPage
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
-from shoal_host.arguments.times import since_option, until_option
+from shoal_host.arguments.times import since_option, until_option, warn_if_reversed
 from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options
 from shoal_host.terminal.exits import Failure
 from shoal_host.terminal.output import note
@@ -79,6 +79,7 @@ def read(
     With --json it prints one document: {"stream_id", "version", "events", "next"}. With --archive it also has
     "missing" and "recreated_at", and "version" is the last archived version.
     """
+    warn_if_reversed(since, until)
     direction: Direction = "backward" if backward else "forward"
     with EventOutput(count, as_json=as_json, as_csv=as_csv, bom=bom) as output:
         if archives:

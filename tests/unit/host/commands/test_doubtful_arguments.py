@@ -1,0 +1,23 @@
+"""Tests that commands say so when an argument cannot do what the user meant."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.fixtures.cli import Shell
+
+
+@pytest.mark.parametrize("command", ["read log", "query"])
+def test_a_reversed_time_range_is_announced(command: str) -> None:
+    shoal = Shell()
+    shoal("append", "log", "noted", "7")
+    warning = "--since is later than --until"
+    assert warning in shoal(*command.split(), "--since", "1h", "--until", "2h").stderr
+    assert warning not in shoal(*command.split(), "--since", "2h", "--until", "1h").stderr
+
+
+def test_an_export_of_a_reversed_time_range_is_announced(tmp_path: Path) -> None:
+    result = Shell()("export", str(tmp_path / "all.jsonl"), "--until", "2h", "--since", "1h")
+    assert "--since is later than --until" in result.stderr
