@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 
 import click
+from click.core import ParameterSource
 
 from shoal.errors import StreamNotFound
 from shoal.store.api import Store
@@ -13,6 +14,7 @@ from shoal.types import MAX_VERSION, Event, EventFilter
 from shoal_host.arguments.options import NAME, Target, examples, target_options
 from shoal_host.arguments.selection import selection_options
 from shoal_host.commands.events.event_output import live_events, print_live
+from shoal_host.terminal.output import note
 
 
 @click.command(
@@ -59,6 +61,11 @@ def tail(
         tags_match=selection.tags_match, since=selection.since
     ):
         raise click.UsageError("pass either STREAM or options that filter all streams, not both")
+    last_given = click.get_current_context().get_parameter_source("last") is not ParameterSource.DEFAULT
+    if last_given and (after is not None or selection.since is not None):
+        note(
+            "shoal: --last is ignored, because --after or --since says where to begin: leave one of them out"
+        )
     print_live(
         target, lambda store: _events(store, selection, stream_id, after, last), count, as_json=as_json
     )

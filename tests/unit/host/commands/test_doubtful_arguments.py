@@ -21,3 +21,11 @@ def test_a_reversed_time_range_is_announced(command: str) -> None:
 def test_an_export_of_a_reversed_time_range_is_announced(tmp_path: Path) -> None:
     result = Shell()("export", str(tmp_path / "all.jsonl"), "--until", "2h", "--since", "1h")
     assert "--since is later than --until" in result.stderr
+
+
+@pytest.mark.parametrize("start", [("--after", "0"), ("--since", "0")])
+def test_tail_says_that_it_ignores_last(start: tuple[str, str]) -> None:
+    shoal = Shell()
+    shoal("append", "log", "noted", "7")
+    assert "--last is ignored" in shoal("tail", *start, "--last", "10", "--count", "1").stderr
+    assert "--last" not in shoal("tail", *start, "--count", "1").stderr
