@@ -17,6 +17,7 @@ from click.core import ParameterSource
 
 from shoal.errors import ShoalError
 from shoal.store.api import Store
+from shoal_host.terminal.output import note
 
 DEFAULT_URL: Final = "http://127.0.0.1:4589"
 DEFAULT_DATA_DIR: Final = "./shoal-data"
@@ -178,12 +179,24 @@ def _remember_json(ctx: click.Context, _param: click.Parameter, value: bool) -> 
     return value
 
 
+class _Directory(click.Path):
+    """A directory. An empty name, as from an unset shell variable, means the current directory and gives a warning."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if value == "" and param is not None:
+            note(
+                f"shoal: {param.opts[0]} is empty, so the current directory is used: write . if you mean that"
+            )
+        return super().convert(value, param, ctx)
+
+
+DIRECTORY: Final = _Directory(file_okay=False, path_type=Path)
 json_option: Final = click.option(
     "--json", "as_json", is_flag=True, help="Print JSON, for programs.", callback=_remember_json
 )
 data_dir_option: Final = click.option(
     "--data-dir",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=DIRECTORY,
     default=DEFAULT_DATA_DIR,
     envvar="SHOAL_DATA_DIR",
     show_envvar=True,
@@ -192,7 +205,7 @@ data_dir_option: Final = click.option(
 )
 ca_dir_option: Final = click.option(
     "--ca-dir",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=DIRECTORY,
     default="./shoal-ca",
     show_default=True,
     help="The certificate authority's directory, or a node's --tls-dir that contains ca-key.pem.",

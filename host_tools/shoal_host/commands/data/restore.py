@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from shoal.errors import DiskFull
-from shoal_host.arguments.options import examples, json_option
+from shoal_host.arguments.options import DIRECTORY, examples, json_option
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
@@ -37,7 +37,7 @@ SET_AGAIN: Final = (
 )
 @click.option(
     "--data-dir",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=DIRECTORY,
     help="An empty directory, or one that does not exist yet.",
 )
 @click.option(

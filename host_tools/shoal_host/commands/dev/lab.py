@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shoal_host.arguments.options import examples, json_option
+from shoal_host.arguments.options import DIRECTORY, examples, json_option
 from shoal_host.terminal.exits import ERROR, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_table
 from shoal_host.terminal.signals import run_until_signalled
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--data-dir",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=DIRECTORY,
     help="An empty directory for the files, which are kept. [default: a temporary one, kept only after a failure]",
 )
 @click.option(

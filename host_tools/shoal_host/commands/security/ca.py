@@ -44,11 +44,9 @@ from shoal.security.certificates import (
 from shoal.security.identity import CERTIFICATE_FILE, TlsIdentity, load_identity
 from shoal.security.identity import issue as issue_certificate
 from shoal.system.text_files import read_text
-from shoal_host.arguments.options import ca_dir_option, examples, former_command, json_option
+from shoal_host.arguments.options import DIRECTORY, ca_dir_option, examples, former_command, json_option
 from shoal_host.terminal.exits import UNAVAILABLE, Failure
 from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
-
-_DIRECTORY: Final = click.Path(file_okay=False, path_type=Path)
 
 _NEXT_STEPS: Final[dict[Step, str]] = {
     "begin": "copy {ca_dir}/ca.pem to every node's directory; once all have it: shoal ca rotate switch",
@@ -107,7 +105,7 @@ def init(*, cluster_id: str, ca_dir: Path, as_json: bool) -> None:
 @click.option(
     "--to",
     "directory",
-    type=_DIRECTORY,
+    type=DIRECTORY,
     required=True,
     help="The node's directory for its certificate and key; created if missing.",
 )
@@ -171,8 +169,8 @@ def issue(
 
 @ca.command(epilog=examples("shoal ca rename board-2 --to /media/card/data/tls --data-dir /media/card/data"))
 @click.argument("node_id", metavar="NODE_ID")
-@click.option("--to", "directory", type=_DIRECTORY, required=True, help="The card's key directory.")
-@click.option("--data-dir", type=_DIRECTORY, required=True, help="The card's data directory.")
+@click.option("--to", "directory", type=DIRECTORY, required=True, help="The card's key directory.")
+@click.option("--data-dir", type=DIRECTORY, required=True, help="The card's data directory.")
 @ca_dir_option
 @json_option
 def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_json: bool) -> None:
@@ -286,7 +284,7 @@ def serve(*, listen: str, ca_dir: Path, as_json: bool) -> None:
 @click.option(
     "--to",
     "directory",
-    type=_DIRECTORY,
+    type=DIRECTORY,
     required=True,
     help="The directory for this node's keys; created if it does not exist.",
 )

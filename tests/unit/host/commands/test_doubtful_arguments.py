@@ -29,3 +29,10 @@ def test_tail_says_that_it_ignores_last(start: tuple[str, str]) -> None:
     shoal("append", "log", "noted", "7")
     assert "--last is ignored" in shoal("tail", *start, "--last", "10", "--count", "1").stderr
     assert "--last" not in shoal("tail", *start, "--count", "1").stderr
+
+
+def test_an_empty_data_directory_name_is_announced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    create = ("tokens", "create", "--role", "admin", "--data-dir")
+    assert "--data-dir is empty" in Shell()(*create, "").stderr
+    assert "--data-dir is empty" not in Shell()(*create, ".").stderr
