@@ -163,6 +163,11 @@ class BackupFile:
     def __init__(self, path: Path, progress: Callable[[int], None] = lambda _: None) -> None:
         self.path = path
         self._size = path.stat().st_size
+        if not path.is_file():
+            raise InvalidRequest(
+                f"{path} is a pipe or a device, but a backup is read more than once: save the backup to a file, "
+                "and pass that file"
+            )
         with path.open("rb") as file:
             self._require_known(file.read(_LEAD.size))
             self.digest = self._verified(file, progress)

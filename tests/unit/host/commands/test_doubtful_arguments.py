@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -36,3 +37,14 @@ def test_an_empty_data_directory_name_is_announced(tmp_path: Path, monkeypatch: 
     create = ("tokens", "create", "--role", "admin", "--data-dir")
     assert "--data-dir is empty" in Shell()(*create, "").stderr
     assert "--data-dir is empty" not in Shell()(*create, ".").stderr
+
+
+def test_restore_from_a_pipe_says_what_to_do(tmp_path: Path) -> None:
+    reading, writing = os.pipe()
+    os.write(writing, b"SHOALBAK\x01\0\0\0")
+    os.close(writing)
+    try:
+        result = Shell()("restore", f"/dev/fd/{reading}", "--data-dir", str(tmp_path), code=2)
+    finally:
+        os.close(reading)
+    assert "save the backup to a file" in result.stderr
