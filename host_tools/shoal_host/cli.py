@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import sys
 
 
@@ -13,6 +14,7 @@ def main() -> None:
         from shoal.system.utf8_mode import use_utf8
 
         use_utf8()
+        _replace_closed_files()
         from shoal_host.group import main as shoal
 
         shoal()
@@ -25,6 +27,18 @@ def main() -> None:
             f"shoal: the package {error.name!r} is missing, which means that shoal[host] is not fully installed. "
             f"Install it: {sys.executable} -m pip install {error.name}"
         )
+
+
+def _replace_closed_files() -> None:
+    """Use /dev/null in place of a closed stdin, stdout or stderr, which Python sets to None."""
+    from shoal.system.safe_output import open_standard_files, print_line
+
+    open_standard_files()
+    if sys.stdout is None:
+        print_line("shoal: stdout is closed, so the output is discarded: redirect it to a file to keep it")
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:
+            setattr(sys, name, open(os.devnull, mode, errors="replace"))  # noqa: PTH123, SIM115 - open until exit
 
 
 if __name__ == "__main__":

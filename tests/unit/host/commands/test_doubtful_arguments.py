@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -48,3 +50,11 @@ def test_restore_from_a_pipe_says_what_to_do(tmp_path: Path) -> None:
     finally:
         os.close(reading)
     assert "save the backup to a file" in result.stderr
+
+
+def test_closed_standard_files_cause_no_traceback(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "shoal_host.cli", "tokens", "create", "--role", "admin"]
+    closing = ["sh", "-c", 'exec "$@" <&- >&-', "sh", *command, "--data-dir", str(tmp_path)]
+    result = subprocess.run(closing, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    assert "stdout is closed" in result.stderr
