@@ -18,8 +18,9 @@ from shoal.errors import NoLeader, NoQuorum, Unavailable
 from shoal.node.node import Node
 from shoal.peers.hello import NOT_A_MEMBER, OLD_KEY, OLD_RELEASE
 from shoal.peers.transport import PeerTransport
+from shoal.raft.history import history_id
 from shoal.raft.log import Member
-from shoal.raft.membership import voters
+from shoal.raft.membership import is_retired, voters
 
 LAG_MS_MAX: Final = 5_000
 """A node whose replication lag exceeds this refuses requests until it has caught up."""
@@ -57,6 +58,10 @@ class ClusterMonitor:
         self._alive: set[str] = set()
         self._quorum: bool | None = None
         self._split: frozenset[str] = frozenset()
+        self._configuration = members.configuration
+        """The configuration at the previous check."""
+        self._removed_keys: set[bytes] = set()
+        """The keys of the members that this process saw a quorum remove. Such nodes cannot elect a leader."""
         self._refused_by: defaultdict[str, set[str]] = defaultdict(set)
         """Maps each refusal reason to the peers that have refused this node since it last had a leader."""
         self._was_member = False
@@ -92,6 +97,7 @@ class ClusterMonitor:
         self._log_conflict()
         self._report_liveness()
         self._report_quorum()
+        self._track_removals()
         self._report_split_brain()
         self._measure_lag()
         if self._driver.leader is not None:
@@ -150,9 +156,19 @@ class ClusterMonitor:
         event = telemetry.CLUSTER_QUORUM_RESTORED if self._quorum else telemetry.CLUSTER_QUORUM_LOST
         _emit(event, alive=members.reachable_voters(), required=size)
 
+    def _track_removals(self) -> None:
+        before, now = self._configuration, self._members.configuration
+        keys = self._removed_keys
+        # A forced recovery drops members without a quorum. It always begins a new history.
+        if history_id(before, "", 0) == history_id(now, "", 0):
+            keys = keys | {member.key_hash for member in before.members}
+        self._removed_keys = {key for key in keys if is_retired(now, key)}
+        self._configuration = now
+
     def _report_split_brain(self) -> None:
         """Report a possible split brain if two or more non-members hold this cluster's data."""
-        seen = (s.hello for s in self._members.non_members() if not s.hello.empty)
+        others = (s for s in self._members.non_members() if s.key_hash not in self._removed_keys)
+        seen = (s.hello for s in others if not s.hello.empty)
         outside = frozenset(hello.node_id for hello in seen if hello.node_id != self._members.own_id)
         own = self._driver.own
         inside = self._driver.leader is not None and self._members.is_member(own.node_id, own.incarnation)

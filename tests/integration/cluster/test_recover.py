@@ -141,3 +141,16 @@ async def test_former_members_with_data_are_reported_as_a_split_brain(cluster: I
         assert {m["id"] for m in (await last.view())["members"]} == {"n2"}
     finally:
         telemetry.detach("test")
+
+
+async def test_removed_members_that_still_run_are_no_split_brain(
+    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    first = await cluster.grow()
+    first.node.monitor.tick()
+    for node_id in ("n2", "n3"):
+        await first.change("leave", node_id=node_id)
+    first.node.monitor.tick()  # forgets the two nodes, until they connect again
+    await until(lambda: len(first.node.members.non_members()) == 2)
+    first.node.monitor.tick()
+    assert "split brain" not in caplog.text
