@@ -187,6 +187,15 @@ async def test_outputs_create_a_table_together_and_again_after_it_is_dropped(url
     assert await column(database, "position") == [4]
 
 
+async def test_an_output_notices_that_another_one_has_recreated_its_dropped_table(url, database):
+    async with connected(url) as target:
+        await database.execute("DROP TABLE shoal_events")
+        await send(url, event(1))
+        with pytest.raises(Outage, match="filled again"):
+            await target.send([event(2)])
+    assert await column(database, "position") == [1]
+
+
 async def test_a_table_name_is_never_read_as_sql(url, database):
     name = """A"; DROP TABLE x; --'$1{0}%s"""
     await send(f"{url}?table=public.{quote(name)}", event(1))

@@ -67,6 +67,7 @@ class Postgresql:
     """Inserts each batch of events in one transaction. The constructor raises ValueError for a wrong URL."""
 
     _connection: asyncpg.Connection[asyncpg.Record] | None = None
+    _table_id = ""
 
     def __init__(self, url: str) -> None:
         options = url_options(url, ("table", "sslmode", "sslrootcert"))
@@ -109,11 +110,11 @@ class Postgresql:
                         f"the table {self._table.name} lacks the columns {', '.join(missing)}: {_OTHER_TABLE}"
                     )
                 await connection.execute(self._table.insert, *[[]] * len(COLUMNS))
-                table_id: str = await connection.fetchval(FIND_ID, self._table.name)
+                self._table_id = await connection.fetchval(FIND_ID, self._table.name)
                 await connection.execute("COMMIT")
         except Refused as error:  # The refusal cannot be about an event, because none was sent yet.
             raise WrongSetup(f"{error}; check the database and the table") from None
-        return table_id
+        return self._table_id
 
     def _tls_context(self) -> ssl.SSLContext | None:
         """Return the TLS context for `sslmode`. This reads certificate files, so call it in a thread.
@@ -191,6 +192,9 @@ class Postgresql:
             # row-level security.
             await connection.execute(f"ROLLBACK; {_BEGIN}")
             await connection.execute(table.insert, *([row[n] for row in rows] for n in range(len(COLUMNS))))
+        # Another output, or a test of this one, may have recreated a dropped table since this connection was opened.
+        if await connection.fetchval(FIND_ID, table.name) != self._table_id:
+            raise Outage(f"the table {table.name} was replaced, and will be filled again")
         await connection.execute("COMMIT")
 
     async def close(self) -> None:
