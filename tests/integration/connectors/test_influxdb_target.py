@@ -59,7 +59,10 @@ async def test_data_becomes_fields(server, database):
         ({"t": 19, "on": True, "gone": None}, {"t": 19, "on": True}),
         ({"t": 19.5, "big": 10**30}, {"t": 19.5, "big": 1e30}),
         ({"ENERGY": {"Power": [1, {"a": "b"}]}}, {"ENERGY.Power.0": 1, "ENERGY.Power.1.a": "b"}),
-        ({"time": "noon", "stream": 1, "": 2}, {"time_": "noon", "stream_": 1, "_": 2}),
+        (
+            {"time": "noon", "stream": 1, "": 2, "_name": 3},
+            {"time_": "noon", "stream_": 1, "_": 2, "_name_": 3},
+        ),
         ('a "b"\n\\', {"value": 'a "b"\n\\'}),
         ({"nothing": {}}, {"event_id": "id5"}),
     ]

@@ -26,7 +26,7 @@ MAX_NAME_LENGTH: Final = 1024
 Without them, flattening nested data could make a point thousands of times larger than its event.
 """
 
-_RESERVED: Final = frozenset({"time", "stream", "_field", "_measurement"})
+_RESERVED: Final = frozenset({"time", "stream", "_field", "_measurement", "_name"})
 _UNWRITABLE: Final = re.compile(r'[\x00-\x1f]|\\(?![^\x00-\x1f\\,=" ])')
 """Matches the characters that an InfluxDB name cannot contain.
 
