@@ -39,6 +39,7 @@ def mapped(payload, topic=b"a/b", **options):
         (b"ON", {"value": "ON"}),
         (b"None", {"value": "None"}),
         (b"007", {"value": "007"}),
+        (b"12e45678", {"value": "12e45678"}),
         (b'"ON"', {"value": "ON"}),
         ("21 °C".encode(), {"value": "21 °C"}),
         (b"[1, NaN]", {"value": [1, None]}),

@@ -43,9 +43,10 @@ def data_of(payload: bytes, limits: Limits) -> tuple[bytes, str | None, Any]:
 
 def _repaired(text: bytes) -> bytes:
     """Replace NaN and infinity with null, and keep the last of repeated keys. Raises ValueError, RecursionError."""
-    return msgspec.json.encode(
-        json.loads(_STRING_OR_NAN.sub(lambda found: found[1] or b"null", text).decode())
-    )
+    value = json.loads(_STRING_OR_NAN.sub(lambda found: found[1] or b"null", text).decode())
+    if type(value) is float:  # It has overflowed, so it is probably a hexadecimal id such as 12e45678.
+        raise ValueError("the payload is text that only looks like a number")
+    return msgspec.json.encode(value)
 
 
 def parse_zone(name: str) -> tzinfo:
