@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from shoal.alarms.notify.mqtt import Session
+from shoal.alarms.notify.mqtt import ConnectionEnded, Session
 from shoal.connectors.connector import Activity, ConnectorContext, ConnectorError
 from shoal.connectors.definitions import InputDefinition, server_of
 from shoal.connectors.mqtt import input as mqtt_input
@@ -284,6 +284,30 @@ async def test_a_denied_subscription_is_reported(site):
             assert [each.subject for each in (await connector.status()).refusals] == ["secret"]
             with pytest.raises(ConnectorError, match="denies the subscription to secret"):
                 await connector.test()
+
+
+@asynccontextmanager
+async def scripted_link(connack, answer_to_ping):
+    """Connect to a fake MQTT 5 broker that sends the same bytes after each ping."""
+
+    async def serve(reader, writer):
+        await reader.read(1000)
+        writer.write(connack)
+        with suppress(ConnectionError):
+            while await reader.read(2) == b"\xc0\0":
+                writer.write(answer_to_ping)
+
+    async with tcp_server(serve) as port:
+        with closing(await link.open_link(server_of(f"mqtt://127.0.0.1:{port}", "input"))) as connection:
+            yield connection
+
+
+async def test_a_message_that_arrives_together_with_a_disconnect_is_not_dropped():
+    publish, shutting_down = b"\x30\x06\0\x01a\0ON", b"\xe0\x03\x8b\0\0"
+    async with scripted_link(b"\x20\x03\0\0\0", publish + shutting_down) as connection:
+        assert [each.payload for each in await connection.receive("")] == [b"ON"]
+        with pytest.raises(ConnectionEnded, match="shutting down"):
+            await connection.receive("")
 
 
 async def test_tls_trusts_a_private_authority(site, monkeypatch):

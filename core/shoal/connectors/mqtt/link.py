@@ -10,7 +10,7 @@ from typing import Final, cast
 
 from paho.mqtt.enums import MQTTProtocolVersion
 
-from shoal.alarms.notify.attempt import TIMED_OUT, Attempt, ResponseTimeout
+from shoal.alarms.notify.attempt import TIMED_OUT, Attempt, NotDelivered, ResponseTimeout
 from shoal.alarms.notify.mqtt import Connection, ConnectionEnded, Session, connect
 from shoal.alarms.notify.targets import Server
 from shoal.base.futures import resolve
@@ -34,6 +34,7 @@ class Link:
         self._socket.setblocking(False)  # noqa: FBT003
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._reader = PacketReader(max_payload_bytes, has_properties=self.is_version_5)
+        self._ended: NotDelivered | None = None
         self._loop = asyncio.get_running_loop()
         client.on_socket_close = self._stop_writing
         self._ping()
@@ -48,6 +49,8 @@ class Link:
         Other packets, such as acknowledgements, are passed to `self.client`. Raises NotDelivered and OSError. If the
         broker disconnects without giving a reason, the error message includes `hint`.
         """
+        if self._ended is not None:
+            raise self._ended
         await asyncio.sleep(0)  # a fast broker must not keep other tasks from running
         while (received := self._read()) is None:
             readable = self._loop.create_future()
@@ -62,11 +65,16 @@ class Link:
         if not received:
             raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
         messages = []
-        for packet in self._reader.feed(received):
-            if isinstance(packet, Message):
-                messages.append(packet)
-            else:
-                self.client.handle(packet, hint)
+        try:
+            for packet in self._reader.feed(received):
+                if isinstance(packet, Message):
+                    messages.append(packet)
+                else:
+                    self.client.handle(packet, hint)
+        except NotDelivered as error:
+            if not messages:
+                raise
+            self._ended = error  # Return the messages first, because the broker never resends those at QoS 0.
         return messages
 
     def _read(self) -> bytes | None:
