@@ -310,6 +310,16 @@ async def test_a_message_that_arrives_together_with_a_disconnect_is_not_dropped(
             await connection.receive("")
 
 
+async def test_a_quiet_broker_is_pinged_in_time_even_if_it_sets_a_long_keep_alive(monkeypatch):
+    monkeypatch.setattr(link, "SILENCE_S", 0.03)
+    keep_alive_300_s = b"\x20\x06\0\0\x03\x13\x01\x2c"
+    async with scripted_link(keep_alive_300_s, b"\xd0\0") as connection:
+        # The next ping is scheduled already. Allow a slow machine more time to answer it.
+        monkeypatch.setattr(link, "SILENCE_S", waiting.TIMEOUT_S)
+        for _ in range(2):
+            assert await connection.receive("") == []
+
+
 async def test_tls_trusts_a_private_authority(site, monkeypatch):
     authority, key, folder = make_ca("test"), make_key(), site.broker.directory
     (folder / "ca.pem").write_bytes(authority.certificate)

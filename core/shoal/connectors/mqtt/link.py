@@ -109,9 +109,9 @@ class Link:
         if not self._outgoing:
             self._outgoing += _PING
             self.flush()
-        self._timer = self._loop.call_later(
-            self.limit("ServerKeepAlive", self.client.keepalive) / 2, self._ping
-        )
+        # The broker may set a keep-alive that is longer than the silence that `receive` tolerates.
+        keepalive_s = min(self.limit("ServerKeepAlive", self.client.keepalive), SILENCE_S)
+        self._timer = self._loop.call_later(keepalive_s / 2, self._ping)
 
     def close(self) -> None:
         """Disconnect without waiting for the broker."""
