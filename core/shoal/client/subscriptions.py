@@ -352,6 +352,6 @@ def _key(key: Sequence[str]) -> tuple[str, str | None]:
     match key:
         case (name,):
             return name, None
-        case (str() as kind, name):
+        case (str() | None as kind, name):
             return name, kind
     raise InvalidRequest("pass either a subscription's name, or its type and name", pointer="name")

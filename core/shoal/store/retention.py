@@ -27,6 +27,7 @@ from shoal.model.time.steady_time import waiting_reason
 from shoal.model.time.timestamps import EARLIEST_US, Exact
 from shoal.store.api import Retention
 from shoal.store.common.archives import ArchiveUnavailable
+from shoal.store.common.checks import plain_text
 from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.retention_holds import backlogs
@@ -104,7 +105,7 @@ class LocalRetention(Retention):
         return await self._plan(policy)
 
     async def get(self, name: str) -> RetentionPlan:
-        check_subscription_name(name, self._context.limits)
+        name = check_subscription_name(plain_text(name), self._context.limits)
         return await self._plan(policy_named(await self.list(), name))
 
     async def list(self) -> builtins.list[RetentionPolicy]:
@@ -112,7 +113,7 @@ class LocalRetention(Retention):
         return [*self._context.memory.state.policies]
 
     async def remove(self, name: str) -> None:
-        check_subscription_name(name, self._context.limits)
+        name = check_subscription_name(plain_text(name), self._context.limits)
         await self._context.submit(RemoveRetention(self._context.name, name), name, 0)
 
     async def _plan(self, policy: RetentionPolicy) -> RetentionPlan:

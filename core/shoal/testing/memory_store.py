@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import builtins
 from collections.abc import AsyncGenerator, Callable, Sequence
-from functools import partial
+from functools import partial, wraps
+from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 from msgspec.structs import astuple, replace
@@ -57,6 +58,7 @@ from shoal.store.common.checks import (
     check_writes,
     flag,
     is_backward,
+    plain_text,
     plain_version,
     removal_flags,
 )
@@ -431,6 +433,27 @@ class MemoryRetention(Retention):
         return with_conflicts(plan, self._memory.state.policies)
 
 
+def _accept_enums(target: object, *methods: str) -> None:
+    """Let the `methods` of `target` take subclasses of str and int, such as enums, as a remote store does."""
+
+    def plain(value: Any) -> Any:
+        return plain_version(plain_text(value))
+
+    def accepting(method: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(method)
+        def call(*args: Any, **named: Any) -> Any:
+            return method(*map(plain, args), **{name: plain(value) for name, value in named.items()})
+
+        @wraps(method)
+        async def awaited(*args: Any, **named: Any) -> Any:
+            return await call(*args, **named)
+
+        return awaited if iscoroutinefunction(method) else call
+
+    for name in methods:
+        setattr(target, name, accepting(getattr(target, name)))
+
+
 @documented_by(Store)
 class MemoryStore:
     """An in-memory `shoal.store.api.Store`. The `subscriptions` attribute exists only if a test sets it."""
@@ -446,6 +469,11 @@ class MemoryStore:
         self.causation = MemoryCausation(self._memory, limits)
         self.corrections = MemoryCorrections(self._memory)
         self.retention = MemoryRetention(self._memory, limits)
+        reads = ("read", "list", "tail", "query", "find_event", "get_version", "exists")
+        _accept_enums(self.streams, *(name for name in dir(self.streams) if name.startswith(reads)))
+        _accept_enums(self.snapshots, *(name for name in dir(self.snapshots) if not name.startswith("_")))
+        _accept_enums(self.retention, "get", "remove")
+        _accept_enums(self, "aggregate")
 
     @property
     def head(self) -> int:

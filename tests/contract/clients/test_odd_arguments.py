@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from enum import IntEnum, StrEnum
+
 import pytest
 
 import shoal
 from shoal.errors import ConfigError, InvalidRequest
 from shoal.gateway import Gateway
+from shoal.testing.clock import FakeClock
+from shoal.testing.memory_store import MemoryStore
 from shoal.types import ANY_VERSION, EventFilter, NewEvent
 
 CALLS = {
@@ -40,7 +44,7 @@ CALLS = {
     "aggregate": lambda store: store.aggregate("a", consistency="strong"),
 }
 SUBSCRIPTION_CALLS = {
-    "unsubscribe": lambda store: store.subscriptions.unsubscribe(None, "sub"),
+    "unsubscribe": lambda store: store.subscriptions.unsubscribe(7, "sub"),
     "pull": lambda store: store.subscriptions.pull(["sub"]),
 }
 
@@ -106,3 +110,30 @@ async def test_a_history_with_a_line_end_is_refused_before_the_first_response(sh
     async with shoal.connect(*shoald.urls) as store:
         with pytest.raises(InvalidRequest, match="history"):
             await store.streams.read_events(EventFilter(), history="saved\n")
+
+
+async def test_none_as_the_type_of_a_subscription_matches_any_type(store):
+    await store.subscriptions.create("all", None, "sub")
+    assert (await store.subscriptions.get(None, "sub")).name == "sub"
+    await store.subscriptions.unsubscribe(None, "sub")
+    assert not await store.subscriptions.exists("sub")
+
+
+async def test_the_memory_store_accepts_enums_where_a_remote_store_does():
+    stream, one = StrEnum("Stream", ["a"]).a, IntEnum("Number", ["one"]).one
+    store = MemoryStore("main", FakeClock())
+    await store.streams.append("a", ANY_VERSION, [NewEvent("t", {}), NewEvent("t", {})])
+    await store.streams.append("a", one, [NewEvent("t", {})])
+    await store.snapshots.save(stream, one, {})
+    assert [event.version for event in await store.streams.read(stream, one, count=one)] == [1]
+    assert await store.streams.list_streams(stream) == ["a"]
+    assert (await store.aggregate(stream, at=one)).version == 1
+    await store.streams.delete("a", expected_version=IntEnum("Version", {"last": 2}).last)
+
+
+async def test_the_name_of_a_retention_policy_may_be_an_enum(any_store):
+    name = StrEnum("Policy", ["short"]).short
+    await any_store.retention.set("a*", name="short", max_count=5)
+    await any_store.retention.get(name)
+    await any_store.retention.remove(name)
+    assert await any_store.retention.list() == []

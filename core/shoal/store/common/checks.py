@@ -141,6 +141,13 @@ def is_backward(direction: Any) -> bool:
     return bool(direction == "backward")
 
 
+def plain_text(value: V) -> V | str:
+    """Convert a subclass of str, such as a StrEnum, to a plain str. Return any other value unchanged."""
+    return str.__str__(value) if isinstance(value, str) else value
+
+
 def plain_version(value: V) -> V | int:
-    """If `value` is an `Appended` result, return its version as an int. Return any other value unchanged."""
-    return value.version if isinstance(value, Appended) else value
+    """Convert an `Appended` result or an IntEnum to a plain int. Return any other value unchanged."""
+    if isinstance(value, Appended):
+        return value.version
+    return int(value) if isinstance(value, int) and not isinstance(value, bool) else value

@@ -228,7 +228,7 @@ class LocalSubscriptions(Subscriptions):
         self._check_key(key)
         await self._require_current(key[-1], check)
         state = _refuse_output(self._find(key))
-        of_type = state.definition.type if len(key) == 2 else None
+        of_type = state.definition.type if len(key) == 2 and key[0] else None
         await self._submit(DeleteSubscription(self._context.name, state.name, of_type, state.created_us))
         self._emit(telemetry.SUBSCRIPTION_DELETED, state.name)
 
@@ -261,8 +261,8 @@ class LocalSubscriptions(Subscriptions):
         result = await self._submit(ResetSubscription(self._context.name, name, to, created_us))
         return result.state.subscription
 
-    def _check_key(self, key: tuple[str, ...]) -> None:
-        if len(key) not in {1, 2} or not all(isinstance(part, str) for part in key):
+    def _check_key(self, key: tuple[object, ...]) -> None:
+        if len(key) not in {1, 2} or not (isinstance(key[-1], str) and isinstance(key[0], str | None)):
             raise InvalidRequest(
                 "identify a subscription by its name, or by its type and name", pointer="name"
             )
@@ -270,7 +270,7 @@ class LocalSubscriptions(Subscriptions):
     def _find(self, key: tuple[str, ...]) -> SubscriptionState:
         self._check_key(key)
         state = self._state(key[-1])
-        if len(key) == 2 and state.definition.type != key[0]:
+        if len(key) == 2 and key[0] not in (None, state.definition.type):
             raise subscription_not_found(key[-1])
         return state
 
