@@ -22,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextvars import ContextVar
 from types import MappingProxyType
 from typing import Any, Final, Literal, Self
 
@@ -56,6 +57,8 @@ _DEFAULT_BATCH: Final = DefaultCount(BATCH)
 Handler = Callable[[Delivered], Awaitable[None]]
 Subscriber = Handler | asyncio.Queue[Delivered]
 _log = logging.getLogger(__name__)
+_caller: Final[ContextVar[asyncio.Task[Any] | None]] = ContextVar("serving task", default=None)
+"""Inside a subscriber, the task that delivers its events."""
 
 
 class Gateway:
@@ -237,7 +240,12 @@ class Gateway:
 
     async def _stop_serving(self, store_id: str, subscription_name: str) -> None:
         serving = self._serving.pop((store_id, subscription_name), None)
-        if serving is not None:
+        if serving is None:
+            return
+        is_caller = serving is _caller.get()
+        if is_caller:
+            serving.cancel()  # That task waits for the calling subscriber, so waiting for it would never end.
+        else:
             await cancel_and_wait(serving)
 
     async def remove_subscription(
@@ -248,12 +256,20 @@ class Gateway:
         subscription_name: str,
     ) -> None:
         """Delete a subscription with `subscriptions.unsubscribe`. Does nothing if it does not exist."""
-        await self._stop_serving(store_id, subscription_name)
+        subscriptions = self.store(store_id).subscriptions
+        serving = self._serving.get((store_id, subscription_name))
+        if serving is not None and not await subscriptions.exists(type, subscription_name):
+            return  # The subscriber may belong to a subscription of another type.
+        is_caller = serving is not None and serving is _caller.get()
+        if not is_caller:  # A subscriber that calls this method must be stopped last.
+            await self._stop_serving(store_id, subscription_name)
         try:
-            await self.store(store_id).subscriptions.unsubscribe(type, subscription_name)
+            await subscriptions.unsubscribe(type, subscription_name)
         except NotFound as error:
             if "subscription" not in error.facts:
                 raise
+        if is_caller:
+            await self._stop_serving(store_id, subscription_name)
 
     async def ack_event(
         self, store_id: str, stream_id: str, subscription_name: str, event_number: int
@@ -351,6 +367,7 @@ def _limited(opts: Mapping[str, Any]) -> tuple[int | None, Direction]:
 
 async def _serve(consumer: Consumer, handle: Handler) -> None:
     """Deliver events to a subscriber until cancelled. Errors are logged, because nothing awaits this task."""
+    _caller.set(asyncio.current_task())
     try:
         async with consumer:
             await consumer.run(handle)

@@ -283,3 +283,35 @@ async def clustered_gateway() -> AsyncIterator[Gateway]:
         node.cluster = json_response({"node_id": "A", "leader": "A", "members": members, "quorum": quorum})
         async with Gateway(node.url) as made:
             yield made
+
+
+async def test_removing_a_subscription_of_another_type_does_not_stop_the_subscriber(
+    gateway: Gateway, embedded_store: Store
+) -> None:
+    got = asyncio.Queue[Event]()
+    await gateway.save_subscription(STORE, "stream", "other-type", "sub", 0, got)
+    await gateway.remove_subscription(STORE, "event_type", "other-type", "sub")
+    assert gateway._serving
+    await embedded_store.streams.append("other-type", -1, sent(0))
+    assert (await got.get()).data == 0
+    await gateway.remove_subscription(STORE, None, None, "sub")
+    assert await embedded_store.subscriptions.list() == []
+
+
+async def test_a_subscriber_can_replace_itself_and_remove_its_subscription(
+    gateway: Gateway, embedded_store: Store
+) -> None:
+    removed = asyncio.Event()
+
+    async def remove(_: Event) -> None:
+        await gateway.remove_subscription(STORE, "stream", "once", "sub")
+        removed.set()
+
+    async def replace(_: Event) -> None:
+        await gateway.save_subscription(STORE, "stream", "once", "sub", 0, remove)
+        await asyncio.Event().wait()  # The event stays unacknowledged, so the next subscriber gets it.
+
+    await embedded_store.streams.append("once", -1, sent(0))
+    await gateway.save_subscription(STORE, "stream", "once", "sub", 0, replace)
+    await asyncio.wait_for(removed.wait(), 8)
+    assert await embedded_store.subscriptions.list() == []
