@@ -16,6 +16,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
+from inspect import iscoroutinefunction
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, overload
 
@@ -129,8 +130,8 @@ def attach(
     """
     if callable(events):
         events, fn, config = None, events, config if fn is None else fn
-    if not callable(fn):
-        raise InvalidRequest("the handler must be a function", pointer="fn")
+    if not callable(fn) or iscoroutinefunction(fn):
+        raise InvalidRequest("the handler must be a plain function, not `async def`", pointer="fn")
     names = tuple(EVENTS) if events is None else tuple(dict.fromkeys(map(tuple, events)))
     unknown = [name for name in names if name not in EVENTS]
     if unknown:
@@ -138,7 +139,7 @@ def attach(
     with _lock:
         if handler_id in _ids():
             raise AlreadyExists(f"telemetry handler {handler_id!r} is already attached: detach it first")
-        for name in names:
+        for name in names or [()]:  # Nothing emits (), but `detach` finds the handler there.
             _attached[name] = (*_attached.get(name, ()), _Attached(handler_id, fn, config))
 
 

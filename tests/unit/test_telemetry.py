@@ -327,3 +327,19 @@ def test_a_handler_without_an_event_list_argument_is_attached_to_all_events(give
 def test_a_handler_that_is_not_callable_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="function"):
         telemetry.attach("nobody", [telemetry.STREAM_WRITE_STOP], None)
+
+
+def test_an_async_handler_is_refused_because_nothing_would_run_it() -> None:
+    async def handle(*_: Any) -> None: ...
+
+    with pytest.raises(InvalidRequest, match="plain function"):
+        telemetry.attach("async", handle)
+
+
+def test_the_default_handler_can_be_detached_if_its_logger_wants_no_event() -> None:
+    quiet = logging.getLogger("quiet-telemetry")
+    quiet.setLevel(logging.CRITICAL)
+    telemetry.attach_default_handler(quiet)
+    telemetry.detach_default_handler()
+    with pytest.raises(NotFound):
+        telemetry.detach_default_handler()
