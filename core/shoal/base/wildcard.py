@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
+from operator import eq
 
 
 def compile_wildcard(pattern: str) -> Callable[[str], bool]:
@@ -11,7 +13,7 @@ def compile_wildcard(pattern: str) -> Callable[[str], bool]:
     stars = pattern.count("*")
     if "?" not in pattern:
         if stars == 0:
-            return pattern.__eq__
+            return partial(eq, pattern)
         if stars == 1 and pattern.endswith("*"):
             prefix = pattern[:-1]
             return lambda text: text.startswith(prefix)

@@ -105,3 +105,8 @@ def test_an_invalid_regex_matches_nothing() -> None:
 def test_a_wildcard_without_stars_is_a_plain_expression() -> None:
     assert wildcard_to_regex("a.b?") == r"a\.b."
     assert wildcard_to_regex("orders-*") == r"orders\-.*"
+
+
+@pytest.mark.parametrize("value", [None, 1, b"order-1"])
+def test_a_pattern_without_wildcards_does_not_match_what_is_not_text(value) -> None:
+    assert wildcard_match(value, "order-1") is False
