@@ -142,7 +142,7 @@ async def test_a_snapshot_must_cover_what_is_removed_and_the_aggregate_stays_the
     before = await ten.aggregate("s")
     with pytest.raises(InvalidRequest) as refused:
         await ten.streams.scavenge("s", before_version=6)
-    assert refused.value.pointer == "require_snapshot"
+    assert (type(refused.value), refused.value.pointer) == (InvalidRequest, "require_snapshot")
     await ten.snapshots.save("s", 4, (await ten.aggregate("s", at=4, finalize=False)).state)
     with pytest.raises(InvalidRequest):
         await ten.streams.scavenge("s", before_version=6)

@@ -22,7 +22,7 @@ from shoal.store.common.checks import (
 )
 from shoal.store.common.pages import events_of
 from shoal.store.streams import removals
-from shoal.store.streams.removals import NotCovered, check_removal
+from shoal.store.streams.removals import check_removal
 from shoal.types import (
     MAX_VERSION,
     Appended,
@@ -187,7 +187,9 @@ class InProcessStreams(Streams):
                 )
             except (StreamNotFound, StreamTombstoned):  # the stream was deleted during the call
                 continue
-            except NotCovered:
+            except InvalidRequest as error:
+                if error.pointer != "require_snapshot":
+                    raise
                 uncovered.append(stream_id)
                 continue
             if result.events or result.held_by:

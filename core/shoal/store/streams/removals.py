@@ -27,10 +27,6 @@ MAX_CLOCK_LAG_US: Final = 365 * 86_400_000_000
 """An untrusted clock is assumed to be behind the real time by at most this much."""
 
 
-class NotCovered(InvalidRequest):
-    """The events cannot be removed, because no snapshot of the stream includes them."""
-
-
 def check_removal(
     before_version: int | None, before: Moment | None, keep_versions: int | None, limit: int | None
 ) -> None:
@@ -85,7 +81,7 @@ def end_of_removal(
 
 
 def require_cover(stream_id: str, latest: Snapshot | None, end: int) -> None:
-    """Raise NotCovered unless the snapshot `latest` includes all events before version `end`.
+    """Raise InvalidRequest unless the snapshot `latest` includes all events before version `end`.
 
     System streams need no snapshot.
     """
@@ -93,7 +89,7 @@ def require_cover(stream_id: str, latest: Snapshot | None, end: int) -> None:
         return
     if latest is None or latest.version < end - 1:
         has = "no snapshot" if latest is None else f"no snapshot later than version {latest.version}"
-        raise NotCovered(
+        raise InvalidRequest(
             f"stream {stream_id!r} has {has}, so it could not be aggregated after the removal. Save a "
             f"snapshot of version {end - 1} or later first (`shoal snapshot save`), or turn this check off "
             "(pass --no-snapshot, or require_snapshot: false over HTTP)",
