@@ -103,11 +103,11 @@ async def test_old_losses_are_removed_as_other_events_are(store, how):
     assert [loss["last_version"] for loss in await losses(store)] == [6]
 
 
-async def test_the_removal_of_a_parked_event_is_recorded(store):
+async def test_the_removal_of_a_parked_event_is_logged(store, caplog):
     await store.streams.append("s", NO_STREAM, TEN)
     await store.subscriptions.create("stream", "s", "mail")
     first, *others = await store.subscriptions.pull("mail", 10)
     await store.subscriptions.nack("mail", [first.lease], "park")
     await store.subscriptions.ack_leases("mail", [event.lease for event in others])
     assert (await cut(store)).first_version == 9
-    assert [(loss["subscription"], loss["parked"]) for loss in await losses(store)] == [("mail", 1)]
+    assert "subscription 'mail' loses 1 parked events" in caplog.text

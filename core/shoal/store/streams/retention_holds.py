@@ -32,8 +32,8 @@ class Backlog(NamedTuple):
     """The events of one stream that a subscription has not yet processed.
 
     `first` is the version of the first unprocessed event. `held` is the first version that the subscription still
-    protects from removal; that protection has a time limit. `parked` counts the parked events before `first` that the
-    removal would also delete.
+    protects from removal; that protection has a time limit. `parked` is set for output connectors: it counts the parked
+    events before `first` that the removal would also delete.
     """
 
     subscription: str
@@ -85,21 +85,31 @@ async def backlogs(
 
 
 async def with_parked(
-    context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int, *, only_outputs: bool = False
+    context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int
 ) -> list[Backlog]:
-    """Return the backlogs in `lost`, extended with each subscription's parked events below version `end`.
+    """Return the backlogs in `lost`, extended with each output connector's parked events below version `end`.
 
-    A parked event was never processed, so removing it also counts as a loss.
+    A parked event never reached the remote system, so removing it also counts as a loss.
     """
     found = {each.subscription: each for each in lost}
-    for name, state in list(context.memory.subscriptions.items()):
-        if not output_of(state) and (
-            only_outputs or not selects_stream(compile_selector(state.definition), stream_id)
-        ):
-            continue
+    for name in [name for name, state in context.memory.subscriptions.items() if output_of(state)]:
         if parked := await context.read_applied(context.queries.parked_below, name, stream_id, end):
             found[name] = found.get(name, Backlog(name, end, end))._replace(parked=parked)
     return [*found.values()]
+
+
+async def warn_of_parked(context: StoreContext, stream_id: str, end: int) -> None:
+    """Log each subscription that has parked events below version `end`, which are about to be removed.
+
+    Output connectors are left out, because `record_losses` reports their parked events.
+    """
+    for name, state in list(context.memory.subscriptions.items()):
+        if output_of(state) or not selects_stream(compile_selector(state.definition), stream_id):
+            continue
+        if parked := await context.read_applied(context.queries.parked_below, name, stream_id, end):
+            _log.warning(
+                "subscription %r loses %d parked events, which are removed from %r", name, parked, stream_id
+            )
 
 
 async def _names(context: StoreContext, stream_id: str, first: int, end: int) -> Removed:

@@ -15,7 +15,13 @@ from shoal.store.common.archives import Archived
 from shoal.store.common.ports import Bounds, Removable
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.removals import first_recent
-from shoal.store.streams.retention_holds import SCAN_LIMIT, Backlog, record_losses, with_parked
+from shoal.store.streams.retention_holds import (
+    SCAN_LIMIT,
+    Backlog,
+    record_losses,
+    warn_of_parked,
+    with_parked,
+)
 from shoal.store.streams.stream_reads import live_head, read_page
 
 NAMES_BYTES: Final = 256 * 1024
@@ -82,6 +88,7 @@ async def remove_before(
         stop = await _archive(context, stream_id, head, at, end, archives) if archives else end
         lost = [each._replace(first=max(each.first, at)) for each in unsettled if each.first < stop]
         await record_losses(context, stream_id, await with_parked(context, stream_id, lost, stop), stop)
+        await warn_of_parked(context, stream_id, stop)
         size += await _remove_range(context, stream_id, at, stop)
         at = stop
         if limited and context.now_ms() > deadline_ms:

@@ -182,7 +182,7 @@ class LocalStreams(InProcessStreams):
             if (head := await stream_reads.find_head(context, stream_id)) is not None and head.live:
                 end = head.version + 1
                 unsent = await backlogs(context, stream_id, head.visible_from, end, only_outputs=True)
-                lost = await with_parked(context, stream_id, unsent, end, only_outputs=True)
+                lost = await with_parked(context, stream_id, unsent, end)
         await context.submit(
             DeleteStream(context.name, stream_id, expected_version, hard), stream_id, EVENT_OVERHEAD
         )
