@@ -44,7 +44,6 @@ from shoal.model.rows import (
 )
 from shoal.model.time.corrections import corrected_rows
 from shoal.model.time.timestamps import ALWAYS, Span, happened
-from shoal.store.common.checks import check_history
 from shoal.store.common.ports import Scope
 from shoal.types import AppendedMany, Query, Snapshot
 
@@ -98,7 +97,6 @@ class Memory:
         the last event.
         """
         if history and history != self.history:
-            check_history(history)
             raise OtherHistory(history, self.history)
         check_reached(position, self.state.position, pointer)
 

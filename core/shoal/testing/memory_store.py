@@ -8,8 +8,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 from collections.abc import AsyncGenerator, Callable, Sequence
-from functools import partial, wraps
-from inspect import iscoroutinefunction
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 from msgspec.structs import astuple, replace
@@ -18,12 +17,7 @@ from shoal.base.clock import Clock
 from shoal.base.ids import EventIds
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, StreamTombstoned, Timeout
-from shoal.model.encoding.names import (
-    check_event_id,
-    check_stream_id,
-    check_subscription_name,
-    check_writable_stream_id,
-)
+from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
 from shoal.model.machine.commands import (
     CorrectTimes,
     CutStream,
@@ -49,19 +43,7 @@ from shoal.model.time.steady_time import ClockState
 from shoal.model.time.timestamps import ALWAYS, beginning_of, between, happened, parse_timestamp, span_of
 from shoal.store.api import Retention, Store, documented_by
 from shoal.store.common.causation_walk import Lookups, find
-from shoal.store.common.checks import (
-    check_consistency,
-    check_expected_version,
-    check_flag,
-    check_range,
-    check_stream_texts,
-    check_writes,
-    flag,
-    is_backward,
-    plain_text,
-    plain_version,
-    removal_flags,
-)
+from shoal.store.common.checks import check_writes, flag, plain_version, removal_flags
 from shoal.store.common.ports import Scope
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
@@ -117,10 +99,6 @@ class MemoryStreams(InProcessStreams):
     ) -> AppendedMany:
         for write in writes:
             check_writable_stream_id(write.stream_id, self._limits)
-            check_expected_version(write.expected_version)
-        for deletion in reuse_ids:
-            _check_number("reuse_ids", deletion)
-        check_flag("skip_known", skip_known)
         check_writes([w.stream_id for w in writes], sum(len(w.events) for w in writes), self._limits)
         if condition is not None:
             condition = check_condition(condition, self._limits)
@@ -140,19 +118,14 @@ class MemoryStreams(InProcessStreams):
         direction: Direction = "forward",
         since: Moment | None = None,
         until: Moment | None = None,
-        *,
-        consistency: Consistency | None = None,
+        **_: Any,
     ) -> StreamPage:
-        check_stream_id(stream_id, self._limits)
-        start = plain_version(start)
-        _check_number("from", start)
-        _check_page(count, consistency)
         await check_bounds(self, {"since": since, "until": until}, None)
         head, when = self._memory.live_head(stream_id), between(since, until) or ALWAYS
         rows = [
             row for row in self._memory.readable() if row[STREAM_ID] == stream_id and when.has(happened(row))
         ]
-        if not is_backward(direction):
+        if direction == "forward":
             rows = [row for row in rows if row[VERSION] >= (start or 0)]
         else:
             rows = [row for row in reversed(rows) if start is None or row[VERSION] <= start]
@@ -168,16 +141,14 @@ class MemoryStreams(InProcessStreams):
         direction: Direction = "forward",
         *,
         history: str | None = None,
-        consistency: Consistency | None = None,
+        **_: Any,
     ) -> EventsPage:
-        _check_number("after", after)
-        _check_page(count, consistency)
         matches, when = compile_filter(check_filter(selection, self._limits)), span_of(selection) or ALWAYS
         await check_bounds(
             self, {"since": selection.since, "until": selection.until}, None, scope_of(selection)
         )
         head = self._memory.state.position
-        self._memory.require(history, (after or 0) - is_backward(direction))
+        self._memory.require(history, (after or 0) - (direction == "backward"))
         rows = [row for row in self._memory.readable() if selected(matches, row, when)]
         if direction == "forward":
             start, end = after or 0, head
@@ -197,9 +168,6 @@ class MemoryStreams(InProcessStreams):
         history: str | None = None,
         **_: Any,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
-        _check_number("after", after)
-        if stream_id is not None:
-            check_stream_id(stream_id, self._limits)
         memory, selection = self._memory, check_filter(selection, self._limits)
         matches = compile_filter(selection if stream_id is None else replace(selection, system=True))
         when = beginning_of(selection)
@@ -222,23 +190,12 @@ class MemoryStreams(InProcessStreams):
                     await memory.grown.wait()
 
     async def find_event(
-        self,
-        event_id: str,
-        stream_id: str | None = None,
-        *,
-        patterns: tuple[str, ...] = (),
-        consistency: Consistency | None = None,
+        self, event_id: str, stream_id: str | None = None, *, patterns: tuple[str, ...] = (), **_: Any
     ) -> Event:
-        check_event_id(event_id, self._limits)
-        if stream_id is not None:
-            check_stream_id(stream_id, self._limits)
-        check_consistency(consistency)
         lookups = MemoryLookups(self._memory.readable(), Scope(patterns))
         return Event.of_row(find(lookups, event_id, stream_id))
 
-    async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
-        check_stream_id(stream_id, self._limits)
-        check_consistency(consistency)
+    async def get_version(self, stream_id: str, **_: Any) -> int:
         head = self._memory.head(stream_id)
         return -1 if head is None else head.actual
 
@@ -250,13 +207,10 @@ class MemoryStreams(InProcessStreams):
         count: int = 100,
         *,
         system: bool = False,
-        consistency: Consistency | None = None,
+        **_: Any,
     ) -> StreamsPage:
-        prefix = prefix or ""
-        check_stream_texts(self._limits, prefix=prefix or None, pattern=pattern, after=after)
-        _check_page(count, consistency)
         heads = self._memory.heads
-        names = sorted(listed(heads, prefix, pattern, after, system=system))
+        names = sorted(listed(heads, prefix or "", pattern, after, system=system))
         found = [StreamInfo(name, heads[name].version) for name in names if heads[name].live]
         return StreamsPage(found[:count], found[count - 1].stream_id if len(found) > count else None)
 
@@ -264,8 +218,6 @@ class MemoryStreams(InProcessStreams):
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
     ) -> None:
         check_writable_stream_id(stream_id, self._limits)
-        expected_version = plain_version(expected_version)
-        check_expected_version(expected_version)
         await self._memory.run(
             DeleteStream(self._memory.name, stream_id, expected_version, flag("hard", hard))
         )
@@ -307,16 +259,6 @@ class MemoryStreams(InProcessStreams):
         return Scavenged(stream_id, stop, len(rows), size, end - stop, dry_run)
 
 
-def _check_number(name: str, value: int | None) -> None:
-    if value is not None:
-        check_range(name, value, 0, MAX_VERSION)
-
-
-def _check_page(count: int, consistency: Consistency | None) -> None:
-    check_range("limit", count, 1, MAX_VERSION)
-    check_consistency(consistency)
-
-
 class MemorySnapshots(InProcessSnapshots):
     """`shoal.store.api.Snapshots` over a dict."""
 
@@ -328,9 +270,8 @@ class MemorySnapshots(InProcessSnapshots):
         await self._memory.run(command)
 
     async def _read(
-        self, stream_id: str, version: int | None, consistency: Consistency | None, *, latest: bool
+        self, stream_id: str, version: int | None, _consistency: Consistency | None, *, latest: bool
     ) -> list[Snapshot]:
-        check_consistency(consistency)
         saved = self._memory.saved
         found = [saved[key] for key in sorted(saved) if key[0] == stream_id and version in (None, key[1])]
         return found[-1:] if latest else found
@@ -350,7 +291,6 @@ class MemoryCausation(InProcessCausation):
 
     async def _read_barrier(self, consistency: Consistency | None) -> None:
         """Return at once, because the store has no replicas."""
-        check_consistency(consistency)
 
     async def _read(self, read: Callable[[Lookups], T]) -> T:
         return read(MemoryLookups(self._memory.readable(), self._scope))
@@ -398,14 +338,12 @@ class MemoryRetention(Retention):
         return self._plan(policy)
 
     async def get(self, name: str) -> RetentionPlan:
-        check_subscription_name(name, self._limits)
         return self._plan(policy_named(await self.list(), name))
 
     async def list(self) -> builtins.list[RetentionPolicy]:
         return [*self._memory.state.policies]
 
     async def remove(self, name: str) -> None:
-        check_subscription_name(name, self._limits)
         await self._memory.run(RemoveRetention(self._memory.name, name))
 
     def _plan(self, policy: RetentionPolicy) -> RetentionPlan:
@@ -433,27 +371,6 @@ class MemoryRetention(Retention):
         return with_conflicts(plan, self._memory.state.policies)
 
 
-def _accept_enums(target: object, *methods: str) -> None:
-    """Let the `methods` of `target` take subclasses of str and int, such as enums, as a remote store does."""
-
-    def plain(value: Any) -> Any:
-        return plain_version(plain_text(value))
-
-    def accepting(method: Callable[..., Any]) -> Callable[..., Any]:
-        @wraps(method)
-        def call(*args: Any, **named: Any) -> Any:
-            return method(*map(plain, args), **{name: plain(value) for name, value in named.items()})
-
-        @wraps(method)
-        async def awaited(*args: Any, **named: Any) -> Any:
-            return await call(*args, **named)
-
-        return awaited if iscoroutinefunction(method) else call
-
-    for name in methods:
-        setattr(target, name, accepting(getattr(target, name)))
-
-
 @documented_by(Store)
 class MemoryStore:
     """An in-memory `shoal.store.api.Store`. The `subscriptions` attribute exists only if a test sets it."""
@@ -469,11 +386,6 @@ class MemoryStore:
         self.causation = MemoryCausation(self._memory, limits)
         self.corrections = MemoryCorrections(self._memory)
         self.retention = MemoryRetention(self._memory, limits)
-        reads = ("read", "list", "tail", "query", "find_event", "get_version", "exists")
-        _accept_enums(self.streams, *(name for name in dir(self.streams) if name.startswith(reads)))
-        _accept_enums(self.snapshots, *(name for name in dir(self.snapshots) if not name.startswith("_")))
-        _accept_enums(self.retention, "get", "remove")
-        _accept_enums(self, "aggregate")
 
     @property
     def head(self) -> int:
@@ -518,9 +430,8 @@ class MemoryStore:
         at: int | None = None,
         until: Moment | None = None,
         exact: bool = False,
-        consistency: Consistency | None = None,
+        **_: Any,
     ) -> AggregateResult:
-        check_consistency(consistency)
         aggregation = Aggregation(self.streams, AggregateRequest(stream_id, finalize, fold, at, until, exact))
         return await aggregation.result(partial(aggregation.snapshot_among, self.snapshots))
 

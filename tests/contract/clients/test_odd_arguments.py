@@ -59,12 +59,12 @@ async def outcomes_of(calls, store):
     return outcomes
 
 
-async def test_an_argument_of_the_wrong_type_is_refused_and_changes_nothing(any_store):
-    await any_store.streams.append("a", ANY_VERSION, [NewEvent("t", {})])
-    await any_store.snapshots.save("a", 0, {})
-    assert await outcomes_of(CALLS, any_store) == dict.fromkeys(CALLS, InvalidRequest)
-    assert await any_store.snapshots.exists_at("a", 0)
-    assert await any_store.streams.get_version("a") == 0
+async def test_an_argument_of_the_wrong_type_is_refused_and_changes_nothing(store):
+    await store.streams.append("a", ANY_VERSION, [NewEvent("t", {})])
+    await store.snapshots.save("a", 0, {})
+    assert await outcomes_of(CALLS, store) == dict.fromkeys(CALLS, InvalidRequest)
+    assert await store.snapshots.exists_at("a", 0)
+    assert await store.streams.get_version("a") == 0
 
 
 async def test_a_subscription_name_or_type_of_the_wrong_type_is_refused(store):
