@@ -73,8 +73,7 @@ class BoardClock(msgspec.Struct, frozen=True):
 
     If the timestamps of new events differ from the leader's clock, `disagreement` says why:
 
-    - `order-ahead`: an earlier event is dated in the future, and later timestamps must not be lower. An event's
-      `clock_time` field is still correct.
+    - `order-ahead`: an earlier event is dated in the future, and timestamps never decrease. `clock_time` stays correct.
     - `clock-not-believed`: the clock is not trusted, so it is not used for new events.
     """
 

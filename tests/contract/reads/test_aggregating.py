@@ -41,7 +41,7 @@ async def test_a_fold_until_a_time_leaves_out_later_events_and_snapshots_of_them
     assert await folded(8, fold="right") == (3, {"n": 14, "day": 2})
     assert await folded(16) == (3, {"n": 130, "day": 8})
     assert (await store.aggregate("s", until="9999-12-31T23:59:59.999999Z")).state["n"] == 160
-    with pytest.raises(NotFound, match="had happened by 2024-03-01"):
+    with pytest.raises(NotFound, match="occurred at or before 2024-03-01"):
         await folded(1)
     with pytest.raises(InvalidRequest, match="until must be a time"):
         await store.aggregate("s", until="yesterday")

@@ -72,7 +72,7 @@ async def test_damaged_marks_and_targets_neither_stop_a_device_nor_repeat_its_ev
         await damage(shoald, name, lambda *_: (b"[\xff", None))
     assert await pump.send(1, 2, 3) == (200, 3)
     assert await pump.stored() == [1, 2, 3]
-    assert "progress of device 'pump' is damaged" in caplog.text
+    assert "which events were received from device 'pump' is damaged" in caplog.text
     assert "list of releases is damaged" in caplog.text
 
 

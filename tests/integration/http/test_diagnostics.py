@@ -73,7 +73,7 @@ async def test_the_reported_certificates_are_those_in_use(
 
 def test_a_certificate_that_cannot_be_described_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     assert Diagnostics(certificates={"https": lambda: b"odd"}).summarize_certificates() == []
-    assert "https certificate is in use, but cannot be described" in caplog.text
+    assert "https certificate is in use, but its details cannot be read" in caplog.text
 
 
 async def test_a_process_shows_its_log_and_loads_no_cryptography_without_certificates(tmp_path: Path) -> None:

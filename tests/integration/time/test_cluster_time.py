@@ -181,7 +181,7 @@ async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correctio
         among = await shoal(
             "--events-of", f"{timestamp(now_us)}..{timestamp(now_us + 10**11)}", "--shift", "1d", code=2
         )
-        assert "the one at 2 has another time" in among.stderr
+        assert "the event at 2 has another time" in among.stderr
         for mistake in (
             ("--shift", "-400d"),
             ("--from-position", "1"),

@@ -48,7 +48,7 @@ def test_a_change_of_any_byte_is_noticed() -> None:
 
 
 def test_a_record_that_does_not_fit_is_refused() -> None:
-    with pytest.raises(ValueError, match="room for only 65,536"):
+    with pytest.raises(ValueError, match="holds only 65,536"):
         encode_record(Provisioning("a", ssh_keys=("k" * BLOCK.size,)), BLOCK)
 
 

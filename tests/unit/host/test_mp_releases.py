@@ -35,7 +35,7 @@ def test_sources_are_normalised_data_is_kept_and_hidden_files_are_left_out(tmp_p
         ({"main.py": b""}, "needs a file app.py"),
         ({"app.py": b"\ndef f(:"}, "app.py: line 2: SyntaxError"),
         ({"app.py": b"# \xe4"}, "line 1 is not UTF-8"),
-        ({"app.py": b"", "lib/x.py": b""}, "no subdirectories"),
+        ({"app.py": b"", "lib/x.py": b""}, "may not have subdirectories"),
         ({"app.py": b"", "my notes": b""}, "rename"),
         ({"app.py": b"", "app.mpy": b""}, "same module"),
         ({"app.py": b"", "release.key": b""}, "secret"),

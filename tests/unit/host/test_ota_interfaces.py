@@ -87,4 +87,7 @@ async def test_a_rollback_that_turns_an_interface_off_says_so(capsys) -> None:
 
     with click.Context(click.Command("ota")):
         await Board(board("barn", "1-wire", "spi"), FakeDevice()).restart("/rollback", OLD)
-    assert "barn: warning: this version has turned off 1-wire\n" in capsys.readouterr().err
+    assert (
+        "barn: warning: this firmware version has turned off these interfaces: 1-wire\n"
+        in capsys.readouterr().err
+    )

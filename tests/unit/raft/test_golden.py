@@ -67,10 +67,7 @@ def divergent_log() -> Cluster:
 
 
 def figure_8() -> Cluster:
-    """Play figure 8 of the Raft paper (5.4.2): an entry that is stored on a majority is overwritten.
-
-    The entry has index 2 and term 2. Leader A does not commit it in term 4, and leader E replaces it in term 5.
-    """
+    """Raft paper, figure 8: a majority stores entry 2, but A does not commit it in term 4. E replaces it in term 5."""
     cluster = Cluster("ABCDE", logs={"A": [2], "B": [2], "C": [2], "E": [3]}, terms=dict.fromkeys("ABCDE", 3))
     cluster.due("A")
     cluster.deliver(rounds=4)

@@ -269,7 +269,7 @@ def test_scavenge_takes_a_pattern_and_a_time(shoal: Shell) -> None:
     )
     kept = shoal("scavenge", "--pattern", "*-1", "--before", "2100-01-01", "--yes")
     assert kept.stdout == "there is nothing to remove\n"
-    assert "no snapshot covers the events to remove of count-1: " in kept.stderr
+    assert "in count-1, no snapshot covers the events to remove: " in kept.stderr
     asked = ("scavenge", "--pattern", "*-1", "--before", "2100-01-01", "--no-snapshot")
     assert shoal(*asked, "--dry-run").stdout.startswith("would remove 4 events of count-1, versions 0 to 3 (")
     done = shoal.json(*asked, "--yes")

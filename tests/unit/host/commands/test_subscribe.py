@@ -109,7 +109,7 @@ def test_a_lost_connection_is_reported_except_with_json(options: tuple[str, ...]
             ["fir\x1bst", "second"],
             "single",
             (),
-            ["shoal: fir\\x1bst consumes sub; events are delivered here once it disconnects"],
+            ["shoal: the consumer fir\\x1bst is using sub; events are delivered here once it disconnects"],
         ),
         ([], "single", (), []),
         (["first"], "round_robin", (), []),

@@ -133,7 +133,7 @@ TIMES = ("--time-column", "n")
         ),
         (CSV.encode("utf-16"), (), "line 1 is UTF-16: save the file as UTF-8"),
         (b"PK\x03\x04\x14\0", (), "line 1 is a spreadsheet or a zip archive: save the table as CSV"),
-        ("a,n\n1,2\n", ("--number-column", "x"), "line 1 has no column 'x', but 'a', 'n'"),
+        ("a,n\n1,2\n", ("--number-column", "x"), "line 1 has no column 'x'. Its columns are 'a', 'n'"),
         (
             "a;n\n1;21,5\n",
             NUMBERS,
@@ -142,7 +142,11 @@ TIMES = ("--time-column", "n")
         ("a;n\n1;1.234,5\n", (*NUMBERS, "--decimal", "comma"), "'1.234,5' is not a number such as 1234,5"),
         ("a,n\nx,high\n", NUMBERS, "'high' is not a number"),
         ("a,n\n1,007\n", NUMBERS, "'007' is not a number"),
-        ("a;n\n1;1.500\n", NUMBERS, "'1.500' may have a decimal point or thousands: pass --decimal point or"),
+        (
+            "a;n\n1;1.500\n",
+            NUMBERS,
+            "'1.500' is ambiguous, because the point may separate decimals or thousands: pass --decimal point or",
+        ),
         ('a,n\n1,"1,500"\n', NUMBERS, "'1,500' is not a number such as 1234.5: correct it or leave"),
         (
             "a,n\n1,01.02.2026 08:15\n",
