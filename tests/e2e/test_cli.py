@@ -52,6 +52,7 @@ def json_output(result: Result) -> Any:
     return json.loads(result.out)
 
 
+@pytest.mark.slow
 async def test_appended_events_are_read_listed_queried_and_aggregated(node: Shoald) -> None:
     lines = b"".join(b'{"n": %d}\n' % n for n in range(2_500))
     appended = json_output(
@@ -70,6 +71,7 @@ async def test_appended_events_are_read_listed_queried_and_aggregated(node: Shoa
     assert state == {"version": 2_499, "state": {"n": 2_499}}
 
 
+@pytest.mark.slow
 async def test_exit_codes_against_a_real_node(node: Shoald) -> None:
     first = ("append", "s", "t", "1", "--expected-version", "none", "--url", node.url)
     assert (await shoal(*first)).code == 0

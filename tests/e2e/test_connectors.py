@@ -71,6 +71,7 @@ async def until(node, path, condition):
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 async def test_a_reading_goes_from_a_sensor_to_the_query_for_grafana(tmp_path, broker, postgresql):
     async def example(title):
         text = EXAMPLES[title].replace("mqtt://broker.local", broker.url)

@@ -101,7 +101,11 @@ async def test_python_prints_what_the_manual_says(block: Block, node: Shoald, tm
     assert_printed(block.expected_output, await output_of(sys.executable, str(script), cwd=tmp_path))
 
 
-@pytest.mark.parametrize("block", SHELL, ids=lambda block: f"{block.page}-{block.text.split()[0]}")
+@pytest.mark.parametrize(
+    "block",
+    [block if block.page == "quickstart" else pytest.param(block, marks=pytest.mark.slow) for block in SHELL],
+    ids=lambda block: f"{block.page}-{block.text.split()[0]}",
+)
 async def test_shell_prints_what_the_manual_says(block: Block, node: Shoald, tmp_path: Path) -> None:
     await node.start()
     text = block.text.replace(DEFAULT_URL, node.url)
@@ -125,6 +129,7 @@ async def running(script: str, cwd: Path) -> AsyncIterator[asyncio.StreamReader]
         await process.communicate()
 
 
+@pytest.mark.slow
 async def test_a_node_accepts_a_token_that_was_created_before_it_started(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     async with running(TITLED["listen"].text.replace("0.0.0.0:4589", address), tmp_path) as printed:
@@ -171,6 +176,7 @@ async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(t
         )
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(find_server() is None, reason="install nats-server 2.14.3 or later")
 async def test_two_boards_feed_three_nodes_on_jetstream(tmp_path: Path) -> None:
     block = TITLED["jetstream"]
@@ -193,6 +199,7 @@ async def test_two_boards_feed_three_nodes_on_jetstream(tmp_path: Path) -> None:
     assert "sync_interval" not in logs
 
 
+@pytest.mark.slow
 @needs_micropython
 async def test_readings_of_the_unix_port_reach_the_node(tmp_path: Path) -> None:
     node = Shoald(tmp_path / "data", environ={"SHOAL_DISCOVERY_DEVICE_PORT": "0"})

@@ -327,6 +327,7 @@ async def subscribing(node: Shoald, *arguments: str) -> tuple[Process, asyncio.S
     return process, process.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), quick_first([(signal.SIGINT, 130), (signal.SIGTERM, 0)]))
 async def test_ctrl_c_and_sigterm_release_leased_events(
     node: Shoald, session: aiohttp.ClientSession, number: signal.Signals, code: int

@@ -32,6 +32,7 @@ from tests.support.processes.shoald import (
 from tests.support.simulation.seeds import quick_first
 
 
+@pytest.mark.slow
 async def test_real_readings_arrive_and_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     async with up(tmp_path / "data", "--agent", "--interval", "0.2") as process:
         banner = await line_of(process, having="listens at http://127.0.0.1:")
@@ -89,6 +90,7 @@ async def test_a_node_survives_unwritable_output_and_sighup_under_nohup(tmp_path
             await process.wait()
 
 
+@pytest.mark.slow
 async def test_json_lists_the_nodes_and_a_restart_keeps_the_data(tmp_path: Path) -> None:
     ids = set()
     for round_ in range(2):
@@ -199,6 +201,7 @@ async def test_a_node_that_dies_is_reported(tmp_path: Path) -> None:
         await gone(processes)
 
 
+@pytest.mark.slow
 async def test_nothing_outlives_an_up_that_was_killed(tmp_path: Path) -> None:
     async with up(tmp_path / "data", "--agent", "--json") as process:
         await line_of(process)

@@ -76,6 +76,7 @@ def send(directory, *values):
     return call("sender", "send", *values, cwd=directory, heap="96k")["error"]  # TLS needs more than 64k
 
 
+@pytest.mark.slow
 def test_a_device_without_addresses_finds_the_node(node, tmp_path):
     node.provision(
         tmp_path, "finder", urls=[], discovery={"interface": "127.0.0.1", "port": node.device_port}
@@ -127,6 +128,7 @@ def authority(directory):
     return base64.b64encode(ssl.PEM_cert_to_DER_cert((directory / "cert.pem").read_text())).decode()
 
 
+@pytest.mark.slow
 def test_tls_needs_the_right_authority_and_name(tmp_path, monkeypatch):
     right, wrong = authority(tmp_path / "right"), authority(tmp_path / "wrong")
     with started(tmp_path, tmp_path / "right") as node:

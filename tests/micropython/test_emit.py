@@ -59,6 +59,7 @@ def test_an_oversized_event_raises(tmp_path, event):
     assert len(stored(tmp_path)) == 1
 
 
+@pytest.mark.slow
 def test_2000_wakes_offline_share_segments_and_one_clock(tmp_path, board):
     path = configure(tmp_path)
     for n in range(2000):

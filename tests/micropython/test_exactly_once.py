@@ -200,6 +200,7 @@ def test_events_wait_on_the_device_while_its_key_is_wrong(sensor):
     assert sensor.stored() == numbered(200, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("afterwards", [50, 400], ids=["behind the mark", "past the mark"])
 def test_a_restored_flash_image_loses_and_repeats_nothing(sensor, tmp_path, afterwards):
     sensor.count(0, 150)

@@ -163,6 +163,7 @@ async def site(node, library, tmp_path):
             yield site
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("application", [AWAKE, slow(SLEEPING)], ids=["awake", "sleeping"])
 async def test_two_updates_in_a_row_are_confirmed(site, application):
     async with site.running(application % "v0", confirm_after_s=0.2 if application is AWAKE else 60):
@@ -187,6 +188,7 @@ async def test_the_largest_release_is_installed(site, form, count):
         await site.events("new")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("application", "reason"),
     [(CRASHING, "crashed"), slow(CUT_OFF, "unconfirmed")],
@@ -200,6 +202,7 @@ async def test_a_bad_version_gets_three_tries_and_no_more(site, application, rea
         assert len(await site.events("device.update_trying")) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("application", "text"),
     [

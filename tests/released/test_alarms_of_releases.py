@@ -47,6 +47,7 @@ async def firing(node):
     return {each["name"]: each["firing"] for each in (await node.call("GET", "/v1/alarms")).json["alarms"]}
 
 
+@pytest.mark.slow
 async def test_alarms_survive_an_update_a_rollback_and_the_confirmation(level_2, tmp_path, monkeypatch):
     hurry(monkeypatch)
     data_dir = tmp_path / "board"

@@ -33,6 +33,7 @@ async def refusal(node: Shoald) -> str:
     return node.log[output:]
 
 
+@pytest.mark.slow
 async def test_a_release_refuses_its_data_once_a_later_level_is_confirmed(
     commit: str, release: Path, tmp_path: Path
 ) -> None:

@@ -37,12 +37,14 @@ def test_make_run_passes_from_make_and_its_arguments(place: Path) -> None:
     assert re.search(r"shoal up --from-make .*--listen 127\.0\.0\.1:4600$", commands, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_a_cluster_has_its_own_data_directory(place: Path) -> None:
     assert "--nodes 1 --data-dir ./shoal-data " in make(place, "-n", "run")
     assert "--nodes 1 --data-dir ./shoal-data " in make(place, "-n", "run", "NODES=1")
     assert "--nodes 3 --data-dir ./shoal-data-3 " in make(place, "-n", "run", "NODES=3")
 
 
+@pytest.mark.slow
 def test_a_cluster_on_jetstream_gets_nats_and_its_own_data_directory(place: Path) -> None:
     commands = make(place, "-n", "run", "NODES=3", "ARGS=--jetstream")
     assert "--nodes 3 --data-dir ./shoal-data-3-jetstream --jetstream" in commands

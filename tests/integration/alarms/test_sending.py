@@ -258,6 +258,7 @@ async def test_a_login_at_a_server_without_authentication_is_explained():
         assert "offers no login" in await send(f"smtp://ada:x@127.0.0.1:{inbox.port}{ADDRESSES}", NOTE)
 
 
+@pytest.mark.slow
 async def test_a_slow_confirmation_is_awaited_except_in_a_test(monkeypatch):
     monkeypatch.setattr(attempt, "TIMEOUT_S", 0.6)
     async with mail_server() as inbox:

@@ -322,6 +322,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         yield made
 
 
+@pytest.mark.slow
 async def test_doctor_checks_tls_connections_to_the_members_with_the_nodes_keys(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -397,6 +398,7 @@ async def test_a_node_with_data_is_adopted(cluster: InProcessCluster, tmp_path: 
     assert len((await leader.http.call("GET", "/v1/stores/other/streams/o")).json["events"]) == 1
 
 
+@pytest.mark.slow
 async def test_the_current_directory_is_adopted(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

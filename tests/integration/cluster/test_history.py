@@ -52,6 +52,7 @@ async def test_a_follower_accepts_every_position_that_its_leader_has_returned(
     assert refused.json["head"] == leader.node.node.store("main").head
 
 
+@pytest.mark.slow
 async def test_a_client_that_read_events_that_a_recovered_node_lacks_gets_an_error(
     cluster: InProcessCluster,
 ) -> None:

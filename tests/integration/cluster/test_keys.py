@@ -23,6 +23,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         yield made
 
 
+@pytest.mark.slow
 async def test_a_replaced_key_is_refused(cluster: InProcessCluster, caplog: pytest.LogCaptureFixture) -> None:
     """A copy of the old key is refused as soon as the members know the new key."""
     leader = await cluster.grow()
@@ -56,6 +57,7 @@ async def test_a_replaced_key_is_refused(cluster: InProcessCluster, caplog: pyte
     await until(lambda: leader.node.members.alive("n2"))
 
 
+@pytest.mark.slow
 async def test_a_new_leader_that_saw_only_the_old_key_does_not_restore_it(cluster: InProcessCluster) -> None:
     """The log already has the member's new key. Reverting to the old key would admit anyone who holds it."""
     leader = await cluster.grow()
@@ -139,6 +141,7 @@ async def test_the_key_of_a_removed_node_is_refused_for_a_new_node_with_its_name
     assert caplog.text.count(f"refused a connection from {thief.address} with a replaced key of n3") == 1
 
 
+@pytest.mark.slow
 async def test_a_removed_node_is_added_again_with_its_key(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -83,6 +83,7 @@ async def test_an_empty_node_logs_what_it_waits_for(
         await until(lambda: "this node is a member of the cluster now" in caplog.text)
 
 
+@pytest.mark.slow
 async def test_a_store_that_is_not_replicated_yet_is_not_reported_as_missing(
     cluster: InProcessCluster,
 ) -> None:
@@ -97,6 +98,7 @@ async def test_a_store_that_is_not_replicated_yet_is_not_reported_as_missing(
     behind.node.node._stores._open["main"] = store
 
 
+@pytest.mark.slow
 async def test_a_follower_forwards_membership_changes(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     view = await cluster.up["n2"].change("leave", node_id="n3")
@@ -104,6 +106,7 @@ async def test_a_follower_forwards_membership_changes(cluster: InProcessCluster)
     assert voters(leader) == 2
 
 
+@pytest.mark.slow
 async def test_leadership_is_transferred_to_the_named_member(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     assert (await leader.change("transfer-leader", node_id="n3"))["leader"] == "n3"
@@ -134,6 +137,7 @@ async def test_a_removed_node_reports_its_removal_and_does_not_disrupt_the_clust
     assert {m["id"] for m in (await leader.view())["members"]} == {"n1", "n2"}
 
 
+@pytest.mark.slow
 async def test_a_removed_leader_transfers_leadership_and_leaves(cluster: InProcessCluster) -> None:
     first = await cluster.grow()
     assert (await first.http.append("s", 1)).status == 201
@@ -147,6 +151,7 @@ async def test_a_removed_leader_transfers_leadership_and_leaves(cluster: InProce
     await gone.stack.aclose()
 
 
+@pytest.mark.slow
 async def test_a_removed_node_with_its_data_is_not_added_again(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     await leader.change("leave", node_id="n3")
@@ -182,6 +187,7 @@ async def test_a_discovered_node_that_was_turned_off_is_eventually_forgotten(
     await until(leader.node.members.non_members)
 
 
+@pytest.mark.slow
 async def test_a_wiped_node_is_added_in_place_of_its_old_incarnation(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     assert (await leader.http.append("s", 1)).status == 201
@@ -273,6 +279,7 @@ async def test_a_leadership_transfer_that_times_out_has_an_unknown_outcome(
     assert (reply.status, reply.code, reply.json["outcome"]) == (503, "unavailable", "unknown")
 
 
+@pytest.mark.slow
 async def test_requests_fail_immediately_after_a_long_time_without_a_leader(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -310,6 +317,7 @@ async def test_a_removed_node_refuses_writes_with_the_reason(
     assert "this node was removed from the cluster" in refused.json["detail"]
 
 
+@pytest.mark.slow
 async def test_the_last_node_stops_without_waiting_for_a_quorum(cluster: InProcessCluster) -> None:
     leader = await cluster.grow(2)
     await cluster.stop("n2")
@@ -371,6 +379,7 @@ async def test_a_follower_reports_the_progress_of_every_member(cluster: InProces
     assert [member["match_index"] > 0 for member in view["members"]] == [True, True]
 
 
+@pytest.mark.slow
 async def test_a_new_cluster_begins_at_the_latest_feature_level(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     level = await leader.http.call("GET", "/v1/cluster/level")
@@ -382,6 +391,7 @@ async def test_a_new_cluster_begins_at_the_latest_feature_level(cluster: InProce
     }
 
 
+@pytest.mark.slow
 async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,6 +24,7 @@ async def destroy(cluster: InProcessCluster, *node_ids: str) -> None:
         await cluster.wipe(node_id)
 
 
+@pytest.mark.slow
 async def test_the_last_of_three_recovers_and_others_are_added(cluster: InProcessCluster) -> None:
     await cluster.grow()
     leader = await cluster.leader()

@@ -65,6 +65,7 @@ async def assert_all_caught_up(cluster: InProcessCluster) -> None:
         assert await streams_of(cluster, node_id) == [200, 404]
 
 
+@pytest.mark.slow
 async def test_an_old_image_that_first_connects_to_a_lagging_node_loses_no_event(
     cluster: InProcessCluster,
 ) -> None:
@@ -125,6 +126,7 @@ async def test_an_old_image_in_a_cluster_of_two_catches_up_automatically(cluster
     assert voters(first) == 2
 
 
+@pytest.mark.slow
 async def test_a_restart_is_not_mistaken_for_an_old_image(cluster: InProcessCluster) -> None:
     await cluster.grow()
     grown = cluster.up["n1"].node._driver.core.log.configuration_index

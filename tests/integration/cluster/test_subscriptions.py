@@ -52,6 +52,7 @@ async def stays_open(member: Member, call: asyncio.Task[Any]) -> None:
     assert not call.done(), call.result().body
 
 
+@pytest.mark.slow
 async def test_an_extended_lease_survives_a_leader_change(
     cluster: InProcessCluster,
 ) -> None:
@@ -118,6 +119,7 @@ async def test_a_missing_subscription_is_reported_as_not_found_on_every_node(
             assert (await member.http.call(method, ONE + path, body)).code == "not-found"
 
 
+@pytest.mark.slow
 async def test_concurrent_changes_of_different_options_are_all_kept(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     await leader.http.call("PUT", ONE, ALL)
@@ -132,6 +134,7 @@ async def test_concurrent_changes_of_different_options_are_all_kept(cluster: InP
         assert found | change == found
 
 
+@pytest.mark.slow
 async def test_what_was_parked_through_another_node_is_replayed(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     follower = cluster.up["n2"]
@@ -173,6 +176,7 @@ async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_
     assert (left["type"], left["max_retries"], left["checkpoint"]) == ("all", 10, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS[:3]))
 async def test_a_command_in_flight_applies_only_to_the_subscription_that_was_checked(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, method: str, path: str, body: Any, status: int

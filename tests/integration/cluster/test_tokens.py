@@ -108,6 +108,7 @@ async def until_reached(member: Member, *waits_for: str) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_a_token_created_on_one_node_is_valid_on_all_until_it_is_revoked_on_any(
     cluster: InProcessCluster,
 ) -> None:
@@ -122,6 +123,7 @@ async def test_a_token_created_on_one_node_is_valid_on_all_until_it_is_revoked_o
     )
 
 
+@pytest.mark.slow
 async def test_concurrent_changes_on_several_nodes_are_all_applied(cluster: InProcessCluster) -> None:
     await cluster.grow()
     places = [place(member) for member in cluster.up.values()]
@@ -139,6 +141,7 @@ async def test_concurrent_changes_on_several_nodes_are_all_applied(cluster: InPr
         await until_known(cluster.up.values(), token, known=False)
 
 
+@pytest.mark.slow
 async def test_a_stopped_node_is_reported_and_refuses_a_revoked_token_when_it_returns(
     cluster: InProcessCluster,
 ) -> None:
@@ -212,6 +215,7 @@ async def test_a_witness_has_the_tokens_and_shares_its_own(cluster: InProcessClu
     await until_known(cluster.up.values(), last)
 
 
+@pytest.mark.slow
 async def test_a_node_added_later_gets_the_tokens_and_restores_no_revoked_token(
     cluster: InProcessCluster,
 ) -> None:
@@ -291,6 +295,7 @@ async def test_a_node_whose_token_file_is_missing_still_requires_a_token(cluster
     await until_known([back], token)
 
 
+@pytest.mark.slow
 async def test_a_damaged_token_file_is_left_unchanged_and_refuses_every_token(
     cluster: InProcessCluster,
 ) -> None:
@@ -310,6 +315,7 @@ async def test_a_damaged_token_file_is_left_unchanged_and_refuses_every_token(
     await until_known(cluster.up.values(), other)
 
 
+@pytest.mark.slow
 async def test_tokens_are_local_until_the_level_is_confirmed_and_revocations_then_spread(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -51,6 +51,7 @@ def journal_of(member: Member) -> tuple[int, int]:
     return journal.first_index, journal.last_index
 
 
+@pytest.mark.slow
 async def test_entries_committed_by_one_node_and_the_witness_survive_the_loss_of_that_node(
     cluster: InProcessCluster,
 ) -> None:

@@ -146,6 +146,7 @@ async def test_a_node_responds_to_probes_while_it_has_devices(tmp_path, port):
         await until(lambda: not is_bound(port))
 
 
+@pytest.mark.slow
 async def test_every_member_serves_devices_whoever_leads(tmp_path, monkeypatch, port):
     monkeypatch.setattr("shoal.devices.discovery_responder.POLL_S", 0.02)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:

@@ -161,6 +161,7 @@ async def test_a_push_through_a_follower_ends_when_its_token_is_revoked(
     await until(lambda: forwarded_to(leader) == 0)
 
 
+@pytest.mark.slow
 async def test_the_rights_of_a_token_are_forwarded_and_clients_cannot_forge_them(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -219,6 +220,7 @@ def _never_connected(*_arguments: Any, **_options: Any) -> Any:
     raise aiohttp.ConnectionTimeoutError("connection timeout")
 
 
+@pytest.mark.slow
 async def test_a_leadership_transfer_ends_a_forwarded_pull_as_not_applied(cluster: InProcessCluster) -> None:
     leader, follower = await two(cluster)
     await follower.http.call("PUT", ONE, ALL)
@@ -232,6 +234,7 @@ async def test_a_leadership_transfer_ends_a_forwarded_pull_as_not_applied(cluste
     assert (await follower.http.call("POST", f"{ONE}/pull", {"wait_ms": 0})).status == 200
 
 
+@pytest.mark.slow
 async def test_removing_the_leader_through_a_follower_reports_success(cluster: InProcessCluster) -> None:
     await cluster.grow(3)
     view = await cluster.up["n3"].change("leave", node_id="n1")
@@ -323,6 +326,7 @@ async def test_nothing_is_forwarded_to_a_server_that_is_not_the_leader(
     await until(lambda: received == [b"", b""])
 
 
+@pytest.mark.slow
 async def test_connections_are_reopened_after_the_leaders_key_is_renewed(cluster: InProcessCluster) -> None:
     leader, follower = await two(cluster)
     node = follower.http
@@ -335,6 +339,7 @@ async def test_connections_are_reopened_after_the_leaders_key_is_renewed(cluster
     assert (await node.call("POST", f"{ONE}/pull", {"wait_ms": 0})).status == 200
 
 
+@pytest.mark.slow
 async def test_a_head_request_is_forwarded_and_has_no_effect(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
     await follower.http.call("PUT", ONE, ALL)

@@ -80,6 +80,7 @@ async def test_only_points_with_timestamps_are_recognized_as_repeats(server: Htt
     assert (types.count("m"), types.count("untimed")) == (3, 8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [2, 3])
 async def test_a_repeat_through_a_follower_stores_nothing_twice_however_it_is_split(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int

@@ -140,6 +140,7 @@ async def test_invalid_tail_parameters_are_refused(
     assert (reply.status, reply.code) == (400, "invalid-request")
 
 
+@pytest.mark.slow
 async def test_a_stalled_reader_loses_nothing(tmp_path: Path) -> None:
     """More events are appended than the buffers hold. When the reader continues, it gets every event in order."""
     async with running_node(tmp_path) as node:

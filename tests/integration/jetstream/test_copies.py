@@ -83,6 +83,7 @@ async def lose_chunks(log: Log, copy: Copy) -> str:
     return subject
 
 
+@pytest.mark.slow
 async def test_a_new_node_and_a_node_that_was_purged_under_start_from_the_latest_copy(log: Log) -> None:
     async with log.node("a") as leader:
         await fill(leader)

@@ -24,6 +24,7 @@ from tests.support.servers.nats_connection import connected
 from tests.support.waiting import until
 
 
+@pytest.mark.slow
 async def test_nodes_share_their_tokens_after_the_restore_of_a_backup_at_level_1(tmp_path, monkeypatch):
     monkeypatch.setattr(token_sync, "POLL_S", 0.02)
     with monkeypatch.context() as patch:

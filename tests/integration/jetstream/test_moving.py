@@ -44,6 +44,7 @@ async def restore(log: Log, backup: BackupFile) -> None:
     await restore_log([backup], log.config("restore"), Dependencies(), lambda _: None)
 
 
+@pytest.mark.slow
 async def test_a_store_moves_to_jetstream_and_back_with_a_new_history_each_time(
     log: Log, tmp_path: Path
 ) -> None:
@@ -93,6 +94,7 @@ async def test_a_log_that_is_in_use_is_left_untouched(log: Log, tmp_path: Path) 
     assert await log.folders() == set()
 
 
+@pytest.mark.slow
 async def test_no_node_starts_on_an_interrupted_restore_and_it_can_be_run_again(
     log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -222,6 +222,7 @@ async def test_leadership_is_transferred_to_the_named_node(three, follower):
     assert (await follower.append("after", 1)).status == 201
 
 
+@pytest.mark.slow
 async def test_a_node_lets_nobody_in_before_it_has_the_tokens_of_the_log(cluster, monkeypatch):
     first = await cluster.start("n1")
     kept, revoked = [await tokens.add(cluster.directory / "n1", "admin") for _ in range(2)]

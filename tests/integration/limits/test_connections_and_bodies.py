@@ -70,6 +70,7 @@ async def test_a_second_request_has_its_own_deadline(tmp_path: Path) -> None:
         writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sent",
     [

@@ -57,6 +57,7 @@ async def ask(
     return reader, writer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("headers", [b"", NDJSON])
 async def test_unread_responses_block_further_large_responses_but_not_small_ones(
     tmp_path: Path, headers: bytes
@@ -182,6 +183,7 @@ async def longest_block(work: asyncio.Task[Any]) -> float:
     return worst
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "path", "body"),
     quick_first(

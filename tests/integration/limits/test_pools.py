@@ -270,6 +270,7 @@ async def test_appends_do_not_wait_for_readers(tmp_path):
         await asyncio.gather(*reads)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("an_endless_condition")
 async def test_an_expensive_condition_delays_only_its_own_append_which_times_out(tmp_path):
     async with opened(small(tmp_path, StoreConfig("main", timeout_ms=1_500)), Dependencies()) as node:

@@ -108,12 +108,14 @@ async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
         await made.reef.close()
 
 
+@pytest.mark.slow
 async def test_every_key_is_renewed_while_all_nodes_communicate(nodes: Nodes) -> None:
     before = {name: node.identity.key_hash for name, node in nodes.nodes.items()}
     await nodes.renew(await asyncio.to_thread(load_authority, nodes.ca_dir), key=True)
     assert all(node.transport.identity.key_hash != before[name] for name, node in nodes.nodes.items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", quick_first([True, False]), ids=["with new keys", "with the same keys"])
 async def test_an_authority_is_replaced_while_all_nodes_communicate(nodes: Nodes, key: bool) -> None:
     first = await asyncio.to_thread(load_authority, nodes.ca_dir)

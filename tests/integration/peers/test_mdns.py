@@ -42,6 +42,7 @@ async def opened(*nodes: MdnsNode) -> AsyncIterator[None]:
         await asyncio.gather(*(node.mdns.close() for node in nodes))
 
 
+@pytest.mark.slow
 async def test_nodes_find_each_other_and_a_listener_finds_both() -> None:
     one, two, listener = MdnsNode(OWN), MdnsNode(Beacon("", "two", ("127.0.0.1:4591",), 1, 0)), MdnsNode(None)
     async with opened(one, two, listener):

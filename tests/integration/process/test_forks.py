@@ -108,6 +108,7 @@ loop.close()
         assert "open or connect a store here, after the fork" in line
 
 
+@pytest.mark.slow
 async def test_a_blocking_store_does_not_hang_in_a_child_and_can_be_closed_there(tmp_path: Path) -> None:
     """A forked child must exit normally, although it inherited an open store and an open `tail` iterator."""
     script = """
@@ -130,6 +131,7 @@ for store in (shoal.sync.open(data_dir=directory), shoal.sync.connect(url)):
     assert printed == "OtherProcess\nchild 0 parent 1\n" * 2
 
 
+@pytest.mark.slow
 async def test_a_client_made_before_the_fork_serves_each_worker(tmp_path: Path) -> None:
     """Pre-fork servers create the client before they fork. It connects on first use, so workers share no connection."""
     script = """

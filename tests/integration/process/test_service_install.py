@@ -288,6 +288,7 @@ def wait_for(condition: Callable[[], object]) -> None:
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 @needs_systemd
 def test_the_commands_of_the_units_record_the_board_and_a_sensor(root: Path) -> None:
     listen = f"127.0.0.1:{free_port()}"

@@ -55,6 +55,7 @@ async def manager(address: str) -> AsyncIterator[Manager]:
         made.close()
 
 
+@pytest.mark.slow
 async def test_a_node_notifies_its_service_manager_of_each_state(tmp_path: Path) -> None:
     """The notification socket is an abstract Unix socket, like the one that systemd gives to user services."""
     listen = f"127.0.0.1:{free_port()}"

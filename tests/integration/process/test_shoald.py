@@ -74,6 +74,7 @@ async def test_shoald_needs_only_a_directory_and_an_address_and_reports_readines
         assert await asyncio.wait_for(process.wait(), 20) == 0
 
 
+@pytest.mark.slow
 async def test_the_ready_line_and_the_log_are_json_when_asked_for(tmp_path: Path) -> None:
     arguments = (*here(tmp_path), "--log-format", "json", "--store", "a", "--store", "b")
     async with running(*arguments) as (process, line):
@@ -87,6 +88,7 @@ async def test_the_ready_line_and_the_log_are_json_when_asked_for(tmp_path: Path
         assert process.returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", quick_first([signal.SIGTERM, signal.SIGINT]))
 async def test_shutdown_finishes_requests_in_flight(tmp_path: Path, number: int) -> None:
     """An append whose body is still arriving is completed. Idle connections and live event streams are closed."""
@@ -135,6 +137,7 @@ async def test_an_idle_node_stays_below_60_mb(tmp_path: Path) -> None:
         assert int(fields["VmRSS"].split()[0]) < 60_000
 
 
+@pytest.mark.slow
 async def test_a_second_process_on_the_data_is_refused(tmp_path: Path) -> None:
     async with running(*here(tmp_path)):
         code, lines = await failed(*here(tmp_path))
@@ -143,6 +146,7 @@ async def test_a_second_process_on_the_data_is_refused(tmp_path: Path) -> None:
     assert "--data-dir" in lines[0]
 
 
+@pytest.mark.slow
 async def test_a_port_in_use_is_refused_before_any_file_is_made(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         listen = f"127.0.0.1:{taken.getsockname()[1]}"

@@ -154,6 +154,7 @@ async def test_a_restored_node_summarises_its_own_events(tmp_path: Path) -> None
         assert await exact(node) == (0, 199, 130)
 
 
+@pytest.mark.slow
 async def test_a_jetstream_node_stays_exact_when_its_cache_is_replaced(tmp_path: Path) -> None:
     pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
     from tests.support.jetstream_copies import new_log

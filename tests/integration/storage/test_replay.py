@@ -318,6 +318,7 @@ async def all_reads(node: Any, draws: list[tuple[EventFilter, int | None, int]])
     return [(type(each), str(each)) if isinstance(each, Exception) else each for each in found]
 
 
+@pytest.mark.slow
 @settings(max_examples=in_soak(60))
 @given(turns, st.lists(st.tuples(selections, st.none() | st.integers(0, 20), st.integers(1, 4)), max_size=4))
 def test_every_read_returns_the_same_wherever_the_last_commit_was(tmp_path_factory, script, draws):

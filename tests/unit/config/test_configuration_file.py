@@ -47,6 +47,7 @@ def test_a_mistake_is_named_by_line_and_cause(tmp_path: Path, raw: bytes, messag
     assert message in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["shoal", "shoal_host.cli"])
 def test_paths_are_utf8_under_an_ascii_locale(tmp_path: Path, module: str) -> None:
     (tmp_path / "küche").write_bytes(b"")

@@ -248,6 +248,7 @@ class Level1Stream(MemoryStream):
         return await super().append(stream_id, expected_version, events)
 
 
+@pytest.mark.slow
 async def test_a_store_before_its_update_is_confirmed_gets_readings_without_times() -> None:
     stream = Level1Stream()
     async with running(stream) as harness:

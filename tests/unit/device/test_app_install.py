@@ -118,6 +118,7 @@ def packed_with(tmp_path, monkeypatch):
     return names
 
 
+@pytest.mark.slow
 def test_requirements_and_their_dependencies_are_chosen_for_the_board(packed_with):
     requirements = 'arm; platform_machine == "aarch64"\nintel; platform_machine == "x86_64"\n'
     assert packed_with(requirements) == ["arm.py", "new.py"]

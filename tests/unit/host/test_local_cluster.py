@@ -62,6 +62,7 @@ async def responds(cluster, number) -> bool:
         return False
 
 
+@pytest.mark.slow
 async def test_keys_kill_and_start_and_pause_and_continue(cluster) -> None:
     assert [cluster.nodes[number].node_id for number in (0, 1)] == ["n1", "n2"]
     assert await responds(cluster, 0)
@@ -84,6 +85,7 @@ async def test_keys_kill_and_start_and_pause_and_continue(cluster) -> None:
     await run_keys(cluster, "p1")  # Leave n1 paused, to check that teardown can stop a paused node.
 
 
+@pytest.mark.slow
 async def test_a_node_that_exits_stays_down_and_is_reported(cluster, capsys) -> None:
     node = cluster.nodes[0]
     os.kill(node.child.process.pid, 9)

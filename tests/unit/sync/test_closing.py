@@ -128,6 +128,7 @@ threading.Thread(target=follow, daemon=True).start()
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", AT_EXIT.values(), ids=AT_EXIT)
 def test_a_program_ends_quietly_with_its_store_closed(tmp_path, end):
     script = f"""

@@ -40,6 +40,7 @@ def left_mb(size: int, how: str) -> int:
     return int(run.stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallopt"), reason="the C library is not glibc")
 @pytest.mark.parametrize("size", ABOVE_AND_BELOW)
 def test_the_memory_of_large_blocks_is_returned_to_the_system(size: int) -> None:

@@ -27,6 +27,7 @@ class Log:
             self.printed.append((line, left_out))
 
 
+@pytest.mark.slow
 def test_a_line_repeated_for_a_weekend_is_printed_a_few_times_with_counts() -> None:
     log = Log()
     seconds = 60 * 3600

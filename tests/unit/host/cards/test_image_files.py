@@ -68,6 +68,7 @@ def record(file: str, block: str, shape):
     return read_record(CardFile(Path(file)), LAYOUT.blocks[block], shape)
 
 
+@pytest.mark.slow
 def test_files_are_flashed_and_provisioned_without_posix_calls() -> None:
     commands = (
         "flash image card.img --provision barn.toml",

@@ -177,6 +177,7 @@ class Endless:
         return b'["'.ljust(most, b"a") if self.given == most else b"a" * most
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arrays", [True, False])
 def test_a_file_without_line_ends_does_not_fill_the_memory(arrays: bool) -> None:
     source = Endless()

@@ -79,6 +79,7 @@ def run_until_exit(faults, *options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.slow
 def test_invalid_options_are_reported_as_shoald_reports_them(tmp_path) -> None:
     node = run_until_exit(tmp_path / "faults.json", "--listen", "nonsense")
     assert node.returncode == 2
