@@ -6,6 +6,6 @@ from typing import TYPE_CHECKING
 from shoal.base import clock
 
 if TYPE_CHECKING:
-    from shoal.base.clock import *  # noqa: F403 - type checkers do not follow the assignment below
+    from shoal.base.clock import *  # noqa: F403 - for type checkers, which ignore the `sys.modules` alias below
 
 sys.modules[__name__] = clock

@@ -244,7 +244,7 @@ class Gateway:
             return
         is_caller = serving is _caller.get()
         if is_caller:
-            serving.cancel()  # That task waits for the calling subscriber, so waiting for it would never end.
+            serving.cancel()  # Do not await `serving`: it is waiting for our caller, so that would deadlock.
         else:
             await cancel_and_wait(serving)
 
@@ -259,9 +259,11 @@ class Gateway:
         subscriptions = self.store(store_id).subscriptions
         serving = self._serving.get((store_id, subscription_name))
         if serving is not None and not await subscriptions.exists(type, subscription_name):
-            return  # The subscriber may belong to a subscription of another type.
+            return  # The name may be in use by a subscription of another type, so keep its subscriber.
         is_caller = serving is not None and serving is _caller.get()
-        if not is_caller:  # A subscriber that calls this method must be stopped last.
+        # If the subscriber itself called this method, stop it only after unsubscribing, because stopping it could
+        # cancel this call.
+        if not is_caller:
             await self._stop_serving(store_id, subscription_name)
         try:
             await subscriptions.unsubscribe(type, subscription_name)

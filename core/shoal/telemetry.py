@@ -139,7 +139,8 @@ def attach(
     with _lock:
         if handler_id in _ids():
             raise AlreadyExists(f"telemetry handler {handler_id!r} is already attached: detach it first")
-        for name in names or [()]:  # Nothing emits (), but `detach` finds the handler there.
+        # If `names` is empty, register under the unused name (), so that `detach` still finds the handler.
+        for name in names or [()]:
             _attached[name] = (*_attached.get(name, ()), _Attached(handler_id, fn, config))
 
 

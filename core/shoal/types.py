@@ -20,7 +20,8 @@ JSON: Final = "application/json"
 CBOR: Final = "application/cbor"
 BINARY: Final = "application/octet-stream"
 
-# The indexes of the last two fields of a stored row. They repeat `shoal.model.rows`, which is in a higher layer.
+# The indexes of the last two fields of a stored row. Copied from `shoal.model.rows`, because this module must not
+# import from a higher layer.
 _CLOCK_US: Final = 11
 _OCCURRED_US: Final = 12
 
@@ -430,7 +431,7 @@ class RetentionPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class ArchivingPolicy(RetentionPolicy, frozen=True):
     """A retention policy that copies events to the archive named `archive` before removing them."""
 
-    # The field is in a subclass because earlier releases would refuse a `RetentionPolicy` that had it.
+    # `archive` is not a field of `RetentionPolicy`, because earlier releases refuse a policy with that field.
     archive: str | None = None  # type: ignore[misc]
 
 

@@ -50,7 +50,8 @@ class BrokerInput:
             try:
                 await self._apply(settings, applied)
             except Unavailable:
-                raise  # normal while the cluster starts, and the board's health report shows longer outages
+                # Record no problem: Unavailable is normal at startup, and the health report shows long outages.
+                raise
             except ShoalError as error:
                 problem = f"The messages of the MQTT broker are not stored: {error}."
                 await asyncio.to_thread(write_durably, self._paths.broker_problem, problem.encode())

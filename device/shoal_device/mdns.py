@@ -66,7 +66,7 @@ def response(name: bytes, addresses: Sequence[str], query_id: int = 0, question:
 
     Pass `question` when responding to a unicast resolver, which expects its question to be echoed.
     """
-    record_class, ttl_s = (1, 10) if question else (0x8001, 120)  # 0x8000 is the cache-flush bit
+    record_class, ttl_s = (1, 10) if question else (0x8001, 120)  # class IN (1), plus mDNS's cache-flush bit
     records = [*((_A, socket.inet_aton(address)) for address in addresses), (_NSEC, name + b"\0\x01\x40")]
     body = b"".join(
         name + struct.pack("!HHIH", kind, record_class, ttl_s, len(data)) + data for kind, data in records
@@ -124,7 +124,8 @@ def _join(interface: Interface) -> socket.socket:
         joined.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.name.encode())
         joined.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 255)
         joined.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
-        joined.bind(GROUP)  # routers do not forward this group, so queries come only from the local link
+        # Bind to the mDNS multicast address, which is not routed, so that only local queries arrive.
+        joined.bind(GROUP)
     except OSError:
         joined.close()
         raise

@@ -123,7 +123,8 @@ class RepairPort:
             access.check_unlimited("this")
         except Forbidden as error:
             return problems.respond(error)
-        except (Unauthorized, ConfigError):  # ConfigError means a damaged token file, already logged
+        except (Unauthorized, ConfigError):
+            # ConfigError: the token file is damaged, and that has already been logged.
             return await self._refuse(request)
         return await self._api(request)
 

@@ -72,7 +72,7 @@ class DefaultRetention:
                 return True
         except BeginningRemoved:  # a user has already removed old readings, so set no default policy
             return True
-        except StreamNotFound:  # the agent has not run yet
+        except StreamNotFound:  # no reading is stored yet, so the stream does not exist
             pass
         patterns = [compile_wildcard(policy.pattern) for policy in await self._store.retention.list()]
         free = [each for each in self._stream_ids if not any(matches(each) for matches in patterns)]

@@ -63,7 +63,7 @@ async def test_a_paused_leader_serves_no_stale_read_when_it_resumes(
         # reads.
         servers.kill()
         servers.start()
-        while True:  # a read succeeds only after the other node has taken over
+        while True:  # retry until the second node has become the leader
             with suppress(Unavailable):
                 await other.streams.read("s", consistency="linearizable")
                 break

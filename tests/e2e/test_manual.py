@@ -165,7 +165,8 @@ async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(t
         (healthy,) = TITLED["status"].expected_output
         status = ""
         deadline = time.monotonic() + PATIENCE_S
-        # Wait until every node accepts the token.
+        # Wait until the cluster is healthy and the status command warns about no node. A node causes a warning until it
+        # accepts the new token.
         while healthy not in status or "warning: https://" in status:
             assert "certificate" not in status
             assert time.monotonic() < deadline, status

@@ -137,7 +137,7 @@ async def test_the_first_token_of_a_running_node_does_not_end_its_agent(tmp_path
         assert stderr == b"shoal: the node now requires tokens; the agent continues with its own token\n"
         first_number = number(await line_of(process, having="cpu"))
         while number(await line_of(process, having="cpu")) < first_number + 10:
-            pass  # Skip ten readings, so that the last ones must come from the restarted agent.
+            pass  # Read ten more readings, to be sure that the restarted agent produces some.
         assert {token.name for token in await asyncio.to_thread(file.tokens)} == {"mine", "shoal up"}
         process.send_signal(signal.SIGINT)
         assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0

@@ -144,7 +144,8 @@ def test_with_a_journal_and_no_dump_file_compaction_loses_what_was_acknowledged(
     committed = nodes[0].request("state")["committed"]
     kill_all_and_start_again(nodes)
     for node in nodes:
-        # Wait until this node learns of a commit by the new leader. By then it has recovered all that it ever will.
+        # Wait until this node sees a commit by the new leader. After that, the node will not recover any more old
+        # entries.
         until(lambda node=node: node.request("state")["committed"] > committed)
         state = node.request("state")
         assert state["numbers"] == []

@@ -165,7 +165,7 @@ def test_a_damaged_data_partition_is_reported_and_not_formatted(board: EmulatedB
     board.machine.cut_power()
     card, damage = CardFile(board.card), b"damage" * 1000
     card.write(LAYOUT.data.offset, damage)
-    UBootSelector(card, LAYOUT).confirm("B")  # prefer the empty slot B, which simulates a damaged kernel
+    UBootSelector(card, LAYOUT).confirm("B")  # simulate a damaged kernel by booting from the empty slot B
     board.power_on()
     board.expect("The other slot is damaged")
     board.expect("The data partition cannot be mounted")

@@ -144,8 +144,8 @@ def test_u_boot_reads_no_input_and_does_not_scan_usb(base: Bases, board):
 def test_the_initramfs_loads_the_driver_that_restarts_the_board_first(base: Bases, board):
     initramfs = gzip.decompress((base(board) / "boot/initrd.gz").read_bytes())
     assert b"modules/00-bcm2835_wdt.ko\0" in initramfs
-    # Check that the driver declares the hardware's longest timeout (`max_hw_heartbeat_ms`). Only then can the init
-    # script set a longer watchdog timeout.
+    # The watchdog driver must declare the hardware's limit of about 16 s (`max_hw_heartbeat_ms`). Linux then emulates
+    # longer timeouts, which the init script needs.
     assert struct.pack("<3I", 0, 0, 15_999) in initramfs
 
 
@@ -167,7 +167,7 @@ class UBoot:
         self.boot = make_boot(BOARDS[board], base(board), ["1-wire"], directory / "boot")
         kernel = struct.pack("<2I6Q4sI", 0x14000000, 0, 0, 64, 0xA, 0, 0, 0, b"ARM\x64", 0)
         (self.boot / "kernel.gz").write_bytes(gzip.compress(kernel))
-        # empty, because the emulated card is slow to read.
+        # Use an empty initrd, because the emulated SD card is slow to read.
         (self.boot / "initrd.gz").write_bytes(gzip.compress(b""))
 
     def pretend_firmware_gave(self, tree: DeviceTree) -> None:
@@ -274,7 +274,7 @@ def test_a_slot_without_its_tree_gives_way_to_the_other_slot(base: Bases, tmp_pa
 
 @pytest.mark.soak
 def test_a_kernel_on_trial_that_hangs_is_reset_by_the_watchdog(base: Bases, tmp_path):
-    # QEMU's watchdog has no timer: starting the watchdog resets the board immediately.
+    # The kernel need not really hang: QEMU's watchdog resets the board as soon as it is started.
     text = UBoot(base, "rpi3", tmp_path).run(None, BOOT_ORDER="B", BOOT_TRY="A")
     assert "Uncompressed size" in text
     assert "cannot be started" not in text

@@ -22,7 +22,7 @@ def logged(directory):
     [
         ("RP2040", 600, {}),
         ("RP2040", 60, {"timer_never_stops": True}),
-        ("RP2350", 20 * 86_400, {}),  # 20 days need several light sleeps, and wrap the tick counter
+        ("RP2350", 20 * 86_400, {}),  # 20 days exceed one light sleep, and the tick counter wraps around
         ("ESP32", 86_400, {}),
     ],
 )

@@ -103,7 +103,7 @@ def test_brown_outs_and_wakes_end_a_trial_only_after_thirty_starts():
 
 def test_a_trial_that_cannot_be_counted_does_not_run():
     install(served())
-    Path(".tmp").mkdir()  # makes every write of the state fail
+    Path(".tmp").mkdir()  # a directory at the temporary file's path makes saving the state fail
     state = slots.start(hung=False)
     assert (state["trial"], state["report"][0]) == (0, "device.boot_error")
 

@@ -98,7 +98,7 @@ class Unreadable(dict):
 
 
 def test_neither_results_nor_errors_leak_references():
-    name, number, fraction = "".join(["na", "me"]), int("1" * 30), float("0.25")  # noqa: FLY002 - not a constant
+    name, number, fraction = "".join(["na", "me"]), int("1" * 30), float("0.25")  # noqa: FLY002 - avoids interning
     fields = {name: {"$sum": number}, "f": Sum(fraction), "o": {"$overwrite": number}, "p": fraction}
     items = [fields, {"data": fields}, OrderedDict(fields), event(b'{"f":{"$sum":1}}'), event(b"[]"), None]
 

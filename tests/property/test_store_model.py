@@ -368,7 +368,7 @@ class StoreMachine(RuleBasedStateMachine):
             stored for stored in self.model.log() if stored.position > after and matches(query, stored.event)
         ]
         found, at = list[Stored](), after
-        while at < self.model.position:  # A page may be short or empty while `next` advances.
+        while at < self.model.position:  # A page may be short or empty although more matches follow.
             page = self.store.streams.query(query, at, count)
             assert len(page.events) <= count
             assert page.head == self.model.position

@@ -69,7 +69,8 @@ async def test_what_the_first_release_deleted_is_stored_again_once_the_level_is_
             await today.start()
             writer = Writer(session, today.url)
             for stream_id in ("deleted", "begun-anew"):
-                # Until the new feature level is confirmed, deleted events count as duplicates.
+                # Until the new feature level is confirmed, appending deleted events again is treated as a duplicate
+                # append.
                 await writer.append(stream_id, again, 200)
                 refused = await writer.call("POST", f"streams/{stream_id}?reuse_ids=1", again, 400)
                 assert "shoal cluster confirm" in refused["detail"]
@@ -113,7 +114,8 @@ async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older
             await replace_release([last], None, members)
             await last.node.stop()
             await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
-            # The old release still starts, because this node was down when the level was confirmed.
+            # The old release can still start on this node, because the node was down and has not stored the new feature
+            # level.
             await last.run(release).launch()
             await last.until_logged("old-release")
             assert (await last.get_json("/v1/cluster"))["leader"] is None
@@ -135,7 +137,7 @@ async def test_a_node_that_was_recovered_alone_can_still_roll_back_to_the_releas
         alone = {"node_id": survivor.node_id, "cluster_id": own["cluster_id"]}
         async with asyncio.timeout(TIMEOUT_S):
             while own["leader"] is not None or own["quorum"]["alive"] > 1:
-                await asyncio.sleep(0.02)  # Other processes can only be polled.
+                await asyncio.sleep(0.02)  # Poll, because the node runs in another process.
                 own = await writer.call("GET", "cluster")
         await writer.call("POST", "cluster/recover", alone)
         await writer.append("s", readings(3, 3))

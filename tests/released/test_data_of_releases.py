@@ -83,8 +83,7 @@ async def add_more(writer: Writer) -> None:
     for version in (3, 4):
         await writer.call("PUT", f"streams/sensor-0/snapshots/{version}", {"data": {"sum": version}}, 204)
     for name in ("payload", "tagged"):
-        # The old release was killed while this event was leased. After such a crash, the event is redelivered in a
-        # batch of its own.
+        # The old release was killed while one event was leased. That event is now redelivered in a batch of its own.
         (in_flight,) = await writer.pull(name, 1)
         await writer.settle(name, "ack", leases=[in_flight])
         parked, acked = await writer.pull(name, 2)

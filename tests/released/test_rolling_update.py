@@ -89,8 +89,8 @@ async def consume(urls: Sequence[str], seen: Seen) -> None:
                 seen.owed.discard(event.position)
                 await subscription.ack(event)
             except LeaseExpired as error:
-                # After a leader change, the new leader may have leased the event again. It then refuses the old lease,
-                # and must still redeliver the event.
+                # A new leader refuses an ack if it has leased the event again. Record that we expect these events to be
+                # redelivered.
                 seen.owed.update(read_lease(lease).position for lease in error.facts["leases"])
 
 

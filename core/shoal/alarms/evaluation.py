@@ -91,9 +91,11 @@ class Overflow:
         if scanning or self._scanned_ms is None:
             self._scanned_ms = now_ms
         if len(self._new) < self._restored and now_ms - self._scanned_ms < SETTLE_MS:
-            # A new leader first waits to find as many firing subjects as the previous leader reported.
+            # After a leader change, fewer subjects are firing than the previous leader reported. Wait up to `SETTLE_MS`
+            # for the rest to be found.
             return None
-        if len(self._new) <= self._restored:  # no more are firing than the previous leader already reported
+        # Assume that the previous leader has already reported these firing subjects.
+        if len(self._new) <= self._restored:
             self._new.clear()
         self._restored = 0
         if not self._new and (self.subjects or not self.announced):
@@ -170,8 +172,8 @@ class Evaluator:
         subject.latest = observation
         if observation.holds:
             subject.since_ms = min(subject.since_ms, observation.at_ms - (observation.held_ms or 0))
-            # Fire at once only if the condition need not last (`for_ms` is 0). Otherwise wait, because events not read
-            # yet may show that the condition has ended.
+            # If the rule has no minimum duration (`for_ms`), fire at once. Otherwise wait, because unread events may
+            # show that the condition ended too soon.
             if not self._for_ms:
                 self._fire_if_due(subject, 0)
         elif not subject.firings:
@@ -199,8 +201,8 @@ class Evaluator:
 
         `holds` is true in the observation if the alarm has started to fire, and false if it has stopped.
         """
-        # `_restored` holds the time at which each subject began to meet the condition, as saved before a restart or
-        # leader change. Drop old entries: their subjects, such as removed members, no longer exist.
+        # `_restored` says since when each subject has met the alarm's condition, as saved before a restart or leader
+        # change. Drop old entries, because their subjects (removed members, for example) no longer exist.
         self._restored = {
             name: since
             for name, since in self._restored.items()

@@ -99,8 +99,8 @@ class _EventProbe(Probe[C]):
         while read < REPLAYED_EVENTS:
             async with self._fields.reading:
                 if types and read >= PAGE:
-                    # A whole page was not enough, so the wanted event types are probably rare in this stream. Switch to
-                    # the type index, which is then faster.
+                    # After `PAGE` events the search is still not done, so the wanted event types are probably rare in
+                    # this stream. Switch to the index of event types, which is then faster.
                     selection = replace(self._selection, stream_pattern=stream_id, since=since)
                     events, position = await self._read_by_type(selection, position)
                     done = position is None
@@ -117,7 +117,7 @@ class _EventProbe(Probe[C]):
                     if types and event.event_type not in types:
                         continue
                     since_us = take(event)
-                    # Stop, because `take` needs no older events.
+                    # Stop once we have read as far back as the callback `take` asked for.
                     if since_us is None or event.epoch_us <= since_us:
                         return
                     if since_us > EARLIEST_US + UNDELAYED_US:
@@ -125,7 +125,8 @@ class _EventProbe(Probe[C]):
                 count, read, events = min(4 * count, self._page), read + len(events), []
             if done:
                 return
-            await asyncio.sleep(0)  # yield to other tasks, because a read from memory does not
+            # Yield to other tasks, because a read that is served from memory never yields.
+            await asyncio.sleep(0)
 
     async def _read_stream(
         self, stream_id: str, start: int | None, count: int, since: str | None
@@ -170,8 +171,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     def __init__(self, condition: SilentCondition, state: AlarmState, sources: Sources) -> None:
         super().__init__(condition, state, sources, condition.stream, condition.types)
-        # The evaluator gets no delay, because this probe reports a silent stream only after `for_ms` has already
-        # passed.
+        # Pass a duration of 0, because this probe itself waits for `for_ms` before it reports a silent stream.
         self.evaluator = Evaluator(0, state.firing, overflow=state.overflow)
         self._fired_at = {name: incident.version for name, incident in state.firing.items()}
         self._silences: dict[str, _Silence] = {}
@@ -220,7 +220,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if pattern not in versions:
                 self._observe_now(pattern, "matches streams now", holds=False)
         else:
-            # No stream matches. Report the pattern as a silent stream, so that the user notices if it is misspelt.
+            # No stream matches, so the pattern may be misspelt. Warn now, and fire the alarm if this lasts for
+            # `_for_ms`.
             self.warning = f"no stream matches {short(pattern)}"
             if self._unmatched_since_ms is None:
                 self._unmatched_since_ms = began_ms
@@ -250,8 +251,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
                 silence.seen_ms, silence.began_us = self._now_ms(), newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
-                # If the alarm was firing before a restart, only a new event may clear it. A clock change that makes an
-                # old event look recent must not.
+                # `fired_at` is the stream's version if the alarm was firing before a restart. Only a later event may
+                # clear the alarm, because a clock change can make an old event look recent.
                 fired_at = self._fired_at.get(stream_id)
                 if silence.age_ms < self._for_ms and (fired_at is None or newest.version > fired_at):
                     self._observe_now(stream_id, "gets events again", holds=False)
@@ -284,8 +285,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if len(found) > MAX_SUBJECTS:
                 return None
             if (after := page.next) is None:
-                # Skip each board's stream of per-minute summaries. It has gaps of a minute by design, and an outage is
-                # already reported for the board's main stream.
+                # Skip the `board-*-minutes` streams. They get only one summary per minute, and a board's outage is
+                # already reported for its main stream.
                 summaries = {f"{name}-minutes" for name in found if name.startswith("board-")}
                 return {name: version for name, version in found.items() if name not in summaries}
 
@@ -334,7 +335,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 self._observe_now(stream_id, "was deleted", holds=False)
                 self._unreadable.pop(stream_id, None)
                 self._late_ms.pop(stream_id, None)
-                # This stream was the known example of one that has the alarm's field, so scan again for another.
+                # The deleted stream was our evidence that some stream has the alarm's field. Scan for another stream
+                # that has the field.
                 if stream_id == self._stream_with_value:
                     self._stream_with_value, self._mismatch, self._has_events = None, None, False
                     self._scan_after, self.scanning = "", True
@@ -373,8 +375,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
     def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
         if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # same append
             return size >= REPLAYED_EVENTS
-        # For an alarm with a duration (`for_ms`), keep late readings in one batch: any of them may show that the
-        # condition was interrupted. The batch ends after a reading that arrived on time.
+        # An alarm with a duration (`for_ms`) evaluates delayed readings together, because any of them may show that the
+        # condition stopped holding. So end the batch only at `PAGE` events, or if `last` was not delayed.
         return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
 
     async def _evaluate_batch(self, batch: list[tuple[Event, Value]]) -> None:
@@ -449,7 +451,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 self._cache_timeline(stream_id, Timeline())
         timeline = self._timelines[stream_id]
         timeline.follow_clock(time_us, now.epoch_us)
-        if live:  # a reading that arrives without delay is the latest, even if the clock was set back
+        # An event that was not backdated counts as the newest reading, even if the clock was set back.
+        if live:
             self._unreadable.pop(stream_id, None)
         if (reading := self._reading(event, value, time_us, timeline)) is None:
             return

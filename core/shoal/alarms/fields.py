@@ -53,7 +53,8 @@ class FieldCache:
 
 def _compact(value: Any) -> Value:
     if isinstance(value, str):
-        # Keep one extra character, so that a truncated string never equals the string that an alarm compares it with.
+        # Truncate to one character more than a string in an alarm rule may have, so that truncation cannot create a
+        # false match.
         return value[: TEXT_CHARACTERS + 1]
     if isinstance(value, Decimal):  # CBOR has exact decimals
         return float(value)

@@ -139,13 +139,13 @@ class LagProbe(Probe[LagCondition]):
                 name if await subscriptions.exists(name) else OUTPUT_PREFIX + name
             )
         except (NotFound, InvalidRequest):
-            # InvalidRequest means that the name is too long with OUTPUT_PREFIX.
+            # InvalidRequest means that adding OUTPUT_PREFIX made the name too long.
             self.warning = f"there is no subscription {short(name)}"
             self._observe_now(name, "does not exist as a subscription", holds=True)
         else:
             self.warning = None
             counted, above = stats.lag - stats.uncounted, self._condition.above
-            # The true lag lies between `counted` and `stats.lag`. If the threshold lies between them too, the result is
-            # unknown, so report nothing.
+            # The exact lag is unknown, but lies between `counted` and `stats.lag`. Report only if both bounds are on
+            # the same side of the threshold.
             if counted > above or stats.lag <= above:
                 self._observe_now(name, f"is {counted:,} events behind", holds=counted > above)

@@ -122,7 +122,7 @@ class RunningAlarm:
                 state.record(self._notice("over", subject, message))
             if self.state.overflow:
                 state.queue(self._notice("over", "", message))
-            state.past = ()  # drop past incidents, which charts would attribute to the new condition
+            state.past = ()  # old incidents must not appear in charts of the new condition
         return state
 
     async def test(self) -> AlarmTest:
@@ -177,8 +177,8 @@ class RunningAlarm:
         pending: dict[str, int] = {}
         for subject, since_ms in self._probe.waiting_since_ms.items():
             since_us = now_us - (now_ms - since_ms) * 1_000
-            # Keep the stored time at which the condition began to hold, unless it has stopped holding since or the
-            # clock has jumped.
+            # `stored` has the saved time at which the alarm's condition became true. Keep that time if it roughly
+            # matches `since_us`, or if the clock cannot be trusted yet.
             if subject in stored and (
                 self._awaits_clock or abs(stored[subject] - since_us) <= (minimum_ms + 1_000) * 1_000
             ):

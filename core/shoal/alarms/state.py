@@ -116,7 +116,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         A notification URL that is in both the old and the new rule keeps its queued notifications.
         """
         before = dict(zip(self.rule.notify, self.waiting, strict=True))
-        # Compare URLs without their secrets, so that a target keeps its queue when its password changes.
+        # Compare URLs without their secrets, so that a URL keeps its queued notifications when its password changes.
         replaced = {hide_secrets(url): count for url, count in before.items() if url not in rule.notify}
         waiting = [before.get(url, replaced.get(hide_secrets(url), 0)) for url in rule.notify]
         return replace(

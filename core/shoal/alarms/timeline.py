@@ -89,8 +89,8 @@ class Timeline:
             self._holding_us = [] if is_latest else [t for t in self._holding_us if t >= reading.time_us]
         elif is_latest or reading.time_us > self.cleared_us:
             insort(self._holding_us, reading.time_us)
-            # To limit memory, drop every other timestamp. This loses precision only if an out-of-order reading arrives:
-            # `since_us` may then be somewhat too late.
+            # To limit memory, drop every second timestamp. If a reading later arrives out of order, `since_us` may be
+            # set somewhat later than the true time.
             if len(self._holding_us) > KEPT_TIMES:
                 del self._holding_us[1:-1:2]
         return is_latest

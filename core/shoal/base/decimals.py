@@ -66,10 +66,10 @@ def add_exactly(left: float | Decimal, right: float | Decimal, field: str) -> in
     if isinstance(left, int) and isinstance(right, int):
         return left + right
     if type(left) is float and type(right) is float and abs(left) + abs(right) < 1e9:
-        # A fast path for numbers with up to six decimal places. Below 1e9, such numbers have at most 15 digits, so a
-        # double preserves them all.
+        # Fast path for numbers below 1e9 with up to six decimal places. They have at most 15 digits, which a double
+        # preserves.
         a, b = round(left * 1e6), round(right * 1e6)
-        # A zero sum takes the slow path, which preserves -0.0.
+        # If the sum is zero, use the slow path below, because integer addition would lose the sign of -0.0.
         if a + b and a / 1e6 == left and b / 1e6 == right:
             return (a + b) / 1e6
     try:

@@ -54,8 +54,8 @@ class EventIds:
         head = tick >> _COUNTER_BITS << 16 | _VERSION | tick & _COUNTER
         if count == 1:  # fast path for the common case
             return [_HEAD_AND_TAIL(head, tails.pop())]
-        # Until the 12-bit counter overflows, each id's upper 8 bytes are just the previous id's plus 1. Generate that
-        # many ids in bulk.
+        # The upper 8 bytes of an id end in a 12-bit counter. Generate in one step all the ids that fit before the
+        # counter overflows.
         now = min(count, _COUNTER + 1 - (tick & _COUNTER))
         self._next_tick = tick + now
         ids = [*map(_HEAD_AND_TAIL, range(head, head + now), reversed(tails))]

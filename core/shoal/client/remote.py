@@ -105,8 +105,8 @@ class RemoteStore:
         except InvalidRequest as error:
             if error.facts.get("pointer") != "exact":
                 raise
-            # The node has an older release, which lacks the options `exact` and `until` and adds numbers as floats. If
-            # either option is needed, aggregate on the client.
+            # The node runs an older release that supports neither `exact` nor `until`. If the caller needs either
+            # option, aggregate on the client.
             if exact or until is not None:
                 aggregation = Aggregation(
                     self.streams, AggregateRequest(stream_id, finalize, fold, at, until, exact), consistency

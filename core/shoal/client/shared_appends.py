@@ -237,8 +237,8 @@ class _SharedRequest:
     def _fail(self, error: Exception) -> None:
         """Handle a failure of the whole request."""
         if isinstance(error, ShoalError) and not error.retryable and error.outcome == "not-applied":
-            # Resend each append separately, so that each gets its own result. The batch may have failed because of one
-            # bad append, or because the node is older or has lower limits.
+            # The node refused the combined request, so resend each append separately. Perhaps only one append is
+            # invalid, or the node runs an older release or has lower limits.
             if type(error) is not InvalidRequest:
                 self._on_refusal()
             for append in self._appends:

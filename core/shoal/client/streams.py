@@ -129,7 +129,8 @@ class RemoteStreams(Streams):
         body = wire.append_many_body(prepared, condition, reuse_ids)
         check_flag("skip_known", skip_known)
         params = {"skip_known": "true"} if skip_known else {}
-        # The position `condition.after` may refer to another event once the store is restored or recovered.
+        # A restore or recovery can give the position `condition.after` to another event. Send the store's history id,
+        # so that the node can detect this.
         needs_history = condition is not None and condition.after > 0
         request = Request(
             "POST", "/append", Effect.KEYED, params, body.raw, body.content_type, needs_history=needs_history

@@ -129,7 +129,7 @@ class HttpTransport:
         `first` is the call's first attempt, if one was already made and has failed or is overdue.
         """
         outgoing = self._outgoing(request)
-        if request.wait_ms:  # Long polls bypass `MAX_CONCURRENT_CALLS`; each consumer has only one.
+        if request.wait_ms:  # Long polls bypass `MAX_CONCURRENT_CALLS`: a consumer sends only one at a time.
             return await self._attempts(request, outgoing, began_ms).run()
         if not self._slots.locked():
             # The semaphore is not locked, so this returns at once and needs no timeout.

@@ -120,7 +120,8 @@ class CatchUp:
             )
             self._node.install = copy
             self._arrived()
-            return  # leave `_receiving` set, so that no second copy starts before the node reopens
+            # Leave `_receiving` set, so that no second transfer starts before the node switches databases.
+            return
         self._receiving = None
 
     async def _receive_copy(self, source: str) -> Importer | ManifestOnly:

@@ -199,8 +199,8 @@ class Membership:
         """Forget removed members, and non-members that have made no contact for `SILENT_MS`."""
         known = {member.node_id for member in self._known()}
         gone = self._former_members - known
-        # Forget silent non-members only after the cluster has formed. During bootstrap, each node sends only one hello
-        # message, so live nodes would appear silent.
+        # While there are no members yet (during bootstrap), do not forget silent nodes. Each node then sends only one
+        # hello message, so live nodes appear silent too.
         if known:
             now_ms = self._now_ms()
             non_members = {seen.hello.node_id for seen in self.non_members()}

@@ -159,7 +159,8 @@ class ClusterMonitor:
     def _track_removals(self) -> None:
         before, now = self._configuration, self._members.configuration
         keys = self._removed_keys
-        # A forced recovery drops members without a quorum. It always begins a new history.
+        # Record removed members only if the history id is unchanged. A changed id means a forced recovery, which drops
+        # members without a quorum's consent.
         if history_id(before, "", 0) == history_id(now, "", 0):
             keys = keys | {member.key_hash for member in before.members}
         self._removed_keys = {key for key in keys if is_retired(now, key)}

@@ -240,7 +240,8 @@ class StaleMemberDetector:
         if refusal.reason == MOVED:
             self._wait()
             return
-        # A running node has the same id, so this node is a clone and may lack that node's newer log entries.
+        # COPIED means that another running node has this node's id. This node is then a clone, and may lack the
+        # original's newer log entries.
         if refusal.reason == COPIED:
             self._copied, self._copied_ms = refusal.detail, self._now_ms()
         if not self.instance.forgot:
@@ -378,8 +379,8 @@ class StaleMemberDetector:
         if self._later_boot is not None:
             self._start(self._record_data_loss)
         elif self.instance.hardware.waits and self._driver.core.is_alone:
-            # Moving to new hardware normally needs approval. This node is the only voter, as after `shoal cluster
-            # recover`, so it approves its own move.
+            # A node that moved to new hardware normally waits for approval. The only voter, for example after `shoal
+            # cluster recover`, approves itself.
             self._start(self._accept_own)
         elif self.instance.forgot and self._driver.leader is not None and self._may_rejoin():
             self._start(self._clear_data_loss)

@@ -123,7 +123,8 @@ class TokenSync:
         if self._record is None:
             self._record = await asyncio.to_thread(self._load)
         level = self._committed().feature_level
-        # While the log is replayed at startup, `level` may be too low, so also check `_record.shared`.
+        # Tokens are replicated only from feature level SHARED_SINCE. While the log is replayed at startup, `level` may
+        # be out of date, so also check the saved flag `_record.shared`.
         if level < SHARED_SINCE and not self._record.shared:
             await self._share(_remember)
             return

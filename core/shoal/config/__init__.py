@@ -546,8 +546,8 @@ def _check_nats(config: Config) -> None:
     if (nats.cert_file is None) != (nats.key_file is None):
         missing = "nats.cert_file" if nats.cert_file is None else "nats.key_file"
         raise ConfigError(missing, "set both the certificate and its key")
-    # All URLs that have credentials must have the same ones. This also catches a password with an unescaped comma,
-    # which splits its URL in two. Part of that password would otherwise be logged as a host name.
+    # Every URL with credentials must have the same credentials as the first URL. This also catches an unescaped comma
+    # in a password, which splits the URL in two and would leak part of the password into the log.
     logins = [url.partition("//")[2].rpartition("@")[0] for url in nats.servers]
     if not set(logins) <= {logins[0], ""}:
         raise ConfigError(

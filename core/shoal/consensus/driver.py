@@ -379,7 +379,8 @@ class RaftDriver:
             self.changed()
 
     def _announce_commit(self, turns: int) -> None:
-        # Wait `turns` event loop iterations. Any entries sent meanwhile carry the commit index, saving a message.
+        # Delay the announcement by `turns` event loop iterations. If entries are sent in that time, they carry the
+        # commit index and no separate message is needed.
         if turns:
             self._loop.call_soon(self._announce_commit, turns - 1)
             return
@@ -432,8 +433,8 @@ class RaftDriver:
         self._process_ready()
 
     def _persist_again(self, core: RaftNode, ready: Ready) -> None:
-        # `become_sole_voter` is writing a new configuration to the journal. Postpone this write, which must not be
-        # appended after that configuration.
+        # Postpone this journal write while `become_sole_voter` writes a new Raft configuration. The write must not end
+        # up after that configuration in the journal.
         if self._is_replacing_core:
             self._loop.call_later(RETRY_FULL_S, self._persist_again, core, ready)
         elif not self._stopped and core is self.core:
@@ -464,8 +465,8 @@ class RaftDriver:
         self._timer, self._timer_ms = None, NEVER_MS
         now_ms = self._clock.monotonic_ms()
         self._reader.release_if_idle()
-        # Do this on every timer call. A follower that keeps receiving heartbeats never reaches its deadline, but must
-        # still update its election timeout.
+        # Update the election timeout here, whether or not the deadline has passed. A follower that receives regular
+        # heartbeats never reaches its deadline.
         self.core.set_preferred_timeout(self.response_time.election_timeout_ms)
         if self.core.deadline_ms() <= now_ms:
             self.core.handle_deadline(now_ms)

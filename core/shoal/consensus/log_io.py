@@ -171,7 +171,7 @@ class LogReader:
             self._peeked = None
             found.append(_entry(record))
         if record is None:
-            self._records = None  # the iterator is exhausted, so later entries need a new one
+            self._records = None  # we reached the end of the journal, so the next read needs a new iterator
         if not found or found[0].index != index:
             self._records = self._peeked = None  # the entry at `index` is no longer in the journal
             return []

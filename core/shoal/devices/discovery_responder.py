@@ -75,7 +75,8 @@ class Responder:
     async def _follow_registry(self) -> None:
         try:
             self._devices = await self._registry.all()
-        except (NotFound, ShuttingDown):  # A witness has no stores, and a new member has none yet.
+        except (NotFound, ShuttingDown):
+            # The device registry is kept in a store. A witness has no stores, and a new member has none yet.
             self._devices = {}
         now = asyncio.get_running_loop().time()
         if not self._devices:

@@ -41,7 +41,8 @@ def _plain_float(item: bytes) -> bytes:
     (value,) = layout.unpack(item[1:])
     if not isfinite(value):
         return _CBOR_NULL
-    # From 2**24 on, every single-precision float is a whole number. Shortening it gains nothing, and could overflow.
+    # Return doubles unchanged. Do the same for single-precision floats of 2**24 or more: they are whole numbers, and
+    # rounding them to fewer digits could overflow.
     if layout is _DOUBLE or abs(value) >= 2**24:
         return item
     decimals = (float(f"{value:.{digits}g}") for digits in range(1, 10))

@@ -28,7 +28,8 @@ def _decode(device: str, content: bytes | None, _secrets: bytes | None) -> Marks
     try:
         return msgspec.json.decode(content or b"[]", type=Marks)
     except ValueError as error:
-        # Starting without the device's progress is safe, because event ids prevent duplicates.
+        # It is safe to forget which events were received: if the device resends any, their ids identify them as
+        # duplicates.
         _log.warning(
             "the record of which events were received from device %r is damaged (%r). "
             "The device's next batch repairs it, but a gap may be reported. "
@@ -51,11 +52,12 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
     mark, *others = progress.marks.logs
     earlier = [] if parent is None else others
     id_conflicts: set[str] = set()
-    # Retry if a stream refuses the write. The loop ends, because no stream fails twice for the same reason.
+    # Retry after an event id conflict or a permanently deleted stream. Each retry avoids the error that caused it, so
+    # the loop ends.
     while True:
         drafts = await _drafts(store, source, progress)
-        # An event id conflict suggests that these records are already stored, and that the node has forgotten their
-        # high-water mark. So after a conflict, also look for duplicates among the events from the device's current log.
+        # If an event id already exists, the node has probably stored these records but lost its note of the last stored
+        # record. In that case, also check for duplicates from the device's current log (`mark`).
         drafts = await _without_stored(store, source, drafts, [mark, *earlier] if id_conflicts else earlier)
         writes = writes_of(drafts, source, id_conflicts, lambda: ids.take(1)[0])
         try:

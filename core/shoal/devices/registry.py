@@ -136,7 +136,8 @@ class Registry:
                     raise AlreadyExists(
                         f"device {name!r} exists with another key: choose another name, or revoke the device"
                     )
-                keys = known  # keep the stored keys: only the node knows how far a rotation has progressed
+                # Keep the stored keys, because the caller does not know the state of a key rotation.
+                keys = known
             devices[name] = Device(wanted.target, wanted.streams, keys)
 
     async def revoke(self, name: str) -> None:

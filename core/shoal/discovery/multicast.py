@@ -150,7 +150,7 @@ class Multicast:
         if self._transport is not None:
             self._transport.close()
         self._socket, self._transport = None, None
-        for joining in self._joining[1:]:  # the transport owns the first socket
+        for joining in self._joining[1:]:  # closing the transport has already closed the first socket
             joining.close()
         self._joining.clear()
         self._joined.clear()

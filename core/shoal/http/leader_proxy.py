@@ -108,8 +108,8 @@ class _Connector(aiohttp.TCPConnector):
             if self._certificates.has_certificate(self._node_id, certificate):
                 self._verified.add(connection.protocol)
                 return connection
-            # The certificate is not the leader's. If this pooled connection was verified earlier, the leader may have
-            # changed its key since, so try another connection.
+            # The certificate is not the leader's current one. If this pooled connection passed the check earlier, the
+            # leader may simply have changed its key, so try another connection.
             kept = connection.protocol in self._verified
             connection.close()
             if not kept:

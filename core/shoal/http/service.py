@@ -179,7 +179,7 @@ class Service:
             store = context.node.store(ids.get("store", DEFAULT_STORE))
             sent = negotiation.body_type(headers.get(hdrs.CONTENT_TYPE))
             wanted = negotiation.response_type(headers.get(hdrs.ACCEPT), route.offers)
-        except Exception:  # noqa: BLE001 - nothing has changed yet, so `handle` can retry and report it
+        except Exception:  # noqa: BLE001 - `handle` will process the request and report the error
             return self.handle
         if sent != JSON or wanted != JSON or (HISTORY in headers and headers[HISTORY] != store.history):
             return self.handle

@@ -119,7 +119,8 @@ class CheckingClient(Client):
         check_greeting(settings, self.server, (server and server.uri.hostname) or "", greeting)
         self.greeting = greeting
         if self._needs_tls and not greeting.get("tls_required"):
-            # nats-py ignores tls:// and continues in plain text unless the server requires TLS.
+            # nats-py uses TLS only if the server's greeting requires it, even for a tls:// URL. Edit the greeting to
+            # force TLS.
             if not greeting.get("tls_available"):
                 raise ConfigError("nats.servers", f"{self.server} offers no TLS. Give it a certificate")
             greeting["tls_required"] = True

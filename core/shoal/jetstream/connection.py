@@ -90,7 +90,7 @@ class Connection:
             async with asyncio.timeout(patience_s):
                 await self.client.connect(
                     random.sample(settings.addresses, len(settings.addresses)),
-                    dont_randomize=True,  # Keep this order, so that nats-py tries a failed server last.
+                    dont_randomize=True,  # Without shuffling, nats-py tries a failed server last.
                     name=f"shoal {self.names.cluster_id} {name}",
                     inbox_prefix=self.names.inbox,
                     max_reconnect_attempts=-1,

@@ -218,8 +218,8 @@ class Copies:
         await run_job(worker, self._clear)
         await run_job(worker, partial(self._directory.mkdir, 0o700))
         await uninterrupted(self._node.hold(files.pin))
-        # Check leadership only after the database snapshot is pinned. Any copy of the databases that a later leader
-        # makes is then newer than this copy.
+        # Pin the database snapshot first, and check leadership second. This order ensures that the snapshot is older
+        # than any snapshot taken by a later leader.
         if not self._node.leads:
             raise NoLeader("only the leader makes copies of the databases")
         await run_job(worker, partial(files.write, self._directory, self._spare_bytes))

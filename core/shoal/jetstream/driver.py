@@ -229,8 +229,8 @@ class JetStreamDriver:
         """Return an error that says why this node cannot use the NATS stream, or None if no problem is known."""
         problem = self._connection.problem or self._watch.problem or self._log.refusal
         if problem is not None and self._server_full is not None:
-            # Also report the earlier out-of-space error. A full NATS server stops leading the stream, and the errors
-            # that follow hide that cause.
+            # Include the earlier out-of-space error, which is the likely cause. A full NATS server gives up leadership
+            # of the stream, and later errors do not mention space.
             sequence, reason = self._server_full
             if sequence == self._log.replay.sequence:
                 problem = f"{problem}. Before that, {reason}" if problem not in reason else reason
@@ -320,7 +320,7 @@ class JetStreamDriver:
 
     def _on_stored(self, message: Msg, now_ms: int) -> None:
         if not (sequence := _sequence(message)):
-            return  # not a log entry: it was published directly to this NATS subject
+            return  # not a log entry: a NATS client published it directly, bypassing the stream
         if not self.accepts(_ANY_ENTRY):
             self._log.known = max(self._log.known, sequence)
             return
@@ -339,7 +339,7 @@ class JetStreamDriver:
             self._log.fetched(now_ms, more=self._log.replay.sequence >= self._fetching)
 
     def _on_heartbeat(self, message: Msg, now_ms: int) -> None:
-        with suppress(msgspec.MsgspecError, UnicodeDecodeError):  # another program published on this subject
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError):  # ignore messages that are not heartbeats
             self._log.on_heartbeat(_heartbeats.decode(message.data), now_ms)
 
     async def _watch_stream(self) -> None:

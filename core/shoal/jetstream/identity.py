@@ -111,8 +111,8 @@ class StreamWatch:
             self.replicas = state.replicas
             if state.created != self._created:
                 await self._adopt(state.created, then)
-            # `state` may be stale, because any NATS server can report it. Before treating the message as lost, try to
-            # fetch it: only the stream's leader responds to that request.
+            # `state` may be stale, because it can come from a lagging NATS server. So before reporting the last read
+            # message as lost, try to fetch it from the NATS stream's leader.
             if then.sequence > state.last_seq and await self._message(then.sequence) is None:
                 self._missing(
                     f"the stream ends at entry {state.last_seq}, but this node has {then.sequence} entries"

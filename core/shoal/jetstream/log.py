@@ -245,7 +245,7 @@ class JetStreamLog:
             self._step_down()
         if self.serves and now_ms >= self._heartbeat_ms:
             self._send_heartbeat(now_ms)
-            # Test whether the full NATS stream has space again.
+            # NATS refused an earlier write for lack of space. Try a barrier write to see whether there is space again.
             if write is None and self.refusal is not None:
                 self._begin(_BARRIER, now_ms)
         silent = not self.serves and now_ms >= self._claim_ms
@@ -325,11 +325,12 @@ class JetStreamLog:
             self._must_fetch = True
             self._fetch(now_ms)
         elif why == "server full":
-            # Step down, or new appends would queue behind this message and time out with no explanation.
+            # Give up leadership. Otherwise new appends would queue behind the refused record, and time out with no
+            # explanation.
             self._step_down()
         elif not write.open_attempts and write.record.kind != RecordKind.CLAIM:
-            # NATS has refused every attempt, so no delayed attempt can still store the message. It is safe to report a
-            # failure.
+            # NATS has refused every attempt to publish this record, so the record cannot be stored later. It is safe to
+            # report the write as failed.
             if why == "full":
                 self._withdraw(write, DiskFull(f"{reason}: give JetStream more storage"), now_ms)
             elif not self.serves:
@@ -391,7 +392,7 @@ class JetStreamLog:
             self.serves = True
             self._send_heartbeat(now_ms)
         elif record.kind == RecordKind.RELEASE:
-            # This node has just given up leadership. Delay its next claim, so that another node claims first.
+            # This node has just given up leadership. Delay its next attempt to lead, so that another node takes over.
             self._claim_ms = self._after_silence(now_ms) + SPREAD_MS
             self._step_down()
 

@@ -112,7 +112,7 @@ class Objects:
             digest.update(data)
             write(data, offset)
 
-        # The pending write, which overlaps with the next download.
+        # The disk write in progress, which runs while the next chunks download.
         writing: asyncio.Future[Any] = asyncio.gather()
         try:
             while size < stored.size:

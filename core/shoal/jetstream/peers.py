@@ -217,7 +217,7 @@ class Peers:
         if isinstance(message, Segment):
             self._on_segment(sender, message)
         elif isinstance(message, _Leaving):
-            name = message.node_id  # match by node id, so that entries from before the node's restarts go too
+            name = message.node_id  # the node may be listed under several addresses, so remove it by id
             self._seen = {key: seen for key, seen in self._seen.items() if seen.status.node_id != name}
         elif sender != self._address:
             self._on_presence(sender, message)

@@ -62,7 +62,8 @@ async def _require_empty(connection: Connection, index: int) -> None:
     has no messages.
     """
     names, log = connection.names, await stream_state(connection)
-    # `last_seq` may come from a NATS server that lags behind. So also ask the NATS stream's leader for a message.
+    # `last_seq` may be stale, because a lagging NATS server can report it. Confirm that the log is empty by trying to
+    # fetch a message from the NATS stream's leader.
     if log.last_seq in {0, index} and not await get_message(connection, names.stream, 1, f"{names.log}.*"):
         return
     raise ConfigError(
@@ -82,7 +83,8 @@ async def _store(
     ended = False
 
     def advance(size: int) -> None:
-        # Ctrl-C cancels the coroutine but not the worker thread. Raising here stops the thread too.
+        # This callback runs in the worker thread, which Ctrl-C does not cancel. Raise here to stop the thread's work
+        # once the coroutine has ended.
         if ended:
             raise ShuttingDown("the restore was interrupted")
         progress(size)

@@ -185,8 +185,8 @@ class JetStreamNode:
 
     async def _share_tokens(self) -> None:
         await _until(lambda: self._driver.leader is not None and bool(self.node.stores), None)
-        # After a restore from an old backup, the feature level may be too low to replicate access tokens. Increase the
-        # level, or new nodes would get no tokens.
+        # A cluster restored from an old backup may be at a feature level that cannot replicate access tokens. Raise the
+        # level, so that new nodes receive the tokens.
         while self._driver.configuration.feature_level < SHARED_SINCE:
             if self.node.leads:
                 try:

@@ -79,7 +79,8 @@ class Tunnel(asyncio.Transport):
     def receive(self, segment: Segment) -> None:
         """Handle a segment from the other end."""
         if self._closed_by_peer:
-            return  # ignore segments after the close, because handling a reset would discard unread data
+            # The peer has closed the tunnel, and a late reset must not discard data that is still unread.
+            return
         self._silent_ticks = 0
         self.responded.set()
         if segment.signal == "reset" or segment.offset != self._received:

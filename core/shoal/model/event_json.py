@@ -192,7 +192,7 @@ class ReadEvent(ReadPayload):
         plain = self.data_base64 is None and self.metadata_base64 is None and self.clock_time is None
         if not (plain and self.data_content_type == self.metadata_content_type == JSON):
             return self._as(Event)
-        # Fast path for plain JSON events: `_as` would take twice as long.
+        # Fast path for plain JSON events: calling `_as(Event)` would take twice as long.
         return Event(
             self.stream_id,
             self.version,

@@ -121,7 +121,8 @@ class NodeArchives:
         outcome = await archive.writes.run(partial(archive.directory.write, archived), WRITE_S)
         stream = archived.store, archived.events[0].stream_id
         if why := _reason(outcome, archive.directory.path):
-            # Remember the failure for health checks, unless the disk is unmounted, which they detect by themselves.
+            # Record the failure for the health checks. An unmounted disk needs no record, because the health checks
+            # test for that directly.
             if not isinstance(outcome, NotMounted):
                 archive.failure = _Failure(stream, why, self._loop.time())
             raise self._unavailable(name, why)

@@ -71,8 +71,8 @@ class Backups:
         opened.callback(exporter.close)
         head = self._head(before)
         cursor = None if before is None else encode_cursor(before.stores)
-        # `hold` first commits pending writes to SQLite, so that the exporter sees them in its own short transactions.
-        # `hold` then runs `begin` on the writer thread, where no store can be dropped concurrently.
+        # Start the export through `hold`, which first commits pending writes to SQLite so that the exporter sees them.
+        # `hold` runs `begin` on the writer thread, so no store can be dropped at the same time.
         await uninterrupted(node.hold(partial(exporter.begin, cursor)))
         if before is not None:
             _require_continued(exporter.manifest, before)

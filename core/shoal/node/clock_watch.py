@@ -64,7 +64,8 @@ class ClockWatch:
 
     def _save(self) -> None:
         observed = self._steady.observed
-        # Avoid a disk write until the clock has been synchronised, without jumps, for `FIRST_SAVE_MS`.
+        # Do not save the clock observation until the clock has been synchronised, without jumps, for `FIRST_SAVE_MS`.
+        # This avoids disk writes.
         if observed is not None and observed.steady_ms < FIRST_SAVE_MS:
             observed = None
         if observed != self._saved:

@@ -60,8 +60,8 @@ async def open_raft(resources: Resources) -> RaftDriver:
         alone = [Member(own.node_id, own.incarnation)]
         await run_job(worker, partial(write_first_configuration, journal, alone))
     elif config.mode == "single" and not journal.configuration.members:
-        # A journal without members was the cache of a JetStream node, until an operator removed its marker to rescue
-        # the data of a lost JetStream stream. Make this node the sole voter.
+        # A journal without members comes from a former JetStream node, which an operator has converted to single mode
+        # to rescue its data. Make this node the sole voter.
         mark = resources.dependencies.entropy(MARK_BYTES)
         await run_job(worker, partial(write_sole_voter, journal, own, journal.last_term, mark))
     start = await run_job(worker, partial(read_start, journal, opened.applied))

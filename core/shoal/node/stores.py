@@ -201,7 +201,7 @@ class Stores:
         # Wait until the writer has applied the entry and created the file.
         await run_job(self._writer, _nothing)
         if self._sequencer.decider.stores.get(name) is not made:
-            # The store was dropped while this task waited, and may even have been created again.
+            # The store was dropped during the wait above. A new store with the same name may exist by now.
             await self._remove_files()
         elif name not in self._open:
             self.serve(name, made.since)

@@ -50,7 +50,7 @@ class OtelHandler:
 
     def _span(self, event: EventName, measurements: Values, metadata: Values) -> None:
         if event[-1] == "start":
-            return  # the whole span is created later, at the matching stop or error event
+            return  # the span is created when the operation's stop or error event arrives
         from opentelemetry.trace import Status, StatusCode
 
         end_ns = self._now_ns()
@@ -71,7 +71,7 @@ class Export:
 
     def close(self) -> None:
         """Detach and flush. Blocks: call it in a thread."""
-        with suppress(NotFound):  # a handler that failed has already been detached and reported
+        with suppress(NotFound):  # the handler is already detached if it raised an error earlier
             telemetry.detach(HANDLER_ID)
         for provider in self._providers:
             provider.shutdown()

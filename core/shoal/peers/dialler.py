@@ -168,7 +168,7 @@ class Dialler:
                 broken = broken or link.was_ready
                 if link.was_ready and link.age_ticks:
                     failures = 0
-                    continue  # reconnect at once: a refused connection shows that the peer has exited
+                    continue  # reconnect at once, to find out quickly whether the peer has exited
             elif refused and broken:
                 broken = False
                 if not bulk:

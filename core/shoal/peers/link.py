@@ -205,7 +205,8 @@ class Link(asyncio.Protocol):
         elif self.silent_ticks > SILENT_TICKS:
             self.end("the peer has stopped sending")
         elif self.silent_ticks == 1 and not self.dialled and self._decoder.unfinished:
-            # The peer's pings are queued behind a large message, so send a pong now to show that this node is alive.
+            # A large message from the peer is still arriving, and delays the peer's pings. Send a pong without waiting
+            # for a ping, to show that this node is alive.
             self._send_control(Pong(0))
 
     def ping(self, number: int) -> None:

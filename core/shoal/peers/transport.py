@@ -341,7 +341,7 @@ class PeerTransport:
         if protocol == HTTP:
             known = self._known.get(_node_id(link))
             if known is None or link.subject is None or known.key_hash != link.subject.key_hash:
-                # Refuse HTTP unless this peer has already sent a hello on a peer connection, using the same TLS key.
+                # Accept HTTP only from a node that has already completed the peer handshake with the same TLS key.
                 return None
             peer = PeerSeen(known.hello, link.subject.key_hash, link.address)
             if self._refusal(peer) is not None:

@@ -166,8 +166,8 @@ class LogView:
             raise ProtocolViolation(
                 f"entry {index} would be replaced, but the log is committed up to {self.commit}"
             )
-        # On a node without a state machine, such as a witness, the cached entries may begin after `index`. The
-        # difference is then negative.
+        # `index - cached_from` is negative if the cache starts after `index`. That can happen on a node without a state
+        # machine, such as a witness.
         kept = max(0, index - self.cached_from)
         self._bytes -= sum(len(entry.data) for entry in self._entries[kept:])
         del self._entries[kept:]

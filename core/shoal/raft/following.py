@@ -61,7 +61,8 @@ class Following:
 
     def _accept_leader(self, sender: str, timeout_ms: int) -> None:
         state = self._state
-        # This check also works on a leader, because a leader has its own id in `state.leader`.
+        # A term may have only one leader. If this node is the leader, `state.leader` is its own id, so that conflict is
+        # caught too.
         if state.leader not in (None, sender):
             raise ProtocolViolation(f"{sender} and {state.leader} both lead in term {state.term}")
         state.timeout_ms = timeout_ms
@@ -84,7 +85,8 @@ class Following:
         log = self._state.log
         start = behind.first_index - 1
         agrees = log.commit
-        if agrees < start:  # only committed entries are known to match the leader's log
+        # The committed entries end before `start`, so compare terms to see if the logs match there.
+        if agrees < start:
             if log.term_at(start) == behind.previous_term:
                 agrees = start
             else:

@@ -101,8 +101,8 @@ class RaftNode:
         leading = self._leading
         if leading is None or leading.target is not None or self.stateless:
             return False
-        # `delivered` is the last entry passed to the driver to apply. On a slow disk, it may lag far behind the commit
-        # index.
+        # Check `delivered`, the last entry handed to the driver, because on a slow disk it may lag far behind the
+        # commit index.
         return leading.has_committed and self._state.log.delivered >= leading.began
 
     @property

@@ -79,7 +79,7 @@ class Reads:
             self._round, self._waiting = self._waiting, []
             self._round_index = self._state.log.commit
             self._round_number = leading.read_round + 1
-            # If this node is the only voter, the round completes at once and `resume` is re-entered.
+            # If this node is the only voter, `begin_round` completes the round at once and calls `resume` recursively.
             leading.begin_round()
 
     def _respond(self, member: str, read_id: int, index: int) -> None:

@@ -305,7 +305,7 @@ class Replication:
         state = self._state
         if self.target is None or self._timeout_now_sent:
             return
-        # The target is still a member: none is removed during a leadership transfer.
+        # This lookup cannot fail, because no member is removed during a leadership transfer.
         progress = self.progress[self.target]
         if progress.matched == state.log.last_index:
             self._timeout_now_sent = True

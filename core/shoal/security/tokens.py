@@ -162,7 +162,8 @@ class TokenFile:
             after = step(held, before)
             if after.tokens is not None and (held is None or set(after.tokens) != set(held)):
                 self._write(after.tokens)
-            # Save the `TokenRecord` after the token file, because it describes that file's contents.
+            # Save the `TokenRecord` only once the token file is written, because the record describes that file's
+            # contents.
             if after.record != before:
                 save_record(self.path.parent, after.record)
             return after

@@ -216,8 +216,8 @@ def _open_cache(attempt: Callable[[], Opened], files: Files, layout: DataLayout)
     for earlier in sorted(layout.data_dir.glob("quarantine-[0-9]*")):
         _remove_tree(files, earlier)
     _remove_summaries(files, layout)
-    # Move the journal last, so that a crash here is harmless. The next start then finds the journal, and either
-    # rebuilds the databases from it or quarantines it.
+    # Quarantine the journal last, so that a crash during this loop is harmless. The next start would still find the
+    # journal, and either rebuild the databases from it or quarantine it.
     for directory in (*layout.other_directories, layout.root, layout.data_dir / "journal"):
         _quarantine(files, directory)
     opened = attempt()

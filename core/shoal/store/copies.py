@@ -71,8 +71,8 @@ class LocalCopies:
         require_level(level, CONNECTORS, "receiving from an output", pointer="feature_level")
         prefixes = (await self._prefixes()).value
         refused: dict[int, str] = {}
-        # If this store also sends events to other stores, its own events may come back, so filter out duplicates first.
-        # Otherwise duplicates are rare, so look for them only if the append fails.
+        # If this store also sends events to other stores, they may send those events back. In that case, filter out
+        # duplicates before appending. In other stores duplicates are rare, so look for them only if the append fails.
         if prefixes:
             copies = await context.read_applied(_missing, context.queries, copies, prefixes, refused)
         while copies:

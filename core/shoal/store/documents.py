@@ -59,8 +59,8 @@ class PrivateDocument:
             partial(context.queries.snapshots, version=None, latest=False), self._id
         )
         self._outdated = [snapshot.version for snapshot in saved]
-        # Each new leader must save the document under a higher version than any earlier leader. The Raft term alone is
-        # not enough as the version, because restoring a backup resets the term.
+        # Each new leader must save the document under a higher version than any earlier leader. So add the Raft term to
+        # the highest saved version. The term alone would not do, because restoring a backup resets it.
         self._version = max(self._outdated, default=0) + self._term
         return (saved[-1].data_raw, saved[-1].metadata_raw) if saved else (None, None)
 
@@ -126,9 +126,9 @@ class PrivateCollection:
         while (saved := await self._load_next_slot()) is not None:
             items |= saved
             self._slot_of |= dict.fromkeys(saved, len(self._slots) - 1)
-        # Items are stored in numbered documents, called slots. A former leader may still have a save in flight to the
-        # lowest free slot. Use that slot for the next new item, which overwrites such a save. Otherwise one item could
-        # end up in two slots.
+        # Remember the lowest free slot (a numbered document that holds items) for the next new item. A former leader
+        # may still have a save to that slot in flight. Overwriting that save prevents one item from ending up in two
+        # slots.
         self._first_free = self._lowest_free()
         return items | self._shared_items
 
@@ -148,8 +148,7 @@ class PrivateCollection:
         if self._shared_items:
             for name, item in self._shared_items.items():
                 await self._save_slot(name, item)
-            # Clear the document that held all items only after each item is saved separately, so that a crash loses
-            # none.
+            # Empty the shared document last, so that a crash during the migration loses no item.
             await self._shared.save(*_encode({}))
             self._shared_items = {}
         for name, changed in changes.items():
@@ -171,8 +170,8 @@ class PrivateCollection:
             self._first_free = None
         if self._slot_of[name] == len(self._slots):
             await self._load_next_slot()
-        # Check again that this node is still leader in the same term. Otherwise the document that was just loaded would
-        # belong to a newer term, and its own term check would let this stale save through.
+        # Leadership may have changed while the document was loading, so check it again. The document's own check cannot
+        # detect that, because it would compare against the new term.
         if not self.writable:
             raise NoLeader(_NOT_LEADER)
         await self._slots[self._slot_of[name]].save(*_encode({} if item is None else {name: item}))
@@ -211,7 +210,8 @@ class CollectionWriter:
         try:
             await self._collection.save(items)
         except BaseException:
-            self._unsaved.update(dict.fromkeys(items))  # the write may or may not have been applied
+            # The items may or may not have been saved, so mark them as unsaved.
+            self._unsaved.update(dict.fromkeys(items))
             raise
 
 

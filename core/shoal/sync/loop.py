@@ -124,7 +124,8 @@ class LoopThread:
                 call.refuse()
             return wait()
         except BaseException:
-            # Cancel the call, typically because of Ctrl-C. If the call has already failed, `abandon` does nothing.
+            # `wait` raised, typically because of Ctrl-C, so cancel the call. This is harmless if the call has already
+            # failed.
             self._submit(call.abandon)
             raise
         finally:

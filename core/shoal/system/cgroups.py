@@ -75,5 +75,5 @@ def _number(file: Path) -> int | None:
 def _read(file: Path) -> str:
     try:
         return file.read_text("ascii", "replace")
-    except OSError:  # the group has no such controller
+    except OSError:  # the cgroup does not have the controller that provides this file
         return ""

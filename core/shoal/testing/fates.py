@@ -108,8 +108,8 @@ def _rebuild(
         elif op.size < cached and changes <= sizes_kept:
             del content[op.size :]
         elif op.size < cached:
-            # The file's truncation did not survive the power cut. Drop later writes beyond the truncation point too:
-            # they went to new disk blocks, which the untruncated file does not use.
+            # This truncation was lost in the power cut. Later writes beyond the truncated size are lost too, because
+            # they went to new disk blocks that the surviving file does not use.
             ceiling = op.size if ceiling is None else min(ceiling, op.size)
         cached = op.size
     resize(content, size)

@@ -257,7 +257,7 @@ def _observations(history: History) -> Iterator[_Point]:
             low = 1 if last is None else last.position * 2 + 1
             high = math.inf if following is None else following.position * 2 - 1
             if last is None and operation.version != NO_STREAM:
-                high = 0  # the store never had the reported version, so no linearization point is valid
+                high = 0  # the stream never had this version, so make the range `low` to `high` empty
             reported = f"version {operation.version} of {operation.stream_id}"
             yield _Point(operation, low, high, operation.invoked_us, done_us, reported)
 

@@ -20,8 +20,8 @@ def on_edge(pin: "Pin") -> None:
     """Count one pulse when the contact closes, ignoring bounces. Interrupt handlers must not call `emit`."""
     global pulses, last_edge_ms, was_open  # noqa: PLW0603 - shared with the interrupt handler
     now_ms = time.ticks_ms()  # type: ignore[attr-defined]  # only in MicroPython
-    # If the previous edge left the contact open, this edge closed it. Count the pulse even if this handler runs so late
-    # that the contact has reopened.
+    # Detect a closing contact from its state at the previous edge. Its current state is unreliable, because it may have
+    # reopened before this handler runs.
     if was_open and abs(now_ms - last_edge_ms) > 20:
         pulses += 1
     last_edge_ms, was_open = now_ms, pin.value()

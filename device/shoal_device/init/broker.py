@@ -50,7 +50,7 @@ class Broker:
             return
         with problems.trying("configure its MQTT broker"):
             self._services["broker"] = self._configure(settings.mqtt_password)
-        # Without this directory the broker still runs, and keeps its queue in memory.
+        # If `broker_data` cannot be created, the broker still runs, but keeps its queued messages only in memory.
         with problems.trying("save the messages that wait at its MQTT broker"):
             paths.broker_data.mkdir(0o700, exist_ok=True)
             if paths.broker_data.stat().st_uid != BROKER_USER:

@@ -49,8 +49,8 @@ def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Ser
         if static is not None and static.interface == name:
             env = {"address": static.address, "router": static.gateway or "", "dns": " ".join(static.dns)}
         else:
-            # This variable changes at each reconnection, and a changed service is restarted. The DHCP client must
-            # restart then, because the interface may be on another network.
+            # Restart the DHCP client after each reconnection, because the interface may now be on another network. The
+            # changing value of `connections` causes that restart.
             env = {"connections": _connections(paths, name)}
         services[f"network-{name}"] = Service(("/usr/lib/shoal/network", "start"), {"interface": name, **env})
     return services

@@ -45,7 +45,7 @@ class Supervision:
         self._heartbeat = Heartbeat(boot.settings.watchdog_s, now_s)
         self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
         self._started_s = self._time_saved_s = now_s
-        # Assume that the firmware is new and unconfirmed. `_check_trial` looks up the real state only after a failure.
+        # Assume that the firmware is an unconfirmed update. `_check_trial` checks this assumption only after a failure.
         self._on_trial = True
         self._status: SystemStatus | None = None
         self._addresses: list[str] = []

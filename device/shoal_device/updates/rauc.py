@@ -64,7 +64,7 @@ class RaucEngine:
                 raise InvalidRequest(f"the bundle was not made by `shoal image bundle`: {error}") from error
 
     def write(self, bundle: Path, slot: Slot, progress: Callable[[int], None]) -> None:
-        if _MOUNTED_BUNDLE.is_mount():  # RAUC was killed during an earlier installation
+        if _MOUNTED_BUNDLE.is_mount():  # left mounted because RAUC was killed during an earlier installation
             subprocess.call(("/bin/umount", _MOUNTED_BUNDLE))
         total, before = sum(image.size for image in read_bundle(bundle).images), self._written(slot)
         completed = MatchRule(type="signal", interface=_INSTALLER.interface, member="Completed")

@@ -163,8 +163,8 @@ class UpdateSteps:
                 break
             if crash.slot == pending.slot:
                 return FailedCheck(crash.reason, own_fault=crash.data == "ok", log=crash.log)
-        # No crash was recorded, so either the kernel failed to boot or the power was cut. Blame the new firmware only
-        # if this happens repeatedly.
+        # No crash was recorded, so either the kernel failed to boot or the power was cut. Count that as the new
+        # firmware's fault only if it happens repeatedly.
         before = sum(
             (each.firmware, each.reason) == (pending.firmware, _UNEXPLAINED) for each in self.record.failures
         )

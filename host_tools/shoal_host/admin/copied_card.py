@@ -65,7 +65,7 @@ def _put_data_aside(data_dir: Path) -> Path | None:
 def _has_entries(journal_dir: Path) -> bool:
     """Return whether the journal has entries, which means that the node has joined or bootstrapped a cluster."""
     if not journal_dir.exists():
-        # An interrupted run of this command has already moved the journal away.
+        # An interrupted earlier run may have moved the journal away, so check for the databases instead.
         return (journal_dir.parent / "db").exists()
     nobody = Identity("", "", b"")
     journal = open_journal(

@@ -67,8 +67,8 @@ class DeviceClient:
         state = await self.get(path, Upload)
         while not state.complete:
             progress(state.received_bytes, total)
-            # Always send at least one byte. If the board restarted just after the last chunk, this makes it verify the
-            # file.
+            # Resend the last byte if the board already has the whole file. The board may have restarted before
+            # verifying the file, and receiving a chunk triggers the verification.
             start = min(state.received_bytes, total - 1)
             try:
                 state = await self._put(path, await asyncio.to_thread(_read, file, start, size), start, total)

@@ -157,7 +157,9 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         store: str,
         **rest: Any,
     ) -> Any:
-        store.encode()  # the command group explains a UnicodeError, which the client would report as a bad name
+        # Raise UnicodeError now if the store name is not valid Unicode. The CLI explains that error, whereas the client
+        # would only report a bad name.
+        store.encode()
         source = click.get_current_context().get_parameter_source
         if (source("token_file"), source("token")) == (
             ParameterSource.COMMANDLINE,

@@ -103,7 +103,7 @@ class When(click.ParamType[int]):
         if isinstance(value, int):
             return value
         if self._edge != "at" and _NUMBER.fullmatch(value):
-            # Treat the number as microseconds. If it is implausibly small for that unit, the node will notice.
+            # Treat a plain number as a timestamp in microseconds. The node checks whether the value is plausible.
             return int(value)
         try:
             return read_time(value, self._edge, datetime.now(UTC))

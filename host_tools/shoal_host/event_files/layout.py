@@ -309,7 +309,8 @@ def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
         return _has_units_beside_time(row, " ".join(row[at] for at in times), numbers, header.first_values)
     words = [row[at] for at in numbers or range(len(row)) if row[at]]
     others = [cell for at, cell in enumerate(row) if at not in numbers]
-    if all(map(NO_READING.fullmatch, words)):  # "-" can mean "no unit" or "no reading"
+    # ambiguous: a "-" cell occurs in rows of units and in rows of data.
+    if all(map(NO_READING.fullmatch, words)):
         return bool(others) and not any(others) and set(words) == {"-"}
     return (any if numbers else all)(_UNIT.fullmatch(word) for word in words if word != "-")
 

@@ -216,8 +216,7 @@ class _Table:
             at for pattern in form.number_columns for at in self._find_columns(pattern, wildcards=True)
         }
         self._data = [at for at in range(len(self.names)) if at != self._type and at not in self.times]
-        # If the caller named a column, use the caller's spelling as the field name. The field name then does not depend
-        # on the letter case in the header.
+        # Name each field as the caller spelled its column, even if the file's header uses a different letter case.
         spelled = {self._find_columns(name)[0]: name for name in form.literal_names}
         self._fields = [spelled.get(at, name) for at, name in enumerate(self.names)]
         self._keys = [_encode(name) + b":" for name in self._fields]

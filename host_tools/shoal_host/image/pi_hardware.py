@@ -102,7 +102,8 @@ def _serial(tree: DeviceTree) -> None:
     By default the header gets the mini UART, which does not support parity.
     """
     uart = tree.node("uart0")
-    # Pins 30 to 33 lead to the Bluetooth chip. They must be released, or the UART would have two inputs.
+    # Pins 30 to 33 connect the UART to the Bluetooth chip. Make them plain GPIO inputs, or the UART would receive from
+    # both that chip and the header.
     functions = {14: _ALT0, 15: _ALT0} | dict.fromkeys(range(30, 34), _INPUT)
     # On some boards, one of the UART's pin groups supplies the wireless chip's clock. Keep that group.
     clock = [group for group in uart.cells("pinctrl-0") if group == tree.phandle("gpclk2_gpio43")]

@@ -81,7 +81,8 @@ class LabNode:
     async def start(self) -> None:
         """Start the process. Call `ready` to wait until it serves requests."""
         if self._watching is not None:
-            await self._watching  # Let `_watch` finish with the old process before resetting its flags.
+            # Wait until `_watch` has handled the old process's exit, because it reads the flags that are reset below.
+            await self._watching
         if not self.place.listen.startswith("127.") and self.token is None:
             self.token = await asyncio.to_thread(TokenFile(self.place.data_dir).add, "admin", name=_LAB_TOKEN)
         self._exit_expected = self.may_stop_when_full = False

@@ -106,8 +106,8 @@ class Injector:
             case "slow-disk":
                 await node.set_disk_faults(DiskFaults(sync_delay_ms=fault.amount_ms))
             case "full-disk":
-                # A node on JetStream cannot refuse committed entries, so it stops once its reserved disk space is used
-                # up.
+                # In JetStream mode, expect that the node may stop. It must store every committed entry, so it stops
+                # when even the disk space kept in reserve is full.
                 node.may_stop_when_full = self._cluster.nats is not None
                 await node.set_disk_faults(DiskFaults(full=True))
 

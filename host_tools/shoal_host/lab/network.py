@@ -80,8 +80,8 @@ class Proxies:
 
     async def delay(self, node: int, delay_ms: int) -> None:
         for (source, target), direction in self._directions.items():
-            # Delay what the node sends, and also what it receives from NATS. Without the second delay a follower would
-            # not lag, and stale reads would go untested.
+            # Delay what the node sends, and also what NATS sends to the node. Otherwise a JetStream follower would not
+            # lag, and stale reads would go untested.
             if source == node or (target == node and source >= self._nodes):
                 direction.delay_s = delay_ms / 1000
 

@@ -59,9 +59,8 @@ class LocalCluster:
 
     async def _leader_when_ready(self) -> str | None:
         infos = await self._infos()
-        # Wait until every node lists its stores, unless tokens are in use: a token limited to certain streams cannot
-        # list stores. Not waiting is safe then, because nodes with tokens have run before and already have their
-        # stores.
+        # Wait until every node lists its stores. Skip this check if tokens are in use, because a token limited to
+        # certain streams cannot list stores. Nodes with tokens have run before, so their stores already exist.
         limited = any(token.text for token in self._tokens)
         return _leader_id(infos) if all(info and (info["stores"] or limited) for info in infos) else None
 

@@ -124,8 +124,9 @@ async def start_node(
     try:
         info = await _until_ready(child, url, token, "/readyz" if wait_ready else "/livez")
     except ProcessExited as error:
-        # shoald's exit code does not say what went wrong, so open the data directory here to find out. Skip that if
-        # there are `options`, because a cluster member's directory must not be opened as a single node.
+        # shoald's generic exit code does not identify the error, so try to open the data directory here to get a
+        # specific code. If `options` are given, the node may be a cluster member, whose directory must not be opened as
+        # a single node.
         if error.exit_code == ERROR and not options:
             error.exit_code = await _code_of_opening(data_dir)
         raise
@@ -206,7 +207,7 @@ async def _info_when_ok(url: str, token: OwnToken, path: str) -> dict[str, Any]:
     used = token.text
     async with _session(used) as session:
         await poll(partial(is_ok, session, url + path))
-    # A new node may have learned from its cluster that tokens are required.
+    # Reload the access token, because a new node may have just learnt that its cluster requires one.
     await asyncio.to_thread(token.renew)
     async with _session(token.text) as session:
         if token.text != used:

@@ -97,7 +97,7 @@ def plan_install(system: System, installation: Installation, listen: str | None)
     if port == 0 or listen not in {None, config.listen}:
         raise ConfigError("--listen", "write HOST:PORT, with a port from 1 to 65535")
     same_port = listen is None or _variables(before).get("SHOAL_LISTEN", DEFAULT_LISTEN).endswith(f":{port}")
-    # No need to check a port that this node itself holds.
+    # Check that the port is free, unless this node is already running on that port.
     if system.running and not (same_port and in_use(data_dir)):
         require_free(config.listen)
 
@@ -106,7 +106,7 @@ def plan_install(system: System, installation: Installation, listen: str | None)
         steps.append(Step(f"create {file.parent}", partial(file.parent.mkdir, parents=True)))
     steps.append(system.command("systemd-sysusers", "--inline", _ACCOUNT))
     if not data_dir.is_dir():
-        if config.data_dir != DATA_DIR:  # Do not create a custom directory: its disk may be unmounted.
+        if config.data_dir != DATA_DIR:  # A custom directory may be missing because its disk is not mounted.
             raise Failure(
                 f"the data directory {data_dir} is missing: mount or create it, or correct {file}", USAGE
             )
@@ -190,7 +190,8 @@ def _config(settings: str) -> Config:
 def _make_data_dir(system: System, data_dir: Path) -> None:
     data_dir.parent.mkdir(parents=True, exist_ok=True)
     data_dir.mkdir(mode=0o700)
-    # If the `chown` below is skipped, systemd sets the owner when it starts the node (StateDirectory=).
+    # The `chown` needs root and an existing `shoal` user. Without it, systemd sets the directory's owner when it starts
+    # the node (StateDirectory=).
     account = re.search(r"(?m)^shoal:[^:]*:(\d+):(\d+):", _read(system.path(Path("/etc/passwd"))))
     if account and os.geteuid() == 0:
         os.chown(data_dir, int(account[1]), int(account[2]))
@@ -223,8 +224,8 @@ def _make_admin_token(tokens: TokenFile) -> None:
 def _make_agent_token(tokens: TokenFile, file: Path) -> None:
     # The agent needs the admin role to set a retention policy. Without one, its sensor readings would fill the card.
     text, token = make_token("admin", name=_AGENT_LABEL, created_us=time.time_ns() // 1000)
-    # Write the secret to the agent's file before the node accepts it. Otherwise a crash could leave a valid token that
-    # nobody has.
+    # Write the token to the agent's file first, and only then register it with the node. In the opposite order, a crash
+    # could leave a valid token that nobody has.
     _write(file, _with_variable(_read(file), "SHOAL_TOKEN", text), 0o600)
     tokens.keep(token)
 

@@ -45,8 +45,8 @@ def require_usable(installation: Installation) -> None:
     The error message gives the commands that install shoal in a usable place.
     """
     if problem := next(_problems(installation), None):
-        # Recreate an existing /opt/shoal with --clear, or it would keep linking to a Python that the service cannot
-        # read.
+        # If the unusable virtual environment is /opt/shoal itself, recreate it with --clear. Otherwise it would keep
+        # its link to the old Python.
         clear = " --clear" if installation.python.is_relative_to("/opt/shoal") else ""
         raise Failure(
             f"the service could not run this installation of shoal: {problem}. Install shoal into /opt/shoal. "

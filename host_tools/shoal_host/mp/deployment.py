@@ -102,7 +102,8 @@ def deploy_to(
     active, version = _confirmed(files)
     idle = slots.other(active)
     files.write(SETTINGS_FILE, settings.for_device(present))
-    # Cancel any unconfirmed update, because it lives in the idle slot, which is about to be overwritten.
+    # The idle slot is about to be overwritten. Reactivate the confirmed slot first, to cancel any unconfirmed update in
+    # the idle slot.
     _activate(files, active, version)
     _sync_directory(files, idle, program.application, step)
     _sync_directory(files, _LIBRARY, program.library, step)

@@ -42,7 +42,7 @@ def publish_release(
 
     if version:
         return upload(version)
-    # After a restore from a backup, devices may run a newer version than the cluster offers.
+    # Choose a version above any that a device runs. A cluster restored from a backup may not know the newest release.
     running = [device.version or 0 for device in devices]
     try:
         return upload(max([_offered_version(cluster, target), *running]) + 1)

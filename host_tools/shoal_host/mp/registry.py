@@ -47,7 +47,7 @@ def register(target: Target, directory: Path, settings: Settings) -> None:
     """Register a device's key with the cluster, and save the settings. This is idempotent."""
     path, host = settings_path(directory, settings.name), settings.host
     body = {"key": settings.key, "target": settings.target, "streams": host.streams}
-    # The device may still use its previous key, if its last key rotation is unfinished.
+    # A key rotation may be unfinished, so register the previous key, which the device may still use.
     if host.salt and host.former_keys:
         body |= {"key": host.former_keys[-1], "salt": host.salt}
     if is_new := not path.exists():
@@ -76,7 +76,7 @@ def revoke_key(target: Target, directory: Path, name: str) -> None:
     try:
         request(target, "DELETE", f"devices/{name}")
     finally:
-        retire_settings(directory, name)  # even if DELETE failed, the node may have revoked the key
+        retire_settings(directory, name)  # a DELETE that raised may still have revoked the key
 
 
 def request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:

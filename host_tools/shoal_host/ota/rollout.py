@@ -90,7 +90,8 @@ class _Rollout:
         try:
             found, _ = await read_plan(self.store)
         except Unavailable:
-            # Assume that no other process has taken over the rollout. If one has, our next write of the plan will fail.
+            # The plan cannot be read, so assume that this process still runs the rollout. If another process has taken
+            # over, our next write of the plan will fail.
             return False
         return found is None or found.runner != self.plan.runner
 
@@ -137,8 +138,8 @@ class _Rollout:
             try:
                 found = await survey(self.cluster)
                 why = problems(found.members)
-                # A board from an interrupted rollout may still be waiting on the health check of the user's program.
-                # Skip that check too.
+                # After an interrupted rollout, a board may still be waiting for the user's program to pass its health
+                # check. Tell each such board to skip the check.
                 if self.goal.ignore_app:
                     for name, status in found.devices.items():
                         await skip_app_check(self.cluster.device(found.urls[name]), status)

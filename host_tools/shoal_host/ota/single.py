@@ -74,7 +74,7 @@ class SingleUpdate:
         status = await client.status()
         try:
             await cluster.view(url)
-        except NotFound:  # No store responded, so `url` is the repair port of the board's agent.
+        except NotFound:  # `url` does not serve the store's API, so it must be the agent's repair port.
             store_url = self.store_url or usual_store_url(url)
             return Board(status, client, cluster.device(store_url), ignore_app=self.ignore_app), store_url
         return Board(status, client, ignore_app=self.ignore_app), url

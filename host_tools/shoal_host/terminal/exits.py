@@ -108,7 +108,8 @@ def advice(error: errors.ShoalError) -> str:
         hint = f"{_UNKNOWN}, or send it with --event-id {ids[0]}" if len(ids) == 1 else _UNKNOWN
         return "; ".join(notes) or hint
     hint = next((text for kind, text in _ADVICE if isinstance(error, kind)), "")
-    if "certificate" in error.facts:  # the node was reached, so the usual advice would mislead
+    # A certificate error: the node was reached, so advice on connecting would mislead.
+    if "certificate" in error.facts:
         hint = ""
     if isinstance(error, errors.NotFound) and "subscription" in error.facts:
         hint = "`shoal subscription list` lists the subscriptions"

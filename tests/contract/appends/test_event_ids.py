@@ -176,7 +176,8 @@ async def test_reuse_ids_applies_only_to_the_latest_deletion(any_store):
     await streams.delete("s")
     await streams.append("s", NO_STREAM, batch("a"), reuse_ids=1)
     await streams.delete("s")
-    for late in (batch("a"), batch("b")):  # Even b, which only the first deletion removed, needs reuse_ids=2.
+    # Event b was removed by deletion 1, but reusing its id still needs reuse_ids=2.
+    for late in (batch("a"), batch("b")):
         for wrong in (0, 1, 3):
             with pytest.raises(EventDeleted) as caught:
                 await streams.append("s", ANY_VERSION, late, reuse_ids=wrong)

@@ -167,7 +167,7 @@ async def test_a_tail_of_a_stream_ends_when_the_stream_is_tombstoned(store, dele
     async with aclosing(store.streams.tail(ALL, 0, stream_id="gone")) as tail, asyncio.timeout(10):
         if not deleted_before:
             assert await take(tail, 2) == [1, CaughtUp(1)]
-            await store.streams.delete("gone")  # A soft-deleted stream can be created again.
+            await store.streams.delete("gone")  # A soft delete must not end the live read.
             await append(store, 2, stream_id="gone")
             assert await take(tail, 1) == [2]
             await store.streams.delete("gone", hard=True)

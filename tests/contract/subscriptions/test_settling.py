@@ -277,7 +277,7 @@ async def test_events_parked_before_ordering_is_switched_on_hold_back_their_stre
     await store.subscriptions.update("sub", ordered=True, ack_durability="durable")
     await append(store, 3)
     assert await nothing(store)
-    # This call waits until the subscription's earlier changes are stored.
+    # Called only to wait until the subscription's earlier changes are stored.
     await store.subscriptions.ack_through("sub", 1)
     assert await store.subscriptions.replay_parked("sub") == 3
     assert positions(await pull(store, 3)) == [1, 2, 3]
@@ -361,7 +361,8 @@ async def test_an_event_that_stays_parked_after_a_reset_still_holds_back_its_str
         await store.subscriptions.skip_parked("sub")
     events = await store.subscriptions.pull("sub")
     assert positions(events) == delivered
-    await store.subscriptions.ack_through("sub", 1)  # this call waits until the changes above are stored
+    # Called only to wait until the earlier changes are stored.
+    await store.subscriptions.ack_through("sub", 1)
     assert positions(await store.subscriptions.parked("sub")) == parked
 
 

@@ -150,7 +150,7 @@ async def test_a_tail_ends_soon_after_its_token_is_revoked(
 ) -> None:
     """A live read ends without waiting for its next heartbeat, whether or not events are being appended."""
     soon_s = 2 * auth.WATCH_S + auth.FRESH_S
-    # Poll faster, so that `soon_s` leaves a margin for a busy machine.
+    # Check for revocation more often than `soon_s` assumes, to leave a margin on a busy machine.
     monkeypatch.setattr(auth, "WATCH_S", 0.05)
     admin, text = await add(tmp_path, "admin"), await add(tmp_path, "read")
     async with running_node(tmp_path, {"http.heartbeat_ms": 600_000}) as node:

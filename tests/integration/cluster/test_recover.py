@@ -151,7 +151,7 @@ async def test_removed_members_that_still_run_are_no_split_brain(
     first.node.monitor.tick()
     for node_id in ("n2", "n3"):
         await first.change("leave", node_id=node_id)
-    first.node.monitor.tick()  # forgets the two nodes, until they connect again
+    first.node.monitor.tick()  # the leader forgets n2 and n3, which then reconnect as non-members
     await until(lambda: len(first.node.members.non_members()) == 2)
     first.node.monitor.tick()
     assert "split brain" not in caplog.text

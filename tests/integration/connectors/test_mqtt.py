@@ -314,7 +314,8 @@ async def test_a_quiet_broker_is_pinged_in_time_even_if_it_sets_a_long_keep_aliv
     monkeypatch.setattr(link, "SILENCE_S", 0.03)
     keep_alive_300_s = b"\x20\x06\0\0\x03\x13\x01\x2c"
     async with scripted_link(keep_alive_300_s, b"\xd0\0") as connection:
-        # The next ping is scheduled already. Allow a slow machine more time to answer it.
+        # The next ping was scheduled with the short SILENCE_S. Raise the value now, so that a slow machine does not
+        # time out.
         monkeypatch.setattr(link, "SILENCE_S", waiting.TIMEOUT_S)
         for _ in range(2):
             assert await connection.receive("") == []

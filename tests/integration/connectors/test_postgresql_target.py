@@ -100,8 +100,8 @@ async def test_repeats_are_stored_once_and_lookalikes_are_all_stored(url, databa
     restored = Origin("renamed", "main", "second")
     await send(url, event(1, clock_raw=NOW_US + 5), event(2), event(3), event(3), origin=restored)
     assert await column(database, "(extract(epoch FROM time) * 1000000)::bigint") == [NOW_US] * 3
-    # These events stand for another store's events. They match event 1 in stream, id and position, but differ in time
-    # or data, so they are not duplicates.
+    # Simulate events from another store. They have the stream, id and position of event 1, but a different time or
+    # data, so they are not duplicates.
     await send(url, event(1, epoch_us=NOW_US + 1), event(1, b"[]"))
     assert await column(database, "position") == [1, 1, 1, 2, 3]
 

@@ -92,7 +92,7 @@ async def test_skipped_numbers_are_reported(pump):
 
 async def test_an_image_that_is_restored_twice_loses_and_repeats_nothing(pump):
     await pump.send(1, 2, 3, 4)
-    # The device was restored and sends only 3 records. The response says that the node already has 4.
+    # The device is restored from an old image, and sends only 3 records. The node responds that it already has 4.
     assert await pump.send(1, 2, 30) == (200, 4)
     assert await pump.send(1, 2, 30, 4, 50) == await pump.send(1, 2, 30, 4, 50, first=5) == (409, 4)
     second = diverged(pump)

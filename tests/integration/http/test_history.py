@@ -22,7 +22,8 @@ REQUIRED = {
     "/streams/{stream_id}/version_at": "?at=1",
     "/scavenge": "?pattern=s",
     "/series": "?field=n",
-    # The in-memory store does not implement these two routes. Waiting for a future position makes them time out first.
+    # The in-memory store does not implement the next two routes. Waiting for a future position makes each request time
+    # out before it reaches the missing code.
     "/latest": "?wait_for=9&wait_ms=0",
     "/dashboard": "?wait_for=9&wait_ms=0",
 }

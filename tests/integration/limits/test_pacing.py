@@ -158,7 +158,7 @@ async def test_a_list_of_snapshots_beyond_a_page_is_refused_with_their_versions(
         refused = await node.call("GET", "/v1/streams/s/snapshots")
         assert (refused.status, refused.code) == (400, "invalid-request")
         assert (refused.json["versions"], refused.json["limit"]) == ([0, 1, 2], PAGE)
-        # Unlike that HTTP request, the Python client gets all the snapshots, as it would from an embedded store.
+        # The HTTP request above was refused as too large, but the Python client still returns all the snapshots.
         async with shoal.connect(node.url) as store:
             assert [each.version for each in await store.snapshots.list("s")] == [0, 1, 2]
         assert (await node.call("GET", "/v1/streams/s/snapshots/1")).status == 200

@@ -319,7 +319,8 @@ async def test_a_bad_frame_of_a_member_ends_its_connection(cluster: PeerNetwork,
 async def test_before_the_hello_a_frame_has_64_kib_at_most(cluster: PeerNetwork) -> None:
     two, identity = await member(cluster)
     fits = encode(ControlMessage(["hello", bytes(HELLO_BYTES_MAX)]))
-    assert fits[4] == 3  # The frame is compressed, so the limit applies to its decompressed size.
+    # Check that the frame is compressed, so that only its decompressed size exceeds the limit.
+    assert fits[4] == 3
     caller = await Caller.call(two, identity.dial)
     caller.writer.write(fits)
     assert {message[0] for message in await caller.read_until_closed()} <= {"hello"}

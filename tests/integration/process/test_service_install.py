@@ -109,7 +109,8 @@ def test_systemd_understands_the_units_and_finds_the_agent_confined(root: Path) 
     ):
         ran = subprocess.run(("systemd-analyze", *arguments), capture_output=True, check=False, text=True)
         assert ran.returncode == 0, ran.stdout + ran.stderr
-        assert not re.search("shoal|ds18b20", ran.stderr)  # Some mistakes in a unit only print a warning.
+        # For some mistakes, systemd warns but exits with 0.
+        assert not re.search("shoal|ds18b20", ran.stderr)
 
 
 def test_the_services_are_started_and_stopped_and_the_address_is_printed(root: Path, calls: Path) -> None:

@@ -149,7 +149,7 @@ async def test_a_restored_node_summarises_its_own_events(tmp_path: Path) -> None
     config = await restored([backup], tmp_path / "new")
     await asyncio.to_thread((tmp_path / "old/summaries").rename, tmp_path / "new/summaries")
     async with opened(config) as node:
-        # These events reuse positions at which the old node stored different events after the backup.
+        # After the backup, the old node stored 30 more events. Store 30 different events at the same positions.
         await record(node, range(30), "late")
         assert await exact(node) == (0, 199, 130)
 
@@ -164,7 +164,7 @@ async def test_a_jetstream_node_stays_exact_when_its_cache_is_replaced(tmp_path:
         async with log.node("b", leads=False) as node:
             assert await exact(node, leader) == await exact(leader) == BEFORE
         await change_the_past(leader)
-        for _ in range(2):  # making the second copy purges log entries that node b still needs
+        for _ in range(2):  # the second database copy purges log entries that node b still needs
             await leader.store("main").streams.append("pad", ANY_VERSION, [NewEvent("pad", 0)])
             await log.copies(leader).make()
         async with log.node("b", leads=False) as node:

@@ -168,7 +168,7 @@ async def test_a_full_disk_accepts_appends_again_after_a_delete(tmp_path: Path) 
     async with opened(
         small(tmp_path, reserve_bytes=4 * SEGMENT), Dependencies(clock=FakeClock(), files=files)
     ) as node:
-        database_of(node).release_free_pages = lambda: None  # type: ignore[method-assign] # as in the first release
+        database_of(node).release_free_pages = lambda: None  # type: ignore[method-assign] # keep freed pages in file
         store = node.store("main")
         await fill(node)
         await asyncio.to_thread(node._reserve.release)

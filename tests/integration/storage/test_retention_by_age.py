@@ -65,7 +65,8 @@ async def test_an_event_time_in_the_future_does_not_block_removal(tmp_path: Path
         dry = await store.streams.scavenge(
             "s", before=START_US + DAY_US, require_snapshot=False, dry_run=True
         )
-        # The event with an implausible date (day 26,000) is removed too. Removal stops at the event dated day 20.
+        # The first two events would be removed: day 26,000 is implausible, so it does not protect its event. Day 20 is
+        # plausible, so removal stops there.
         assert dry.events == 2
         clock.advance(31 * DAY_MS)
         await store.streams.append("s", ANY_VERSION, dated(26_000, -1, -1))

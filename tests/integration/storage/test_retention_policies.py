@@ -170,7 +170,7 @@ async def test_a_stalled_subscription_holds_events_only_up_to_its_hold_limit(
         store = node.store("main")
         await store.subscriptions.create("stream", "s", "mail", retention_hold_max_ms=DAY_MS)
         await store.retention.set("s", max_count=1_000)
-        await evaluations(node, 1)  # Retention only starts monitoring the clock when it first runs.
+        await evaluations(node, 1)  # Let retention run once, so that it starts monitoring the clock.
         for _ in range(3):
             await store.streams.append("s", ANY_VERSION, events(10))
             clock.advance(DAY_MS - 1_000)

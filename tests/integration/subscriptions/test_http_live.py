@@ -228,7 +228,8 @@ async def test_a_push_ends_soon_after_its_token_is_revoked(
     tmp_path: Path, flowing: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     soon_s = 2 * auth.WATCH_S + auth.FRESH_S
-    # Check for revoked tokens more often than `soon_s` assumes, to leave a margin for a busy machine.
+    # Shorten the interval between token checks after computing the time limit `soon_s`. This leaves a margin for a busy
+    # machine.
     monkeypatch.setattr(auth, "WATCH_S", 0.05)
     await add(tmp_path, "admin")
     text = await add(tmp_path, "read")

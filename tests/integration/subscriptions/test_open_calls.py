@@ -307,7 +307,7 @@ async def test_a_waiting_consumer_does_not_retry_in_a_busy_loop_while_the_disk_i
     with monkeypatch.context() as patch:
         patch.setattr(subscriptions._context, "submit", refused)
         clock.advance(1_000)
-        # Finds the expired lease, and must write that failure to the full disk.
+        # This pull notices that the lease has expired. Recording the failed delivery then raises DiskFull.
         found = await subscriptions.pull("sub")
         waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
         dispatcher = subscriptions._dispatchers["sub"]

@@ -89,7 +89,7 @@ async def test_leases_that_are_open_when_a_store_closes_do_not_count_as_failures
     for _ in range(4):
         async with opened(small(tmp_path)) as node:
             subscriptions = node.store("main").subscriptions
-            # With `max_retries=0` every attempt is the last, so each event is delivered alone.
+            # The pull returns only one event: a last delivery attempt gets its own batch, and `max_retries` is 0.
             assert places(await subscriptions.pull("sub", 10, 0, "one")) == [1]
             waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "one"))
             await asyncio.sleep(0)

@@ -79,7 +79,7 @@ class SequencerHarness:
     async def first_match(self, search):
         self.searches.append(
             structs.replace(search, hidden=dict(search.hidden))
-        )  # Copy `hidden`, because it is modified later.
+        )  # Record a copy of `search.hidden`, because the original changes later.
         found = self.found.pop(0)
         if isinstance(found, asyncio.Future):
             found = await found

@@ -71,7 +71,7 @@ def serial_port(flash, to_device=bytes, to_host=bytes, *, running=False):
                 for source in select.select(routes, [], [], 0.02)[0]:
                     destination, carry = routes[source]
                     data = carry(os.read(source, 4096))
-                    if running and b"\x03" in data:  # as a board's serial driver does for Ctrl-C
+                    if running and b"\x03" in data:  # turn Ctrl-C into an interrupt, as a real board does
                         running = False
                         # Wait until the process is idle: MicroPython's unix port crashes if SIGINT arrives during
                         # garbage collection.

@@ -200,7 +200,7 @@ class WLAN:
             WLAN.outcome = network.STAT_WRONG_PASSWORD
         elif given.get("no_dhcp") or (
             RP2 and given.get("wpa3_only") and not security
-        ):  # an RP2 defaults to WPA2
+        ):  # unless `security` is given, an RP2 uses WPA2 and cannot join a WPA3-only network
             WLAN.outcome = network.STAT_CONNECTING
         else:
             WLAN.outcome = network.STAT_GOT_IP
@@ -317,8 +317,8 @@ class Poller(Overlay):
 def start():
     import asyncio
 
-    # asyncio schedules ready tasks by the real clock. Start the virtual clock ahead of the real one, so that those
-    # tasks run at once.
+    # asyncio stamps a runnable task with the real time, and runs it once the virtual clock reaches that time. Start the
+    # virtual clock far ahead, so that such tasks never wait.
     ahead_ms = time.ticks_ms() + 10**7
     asyncio.core.ticks = lambda: ahead_ms + Time.ms
     queue = asyncio.core._io_queue

@@ -25,8 +25,8 @@ def cut_log(progsize, segment_bytes, per_sync, syncs):
 
     The workload appends records, removes segments and changes the log's id.
     """
-    # What must survive a power cut. The first two numbers are the first and last record that the log must keep. The
-    # third is an index into `ids`: the log's id must not be older than that one.
+    # `required` says what must survive a power cut. Items 0 and 1 are the first and last record that the log must keep.
+    # Item 2 is the index in `ids` of the oldest id that the log may have.
     required = [1, 0, 0]
     ids = []
     per_segment = (segment_bytes - 4) // 46

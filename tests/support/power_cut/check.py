@@ -221,7 +221,7 @@ def check_rows(found: Found, reference: dict[int, tuple[Any, ...]]) -> None:
         if version != versions[name] + 1:
             raise Problem(f"{name} continues with version {version} after {versions[name]}")
         versions[name] = version
-        # Skip rows that `reference` lacks: the run without a power cut deleted them later.
+        # A row may be missing from `reference`, because that run continued and later deleted the row.
         if reference.get(position, row) != row:
             raise Problem(f"position {position} holds {row}, not {reference[position]}")
     for name, stream in found.streams.items():

@@ -139,8 +139,8 @@ class Model:
             names = [("any", ""), ("type", event.event_type), *(("tag", tag) for tag in event.tags or ())]
             for name in names:
                 self.removed[name] = max(position, self.removed.get(name, 0))
-            # Remove the snapshot with this event's version if the snapshot is older than the event. Such a snapshot
-            # does not reflect the event.
+            # A snapshot may have been saved for this version before the event was appended. That snapshot does not
+            # include the event, so remove it.
             saved = (stream_id, event.version)
             if saved in self.snapshots and self._saved_after[*saved, self.snapshots[saved]] < position:
                 del self.snapshots[saved]

@@ -41,7 +41,8 @@ def _dropped_at_commit(commit: Callable[[Database, int, int], None]) -> Callable
 
 
 def _applied_apart(self: Database, index: int, term: int) -> None:
-    # Keep the digest valid. The only intended bug is that the applied index is saved in a separate transaction.
+    # Update the database's digest as usual. This mutant must have only one bug: it saves the applied index in a
+    # separate transaction.
     digest = self._digest
     self.begin()
     self.put_meta(digest=digest())

@@ -99,7 +99,7 @@ def entries(generation_of: Callable[[str], int]) -> Iterator[list[Command]]:
 
 def _appends() -> Iterator[list[Command]]:
     yield [append("a", NO_STREAM, 1, 2, 3), append("a", NO_STREAM, 4), append("a", 2, 4), append("a", 0, 5)]
-    yield [append("a", NO_STREAM, 1, 2, 3)]  # A duplicate gets the original response.
+    yield [append("a", NO_STREAM, 1, 2, 3)]  # A retry of the first append, which gets the original response.
     # An append that repeats only some stored event ids, and one that repeats ids in a different order.
     yield [append("a", ANY_VERSION, 3, 9), append("a", ANY_VERSION, 2, 1)]
     changed = ProposedEvent((1).to_bytes(16, "big"), own_id=True, event_type="measured", data=b"{}")

@@ -171,7 +171,7 @@ async def _change_everything(writer: Writer, run: int) -> None:
         unsettled, parked, acked = await writer.pull(name, 3)
         await writer.settle(name, "nack", leases=[parked], action="park", reason=f"in life {run}")
         await writer.settle(name, "ack", leases=[acked])
-        if run == 1:  # Run 2 leaves this event unsettled, to create a gap before the settled events.
+        if run == 1:  # In run 2 this event stays unsettled, while the two events after it are settled.
             await writer.settle(name, "ack", leases=[unsettled])
     (tried,) = await writer.pull("all", 1)
     await writer.settle("all", "nack", leases=[tried], action="retry", reason="tried in vain")

@@ -73,7 +73,7 @@ def test_a_dead_target_keeps_the_latest_notices_and_other_targets_lose_none():
         state.record(notice)
         assert state.waiting_for(0) == [notice]
         state.delivered(0, notice)
-    state.delivered(1, notices[0])  # this notice was dropped from the outbox while it was being sent
+    state.delivered(1, notices[0])  # a late success for a notice that the full outbox has already dropped
     assert state.waiting_for(1) == state.outbox == notices[2:]
     assert state.with_rule(AlarmRule(AwayCondition(), notify=("http://dead", "http://new"))).waiting == [
         MAX_WAITING,

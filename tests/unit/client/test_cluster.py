@@ -301,8 +301,8 @@ async def test_the_outcome_is_unknown_and_lists_the_ids_if_no_node_responds(clie
         (problem(429, "too-busy"), OutcomeUnknown, "unknown"),
         (no_leader(), OutcomeUnknown, "unknown"),
         (problem(403, "forbidden"), ShoalError, "unknown"),
-        # The retry gets a version conflict, but the outcome is still unknown. The first attempt may still be in flight.
-        # It could yet succeed if someone deletes the stream, because it expects no stream.
+        # A version conflict on the retry leaves the outcome unknown. The first attempt may still be in flight, and
+        # would succeed if the stream were deleted before it arrives.
         (
             problem(409, "wrong-expected-version", stream_id="s", expected_version=-1, actual_version=4),
             WrongExpectedVersion,

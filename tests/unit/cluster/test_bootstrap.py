@@ -76,7 +76,7 @@ class TestClusterFormation:
         assert machine.ready() == []
         promise = machine.to_save
         assert promise is not None
-        # `saved` ignores a promise that is equal to `to_save` but not the same object.
+        # `saved` compares by identity, so it ignores this equal copy of `promise`.
         machine.saved(Promise(MEMBERS))
         assert machine.ready() == []
         machine.saved(promise)
@@ -251,7 +251,7 @@ class TestCounts:
             machine.receive(candidate(name), at_ms)
         assert machine.deadline_ms is None
         machine.lost("d", 30)
-        machine.receive(candidate("c"), 500)  # A repeated announcement does not restart the timer.
+        machine.receive(candidate("c"), 500)  # Hearing from c again does not restart the STABLE_MS wait.
         assert machine.deadline_ms == 30 + STABLE_MS
         machine.handle_deadline(29 + STABLE_MS)
         assert machine.to_save is None

@@ -100,7 +100,7 @@ def test_pull_and_replay_limits_follow_the_configuration() -> None:
     """A pull's default count is the configured page size. A replay of parked events has no default limit."""
     document = json.loads(openapi.document(ROUTES, Limits(page_events=77)))
     count = document["components"]["schemas"]["SentPull"]["properties"]["count"]
-    assert count["default"] == 77  # a pull may ask for more than 77 events, but gets at most 77
+    assert count["default"] == 77  # the default count is the configured page size
     path = "/v1/subscriptions/{name}/parked/replay"
     limit = next(
         each["schema"] for each in document["paths"][path]["post"]["parameters"] if each["name"] == "limit"

@@ -126,7 +126,7 @@ def test_a_time_set_later_replaces_an_earlier_one_on_every_node() -> None:
     nodes.clocks["b"].set_time(START_US)
     nodes.run_s(10)
     assert max(nodes.error_us(name, START_US + 10_000_000) for name in "abc") < NEAR_US
-    clock = nodes.clocks["c"]  # If c became the leader, it would use the time set on b to order events.
+    clock = nodes.clocks["c"]  # The time set on b must also be the time that c would use to order new events.
     assert (
         clock.event_time.stamp(clock.wall(), clock.monotonic_ms(), START_US).order_us == clock.wall().epoch_us
     )
@@ -157,7 +157,7 @@ def test_forwarded_time_ages_after_the_synchronised_node_is_gone() -> None:
     nodes.up.remove("a")
     nodes.run_s(10 * LIVE_MS // 1000)
     assert all(nodes.clocks[name].time_message().age_s * 1000 > LIVE_MS for name in "bcd")
-    # A time that an operator sets now replaces the outdated time from node a.
+    # Node a's time is now outdated, so a time set by an operator overrides it.
     nodes.clocks["d"].set_time(START_US + DAY_US)
     nodes.run_s(5)
     assert nodes.error_us("b", START_US + DAY_US + 5_000_000) < NEAR_US

@@ -98,7 +98,7 @@ def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
     """
     cluster = led_by_a("ABCD")
     cluster.cut("A")
-    cluster.change("A", configuration("ABCDE"))  # Only A has this entry, and A loses leadership.
+    cluster.change("A", configuration("ABCDE"))  # A is cut off, so no other member gets this entry.
     cluster.take()
     cluster.due("B")
     cluster.deliver(rounds=4)

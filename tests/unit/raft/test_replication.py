@@ -225,7 +225,7 @@ def test_a_stale_rejection_does_not_move_a_probe() -> None:
     cluster.due("A")
     cluster.deliver(rounds=4)
     cluster.take()
-    cluster.inject("A", "B", ack("B", 3, 0, 3, 1, 1))  # B rejects index 3, but A is now probing index 7.
+    cluster.inject("A", "B", ack("B", 3, 0, 3, 1, 1))  # Stale: B rejects index 3, but A probes index 7.
     assert cluster.waiting(Append, to="B") == []
     cluster.inject("A", "B", ack("B", 3, 0, 7, 5, 1))
     assert [m.prev_index for m in cluster.waiting(Append, to="B")] == [5]

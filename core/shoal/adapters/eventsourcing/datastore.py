@@ -127,7 +127,8 @@ class Datastore:
                 try:
                     page = store.streams.read_events(sent, after, min(limit or _PAGE_EVENTS, _PAGE_EVENTS))
                 except errors.InvalidRequest as error:
-                    if "head" in error.facts:  # the library may ask for positions that do not exist yet
+                    # `after` is beyond the store's last event, so there is nothing to read.
+                    if "head" in error.facts:
                         return
                     raise
             stop = page.head if stop is None else min(stop, page.head)

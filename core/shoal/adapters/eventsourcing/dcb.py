@@ -54,8 +54,8 @@ class ShoalDCBRecorder(DCBRecorder):
         if limit is not None:
             events = list(self.datastore.read(self._selection(query), after or 0, None, limit))
             return _ReadResponse(iter(events), events[-1].position if events else None)
-        # Read only up to `head`, which is returned to the caller. If the caller then appends on condition that nothing
-        # matched after `head`, the condition covers every event that this read missed.
+        # Read only up to `head`, the current last position, and return `head` too. The caller can use it in an append
+        # condition to detect matching events that arrived after this read.
         head = self.datastore.last_position(self._layout.selection())
         return _ReadResponse(self.datastore.read(self._selection(query), after or 0, head or 0, None), head)
 

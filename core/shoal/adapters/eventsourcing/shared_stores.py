@@ -33,7 +33,7 @@ class SharedStores:
         try:
             with self._lock:
                 for unused in [known for known, store in self._stores.items() if not self._users[store]]:
-                    # If the store is already closing, this waits until it has closed.
+                    # Close each unused store. If it is already closing, `close` waits for that to finish.
                     self._stores.pop(unused).close()
                 if key not in self._stores:
                     self._stores[key] = open_store()

@@ -85,7 +85,7 @@ class Attempt:
         try:
             outcome = await asyncio.wrap_future(future)
         except asyncio.CancelledError:
-            # Make the thread time out now. Otherwise it could send its request long after the cancellation.
+            # Expire the deadline, so that the thread cannot send its request long after the cancellation.
             self._end_s = 0.0
             future.add_done_callback(discard_unused)
             raise

@@ -141,7 +141,8 @@ class _TargetQueue:
                 self._failures = 0
             self._outcomes[notice.id] = outcome._replace(reached=reached | outcome.reached)
             loss = self._remove_finished() or loss
-        with suppress(Unavailable):  # the alarm's evaluation task retries the save and reports the error
+        # If this save fails, the alarm's evaluation task retries it and reports the error.
+        with suppress(Unavailable):
             await self._source.save()
         unfinished = (self._outcomes[each.id] for each in self._waiting() if each.id in self._outcomes)
         return next(unfinished, Outcome("delivered", loss))

@@ -74,7 +74,8 @@ class Link:
         except NotDelivered as error:
             if not messages:
                 raise
-            self._ended = error  # Return the messages first, because the broker never resends those at QoS 0.
+            # Raise the error on the next call, so that the messages already received are not lost.
+            self._ended = error
         return messages
 
     def _read(self) -> bytes | None:
@@ -109,7 +110,8 @@ class Link:
         if not self._outgoing:
             self._outgoing += _PING
             self.flush()
-        # The broker may set a keep-alive that is longer than the silence that `receive` tolerates.
+        # Cap the broker's keep-alive at SILENCE_S. With rarer pings, `receive` would take an idle connection for a dead
+        # one.
         keepalive_s = min(self.limit("ServerKeepAlive", self.client.keepalive), SILENCE_S)
         self._timer = self._loop.call_later(keepalive_s / 2, self._ping)
 

@@ -44,7 +44,8 @@ def data_of(payload: bytes, limits: Limits) -> tuple[bytes, str | None, Any]:
 def _repaired(text: bytes) -> bytes:
     """Replace NaN and infinity with null, and keep the last of repeated keys. Raises ValueError, RecursionError."""
     value = json.loads(_STRING_OR_NAN.sub(lambda found: found[1] or b"null", text).decode())
-    if type(value) is float:  # It has overflowed, so it is probably a hexadecimal id such as 12e45678.
+    # A bare number gets here only if it overflows. It is probably a hex id, such as 12e45678.
+    if type(value) is float:
         raise ValueError("the payload is text that only looks like a number")
     return msgspec.json.encode(value)
 

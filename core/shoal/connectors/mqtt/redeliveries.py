@@ -37,8 +37,8 @@ class Redeliveries:
         if not packet_id:
             return False
         content = digest(message.topic, message.payload)
-        # Never treat id 1 as a repeat. Some brokers always pick the lowest free id, so it may be a new, identical
-        # message.
+        # Never treat packet id 1 as a redelivery. Some brokers always pick the lowest free id, so a new message with
+        # the same content can have id 1 again.
         if self._only_repeats and message.dup and packet_id != 1 and self.recent.get(packet_id) == content:
             return True
         if packet_id <= self._last_id:  # the broker has begun to reuse packet ids

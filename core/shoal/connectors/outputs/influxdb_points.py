@@ -64,7 +64,7 @@ def _line(event: Event, conflicts: set[tuple[str, ...]]) -> str:
     fields: dict[str, str] = {}
     data = event.data
     _add_fields(fields, "", data if isinstance(data, dict) else {"value": data})
-    if not fields:  # A point needs a field.
+    if not fields:  # InfluxDB requires at least one field in every point.
         fields["event_id"] = f"event_id={_quote(event.event_id)}"
     if conflicts:
         _rename_conflicting(fields, measurement, conflicts)

@@ -65,8 +65,8 @@ class OtherShoal:
             raise WrongSetup(f"{_NOT_SHOAL} ({error})") from None
         if history == self._origin.history:
             raise WrongSetup("the target is the output's own store: name another node or store")
-        # If the target store is later restored from a backup, this header no longer matches and our batches are
-        # refused.
+        # Send the target store's history id with every batch. Restoring that store from a backup changes the id, and
+        # the store then refuses the batches.
         self._headers[HISTORY] = history
         return history
 

@@ -112,7 +112,7 @@ class Postgresql:
                 await connection.execute(self._table.insert, *[[]] * len(COLUMNS))
                 self._table_id = await connection.fetchval(FIND_ID, self._table.name)
                 await connection.execute("COMMIT")
-        except Refused as error:  # The refusal cannot be about an event, because none was sent yet.
+        except Refused as error:  # No event has been sent yet, so the database setup must be at fault.
             raise WrongSetup(f"{error}; check the database and the table") from None
         return self._table_id
 
@@ -171,8 +171,8 @@ class Postgresql:
             with _translated_errors():
                 await self._insert(connection, rows)
         except Refused:
-            # Roll back only after `Refused`. After any other error the connection is closed anyway, and a rollback
-            # could wait for a server that hangs.
+            # Keep the connection usable after a refused insert. Other errors need no rollback, because the connection
+            # is then closed.
             with _translated_errors():
                 await connection.execute("ROLLBACK")
             raise
@@ -233,9 +233,8 @@ def failure_of(error: Mapping[str, Any]) -> Outage | Refused | WrongSetup:
         return Outage(f"{message}; if this repeats, check the user, the password and the database")
     if state.startswith(_TEMPORARY):
         return Outage(message)
-    # Besides bad event data, SQLSTATE class 23 (integrity violations) covers two setup errors: a missing partition, and
-    # a NOT NULL column that the user added. These would fail every event, so they count as WrongSetup and not as
-    # Refused.
+    # In SQLSTATE class 23 (integrity violations), blame the event only if the error names a constraint or one of our
+    # columns. Other errors in that class, such as a missing partition, would fail every event.
     violates_constraint = error.get("constraint_name") or error.get("column_name") in COLUMNS
     if state.startswith(("22", "54")) or (state.startswith("23") and violates_constraint):
         return Refused(message)

@@ -225,7 +225,7 @@ async def _push(call: Call, batches: AsyncGenerator[list[Delivered], None], writ
         async for batch in batches:
             leased = [(event.stream_id, event.version, event.lease, event.attempt) for event in batch]
             blocks = [_block(event.position, delivered(event, JSON)) for event in batch]
-            batch.clear()  # Free the events now. The generator still holds a reference to this list.
+            batch.clear()  # The generator still references this list, so clear it to free the events.
             sent = await writer.send(blocks)
             while sent < len(leased):
                 blocks = await _read_again(call, *leased[sent])

@@ -188,7 +188,7 @@ class Authenticator:
     async def refresh(self) -> None:
         """Reload the tokens. Concurrent callers share a single read."""
         if (obstacle := self.why_unavailable()) is not None:
-            self._refusal = obstacle  # the token cache is still marked stale, so the next request retries
+            self._refusal = obstacle  # the next request will try again to reload the tokens
             return
         if self._loading is None:
             self._loading = asyncio.ensure_future(self._load())

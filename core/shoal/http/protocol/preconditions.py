@@ -48,7 +48,7 @@ def refuse_unsupported(request: web.BaseRequest, honoured: tuple[str, ...]) -> N
         if name not in headers or name in honoured:
             continue
         if reads and name == NONE_MATCH and headers[name].strip() != "*":
-            # A response without an ETag cannot match the ETags in this header, so ignore the header.
+            # This resource has no ETag, so `If-None-Match` with a list of ETags is always satisfied. Ignore the header.
             continue
         raise InvalidRequest(
             f"{name} is refused because this resource has no ETag: leave it out, or see /openapi.json for alternatives",

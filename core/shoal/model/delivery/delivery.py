@@ -270,7 +270,8 @@ class Delivery:
                 continue
             if item.maybe_poison and self.in_flight and self._needs_isolation(item):
                 self.blocked_by_isolation = not taken
-                # This event may have crashed a node, so it must go alone. Later events must not overtake it.
+                # This possible poison event must wait until no other event is in flight. Stop here, so that later
+                # events do not overtake it.
                 break
             self._take(item, grant)
             taken.append(item)
@@ -397,7 +398,7 @@ class Delivery:
             self._split_ranges()
         for item in self._window.overdue(now_ms):
             if item.due_ms > now_ms:
-                continue  # handling an earlier item postponed this item's deadline
+                continue  # an earlier iteration of this loop postponed this item's deadline
             if item.state == WAITING:
                 self._ready_queues.add_redelivery(item)
             elif item.state == LEASED:
@@ -544,7 +545,7 @@ class Delivery:
     def _fail(self, item: Item, reason: str, pause_ms: int) -> None:
         item.failures += 1
         item.pending_failure = ""
-        item.taken = True  # needed if a previous leader issued the lease
+        item.taken = True  # mark it as delivered, in case a previous leader issued its lease
         if item.failures > self.options.max_retries:
             self._park_stream_from(item, reason)
             return
@@ -658,8 +659,8 @@ class Delivery:
         item.state = SETTLING
         self._ready_queues.drop(item, ready=False)
         self._changes.settle(item, READY, 0)
-        # Save the highest attempt number used, so that a replay continues after it. Reusing a number would reuse a
-        # lease token.
+        # Save the event's highest attempt number. A replay counts on from it, so lease tokens, which depend on that
+        # number, stay unique.
         attempts = max(item.failures, item.attempt)
         self._changes.park[item.position] = parked(item, reason, failures=attempts, replaying=joins)
         if self.options.ordered:
@@ -756,7 +757,7 @@ class Delivery:
                 was_parked = park.pop(position, None) is not None
                 if self.options.ordered:
                     self._parked.revert(item, was_parked=was_parked)
-                item.stored |= was_parked  # the command may have parked the event despite the error
+                item.stored |= was_parked  # the failed command may still have stored the event as parked
                 self._restore(item, was_leased=state == LEASED, lease_valid=due_ms > now_ms)
         self._changes.requeue(
             [each for each in settlement.attempts if not self.is_settled(each[0])],

@@ -106,8 +106,8 @@ class LeasedRanges:
             return None
         del self._tokens[:count]
         positions = leased.positions[:count]
-        # Remember when each lease expires, because the events stay leased if storing the acks fails. The first event
-        # keeps its current deadline. The other events expire at `due_ms`.
+        # Keep the lease deadlines of the acked events, because these events stay leased if the acks cannot be stored.
+        # The first event keeps its current deadline, and the others get `due_ms`.
         self._acked.append(leased.cut(1, leased.due_ms))
         if count > 1:
             self._acked.append(leased.cut(count - 1, due_ms))

@@ -100,7 +100,8 @@ class ReadyQueues:
         queues = cls(options)
         for item in window:
             again, item.queued = item.queued or item.replay, False
-            # Reset the item's batch number, because the new queues number their batches from 1 again.
+            # `call` numbers the batch in which the item was leased. Reset it, because the new queues restart the
+            # numbering.
             item.call = 0
             queues.add(item)
             if item.state == READY and again:
@@ -155,7 +156,7 @@ class ReadyQueues:
             item = lane.first(in_order=self._ordered)
             if item is None or not self._ordered or self._follows(item):
                 return item
-            # Skip this lane while earlier events of its stream are in flight.
+            # An earlier event of this stream is still unsettled, so take the stream out of the queue for now.
             self._enqueue(lane, None, None)
 
     def may_lease_again(self, item: Item) -> bool:
@@ -202,7 +203,7 @@ class ReadyQueues:
         """Dequeue a newly leased item. With `by_stream` or `ordered`, reserve its stream for its consumer."""
         self._count(self._lane(item), -1)
         item.call = self._call
-        if self._by_stream:  # usually false, so testing it here saves a call to `hold`
+        if self._by_stream:  # optimisation: skip the call to `hold` in the common case
             self.hold(item)
 
     def drop(self, item: Item, *, ready: bool) -> None:
@@ -280,7 +281,7 @@ class ReadyQueues:
     def _move(self, lane: _Lane, queue_name: str | None) -> None:
         if lane.queue_name is not None:
             self._ready[lane.queue_name] -= lane.ready
-            if not self._ready[lane.queue_name]:  # the lane was the last one in its old queue
+            if not self._ready[lane.queue_name]:  # no ready events remain in the lane's old queue
                 del self._ready[lane.queue_name]
                 self._queues.pop(lane.queue_name, None)
         lane.queue_name = queue_name

@@ -164,7 +164,8 @@ class _Reader:
             self.at += 1
             items.append(initial)
             small += 1
-            # Arrays of measurements often consist of small integers, so after several in a row, read the rest in bulk.
+            # Arrays of measurements often hold only small integers. After `_MANY` in a row, copy the rest of that run
+            # in bulk.
             if small == _MANY:
                 small = 0
                 self._run(items, size)

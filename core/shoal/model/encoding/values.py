@@ -164,7 +164,8 @@ def _is_plain(value: Any, depth: int) -> bool:
                 kind = type(member)
                 if kind in _CONTAINERS:
                     below.append(member)
-                    # Stop early. If a value contains two references to itself, `below` doubles at every level.
+                    # Limit the size of `below`. It would double at every nesting level if a container held two
+                    # references to itself.
                     if len(below) > MAX_CONTAINERS:
                         return False
                 elif kind not in _EXACT and not (kind is float and isfinite(member)):

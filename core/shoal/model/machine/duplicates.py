@@ -64,7 +64,8 @@ def _original_result(write: Write, found: StoredIds, level: int) -> Appended:
             or (stored.exact if exact else stored.rounded) != digest_of(event, exact=exact)
         ):
             there = event
-            # The error must name an id that is already stored. This event's id is not, so find one that is.
+            # EventIdReused must name an id that is already stored. If this event is new, report another event of the
+            # write that is stored.
             if stored is None and level >= DELETED_IDS_REFUSED:
                 there = next(each for each, known in zip(write.events, found, strict=True) if known)
             raise EventIdReused(write.stream_id, unpack(there.event_id))

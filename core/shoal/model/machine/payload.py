@@ -121,7 +121,7 @@ def _prepare_simple(
 ) -> list[ProposedEvent] | None:
     """A fast path for events that have only a type and flat dict data. Returns None if any event does not qualify."""
     values: list[Any] = []
-    # The last event type that was validated. It starts as `values`, an object that no event type can be.
+    # Remember the last validated event type, to avoid validating it again. `values` serves only as an initial sentinel.
     checked_type: object = values
     for event in events:
         if (

@@ -76,7 +76,7 @@ def latest_fields(events: Iterable[tuple[int, str, Any]]) -> list[LatestField]:
     for clock_us, event_type, data in events:
         for steps, value in islice(leaves(data), LEAVES):
             values[event_type, steps].append((clock_us, value))
-    # Sort array items last, so that a long array cannot push the other fields beyond `MAX_FIELDS`.
+    # Put fields that are inside arrays last, so that a long array cannot use up the `MAX_FIELDS` limit.
     keys = sorted(values, key=lambda key: any(map(is_index, key[1])))
     found = (_described(event_type, steps, values[event_type, steps]) for event_type, steps in keys)
     return [*islice(filter(None, found), MAX_FIELDS)]
@@ -102,12 +102,12 @@ def _described(event_type: str, steps: FieldPath, values: list[tuple[int, Any]])
         kind, kept = "text", [(at, value) for at, value in values if state_in(value)]
         if not _are_states([value for _, value in kept]):
             return None
-    # Ignore gaps under a millisecond: those events came in one batch, and would distort the reporting interval.
+    # Ignore gaps under 1 ms when estimating how often the field is reported. Such close events came in one batch.
     distances = [later - earlier for (later, _), (earlier, _) in pairwise(kept) if later - earlier >= 1_000]
     interval_us = median_low(distances) if distances else None
     steady = sum(abs(each - interval_us) <= interval_us / 2 for each in distances) if interval_us else 0
-    # If consecutive boolean or text values always differ, assume that the sender reports only changes. The field then
-    # does not count as regular, however even its intervals are.
+    # If a boolean or text field never has the same value twice in a row, assume that it is sent only when it changes.
+    # Such a field has no regular reporting interval.
     repeats = kind == "number" or any(one == other for (_, one), (_, other) in pairwise(kept))
     regular = repeats and steady >= max(2, len(distances) * 3 / 4)
     return LatestField(name, event_type, kind, kept[0][1], kept[0][0], interval_us, regular)

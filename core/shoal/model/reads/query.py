@@ -44,8 +44,8 @@ def scope_of(selection: EventFilter) -> tuple[str, ...]:
 
 def without_board_readings(selection: EventFilter) -> EventFilter:
     """Return a copy of `selection` that excludes the readings that the agent records about its board."""
-    # Always set a stream pattern, because that limits the number of rows scanned per page. Without the limit, filling
-    # one page could take very long if nearly all events are board readings.
+    # Default to the pattern `*`, because any stream pattern switches on a limit on the rows scanned per page. Without
+    # that limit, filling a page could take very long if nearly all events are board readings.
     changes = {"board_readings": False, "stream_pattern": selection.stream_pattern or "*"}
     return ScopedFilter(**msgspec.structs.asdict(selection) | changes)
 

@@ -288,7 +288,7 @@ def spread(ranges: Sequence[range], weights: Sequence[int], count: int) -> list[
     for keys, weight in zip(ranges, weights, strict=True):
         share = min(len(keys), -(-count * weight // total))
         for part in range(share):
-            # Vary the offset within each step. If several devices append in turn, evenly spaced samples could all come
+            # Shift each pick by a varying amount. If several devices append in turn, evenly spaced picks could all come
             # from the same device.
             offset = len(found) * _GOLDEN_RATIO % 1
             found.append(keys[int((part + offset) * len(keys) / share)])

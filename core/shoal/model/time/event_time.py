@@ -90,7 +90,7 @@ def evaluate_reading(
     reached = last_us - now_us
     if known.ceiling is None:
         ceiling = reached + SLACK_US
-    else:  # without NTP time so far, let the clock's upper limit reach at least the last event's time
+    else:  # if NTP has never synchronised the clock, raise `ceiling` to at least the last event's time
         ceiling = known.ceiling if known.synchronised else max(known.ceiling, reached)
     time_us = now_us + min(max(offset, ceiling - SLACK_US), ceiling)
     return time_us, known._replace(ceiling=ceiling), False

@@ -91,8 +91,8 @@ class SteadyTime:
         """Record a reading of the wall clock, and return the clock's state, including whether it is steady yet."""
         now_us = reading.epoch_us
         if reading.quality != "ntp":
-            # The clock must stay synchronised for 24 hours to be trusted, so losing NTP restarts that wait. Right after
-            # startup the wait is not restarted, because NTP needs time to synchronise.
+            # The clock is trusted only after 24 hours of NTP synchronisation, so losing NTP resets the count. If NTP
+            # has not synchronised yet since startup, keep the count from the previous run.
             if self._first is not None:
                 self._first = self.observed = None
             return ClockState(reading)
@@ -117,8 +117,8 @@ def _resumed(before: Observed | None, now_us: int) -> Observed:
     """
     if before is None or not -JUMP_US <= now_us - before.wall_us <= GAP_US:
         return Observed(now_us)
-    # Round up to a whole hour. Restarts within the same hour then share one key in `gaps_us`, which keeps that dict
-    # small.
+    # `due_ms` is when this downtime stops counting. Round it up to a whole hour, so that frequent restarts share one
+    # entry in `gaps_us`.
     due_ms = -(-(before.steady_ms + STEADY_MS) // HOUR_MS) * HOUR_MS
     gap_us = before.gaps_us.get(due_ms, 0) + max(0, now_us - before.wall_us)
     return Observed(now_us, before.steady_ms, before.gaps_us | {due_ms: gap_us})

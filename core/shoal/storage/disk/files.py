@@ -199,7 +199,7 @@ def read_past_cache(journal: Path) -> None:
     try:
         descriptor = os.open(segment, os.O_RDONLY | os.O_CLOEXEC | getattr(os, "O_DIRECT", 0))
     except OSError as error:
-        if error.errno == errno.EINVAL:  # no O_DIRECT here (as on tmpfs), so the disk cannot be checked
+        if error.errno == errno.EINVAL:  # the file system lacks O_DIRECT (as tmpfs may), so skip the check
             return
         raise
     try:

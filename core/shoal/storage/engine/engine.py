@@ -294,7 +294,8 @@ class Engine:
             if entry.configuration is not None:
                 self.put_configuration(entry.index, entry.configuration)
                 level = feature_level_of(entry.configuration)
-                if level > self.file_level:  # later entries may need the new level's tables
+                # Upgrade the schema now, because later entries may need the new feature level's tables.
+                if level > self.file_level:
                     self._apply_together(together)
                     self._applied(entry.index, entry.term)
                     self.raise_file_level(level)
@@ -477,8 +478,8 @@ class Engine:
         known = {self.path_of(name) for name in self.created}
         self._dropped = [dropped for dropped in self._dropped if dropped.path not in known]
         for name, store in list(self.stores.items()):
-            # A rolled-back entry may have created this store, or dropped and recreated it. In both cases the rollback
-            # has undone the creation, so close the store's file.
+            # Close the store if a rolled-back entry created it. If that entry recreated a dropped store, the name still
+            # exists but the path differs.
             if name not in self.created or store.db.path != self.path_of(name):
                 self.stores.pop(name).close()
         for name in self.created:

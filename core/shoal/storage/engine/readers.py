@@ -230,8 +230,8 @@ class StoreReaders:
         store = self._store()
         if store is None:
             raise self._gone()
-        # Accessing `store.connection` flushes buffered rows. Do that before the read becomes abortable, so that the
-        # flush is never aborted.
+        # Accessing `store.connection` writes buffered rows to SQLite. That write must never be aborted, so do it before
+        # `running.begin` allows this read to be aborted.
         connection = store.connection
         # Pass None, so that no other thread can interrupt this connection: a late interrupt could abort the next write.
         # SQLite's progress handler can still abort the read.

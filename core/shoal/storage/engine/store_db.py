@@ -135,7 +135,7 @@ class StoreDb:
         """Return the greatest event id that is a UUID, or None if the index of ids is damaged."""
         try:
             return queries.greatest_uuid(self.db.connection)
-        except apsw.CorruptError:  # the damage is reported later, when an event id is looked up
+        except apsw.CorruptError:  # a later lookup of an event id will report the damaged index
             return None
 
     def subscription(self, name: str) -> SubscriptionState | None:
@@ -157,7 +157,7 @@ class StoreDb:
         """Apply changes in the open transaction. `state` is the store's state after the changes."""
         self.db.begin()
         self.db.meta |= {"position": state.position, "epoch_us": state.epoch_us}
-        if state.deleted_ids:  # always 0 at feature level 1, whose files must lack this key
+        if state.deleted_ids:  # Omit the key while it is 0: files at feature level 1 must not have it.
             self.db.meta["deleted_ids"] = state.deleted_ids
         appended: list[RowsAppended] = []
         for change in simple_changes(changes):
@@ -368,8 +368,8 @@ class StoreDb:
             if head.deletion is not None:
                 save_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)
             self._subscriptions.forget_stream(change.stream_id, position)
-        # A snapshot with version N that was saved before event N was appended does not reflect that event. Delete such
-        # snapshots for the removed versions. This cannot wait, because it needs the removed events' timestamps.
+        # Delete the snapshots of removed versions that were saved before their event was appended, as they cannot
+        # reflect that event. Do it now, while the removed events' timestamps are still in the table.
         execute(
             "DELETE FROM snapshot WHERE stream=?1 AND version < ?2 AND EXISTS (SELECT 1 FROM event e "
             "WHERE e.stream=?3 AND e.version=snapshot.version AND e.epoch_us > snapshot.epoch_us)",

@@ -174,8 +174,8 @@ def _step(
         raise _SummariesFullError
     series, known = found
     chunks = db.chunks(series)
-    # Drop cached summaries that extend beyond the last event in the store's file. After a power cut, that file may have
-    # lost commits that the summaries still include.
+    # Drop cached summaries that cover events beyond the end of the store's database file. This happens when a power cut
+    # loses the file's latest SQLite commits.
     obsolete = {number for number, chunk in chunks.items() if chunk.stop > view.base + 1}
     if now.removed < known.removed or _is_other_timeline(connection, chunks):
         obsolete.update(chunks)
@@ -224,12 +224,12 @@ def _obsolete(
     for each in {*decode_corrections(known.corrections)} ^ {*decode_corrections(now.corrections)}:
         found.update(n for n, chunk in chunks.items() if chunk.start <= each.last and each.first < chunk.stop)
     if now.removed != known.removed:
-        # A stream's events are removed oldest first. So a chunk is obsolete only if some stream's first remaining
-        # version is now above that stream's first version in the chunk.
+        # `firsts` maps each stream to its oldest remaining version. Rebuild the chunks that cover an older version,
+        # because they summarise events that have been removed.
         firsts = json.loads(readable_from)
         found.update(n for n in chunks if any(firsts.get(name, 0) > v for name, v in db.versions(n).items()))
     if found:
-        # Also rebuild the earlier summary chunks that retention has emptied, so that they get merged.
+        # Also rebuild the empty chunks that precede an obsolete chunk, so that they get merged.
         end = max(chunks[n].start for n in found)
         found.update(n for n, chunk in chunks.items() if chunk.first_us is None and chunk.start < end)
     small = [n for n, chunk in chunks.items() if chunk.is_partial]

@@ -145,7 +145,7 @@ class Writer:
         if self._engine.commit_due:
             self._commit()
         elif vacuum_lags(self._engine) or (any(map(_deletes, entries)) and can_release_space(self._engine)):
-            # Return the free pages to the file system soon, because the disk may be short of space.
+            # Vacuum soon, to return SQLite's free pages to the file system. The disk may be short of space.
             self._call(partial(self._schedule_vacuum, STEP_PAUSE_S, self.commit))
         elif self._engine.indexing and any(entry.configuration is not None for entry in entries):
             # A new feature level has added a database index. The background vacuum job also builds indexes, so start

@@ -69,7 +69,7 @@ class JournalCache:
     def write(self) -> None:
         """Make all queued entries durable. Blocks, and is safe to call from any thread. Raises DiskFull, OSError."""
         with self._lock:
-            # No entry may be written after a failed write, which leaves a gap, or after a failed sync.
+            # Once a write or sync has failed, refuse all further writes, because they could leave a gap in the journal.
             if self._error is not None:
                 raise self._error
             entries = [self._unwritten.popleft() for _ in range(len(self._unwritten))]

@@ -178,8 +178,8 @@ def _next_version(connection: apsw.Connection, name: str, window: _Window, after
     Return the version of the last such candidate that precedes `window`, or None if there is no candidate.
     """
     earlier = window.earlier
-    # An event cannot have happened after it was recorded. So if the event `earlier` was recorded at or before
-    # `after_us`, it and all older events happened at or before `after_us`.
+    # An event cannot happen after it is recorded. So once the search reaches an event recorded at or before `after_us`,
+    # neither that event nor any older one can match.
     if earlier is None or earlier.recorded_us <= after_us:
         return None
     ranges = time_index.candidate_ranges(

@@ -174,8 +174,8 @@ def stream_rows_within(
 ) -> tuple[list[Row], int | None]:
     """Like `stream_rows`, filtered by `span`. Also returns the version to continue from, or None at the end."""
     backward = bounds.direction == "backward"
-    # Start the scan at the first requested version. A page scans only a limited number of positions, and should not
-    # waste them on earlier events.
+    # Find the position of the first requested event, and start scanning there. Each page may scan only a limited number
+    # of positions.
     start = connection.execute(
         "SELECT position FROM event WHERE stream = (SELECT id FROM stream WHERE name = ?) "  # noqa: S608 - constants
         f"AND version BETWEEN ? AND ? ORDER BY version {in_order(bounds)} LIMIT 1",

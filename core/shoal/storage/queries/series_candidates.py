@@ -85,8 +85,8 @@ def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) 
             return positions, False
     parts = _index_parts(connection, query, ranges, "" if own is None else own.condition)
     part, positions = parts[0], _listed(connection, parts[0], EXACT_ROWS + 1)
-    # Prefer the event type index to the stream index if it yields fewer events. To find out, read no more entries than
-    # the stream index yielded.
+    # Use the event type index if it lists fewer events than the stream index. Stop reading it as soon as it has listed
+    # equally many.
     if len(parts) > 1 and len(fewer := _listed(connection, parts[1], len(positions))) < len(positions):
         part, positions = parts[1], fewer
     if len(positions) <= most and cost_of(connection, positions) <= EXACT_BYTES:
@@ -114,14 +114,15 @@ def _index_parts(
     parts = []
     if query.stream_id is not None:
         number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
-        # Mapping a position range to versions costs two binary searches, so skip ranges that lie outside the stream.
+        # Find the stream's first and last position, and skip the position ranges outside them. Converting a range to
+        # stream versions costs two binary searches.
         end = "ifnull((SELECT position FROM event WHERE stream = :number ORDER BY version {} LIMIT 1), 0)"
         first, last = scalar(connection, f"SELECT {end.format('ASC')}, {end.format('DESC')}", number=number)
         near = [positions for positions in ranges if positions.start <= last and positions.stop > first]
         versions = [_versions(connection, query.stream_id, positions) for positions in near]
         parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
-        # `only_sample` means that the exact query was too slow. `only` means that the access token is limited to some
-        # streams. If both hold, skip the type index, because it also lists the events of all other streams.
+        # Skip the event type index if only a sample is wanted and the access token is limited to some streams (`only`).
+        # That index also lists the events of all other streams.
         if only and query.only_sample:
             return parts
     if query.event_type is not None:
@@ -177,7 +178,8 @@ def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -
 
     If the sampled events exceed `SAMPLE_BYTES`, the sample is thinned evenly until it fits.
     """
-    # Search backwards from each key only as far as the next smaller key, so that the searches do not overlap.
+    # For each key, search backwards for the nearest index entry. Stop at the next smaller key, so that the searches do
+    # not overlap.
     newest = part.newest_first("BETWEEN j.value ->> 0 AND j.value ->> 1")
     sql = f"SELECT json_group_array(({newest} LIMIT 1)) FROM json_each(:gaps) j"  # noqa: S608 - constants
     gaps = json.dumps([*pairwise([0, *sorted(keys)])])

@@ -24,7 +24,8 @@ def link(
     occurred_us: int | None = None,
 ) -> bytes:
     """Return an event's chain value: the SHA-256 of the previous value and all stored fields of the event."""
-    if occurred_us is None:  # keep the hash compatible with databases that predate `occurred_us`
+    # Without `occurred_us`, the hash must match those stored before that field existed.
+    if occurred_us is None:
         return sha256(previous + _encode((row, own_id, reading_us))).digest()
     return sha256(previous + _encode((row, own_id, reading_us, occurred_us))).digest()
 

@@ -158,7 +158,9 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     CREATE TABLE meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
     CREATE TABLE store (name TEXT PRIMARY KEY, created_index INTEGER NOT NULL) WITHOUT ROWID
     """,
-    "",  # Feature level 2 changes no table. The empty migration makes older releases refuse the file.
+    # Feature level 2 changes no table. This empty migration raises the schema version, so older releases refuse the
+    # file.
+    "",
     # Feature level 3 changes no catalogue table. The empty migration makes older releases refuse the file.
     "",
 )

@@ -130,7 +130,7 @@ class SummariesDb:
                     self.discard()
                 free_bytes = self._files.free_bytes(self._directory.parent) - self._spare_bytes
                 available_bytes = (free_bytes + (self._bytes() if self._on_disk else 0)) // 2
-            # An in-memory database moves back to disk only at twice the usual free space threshold, to prevent
+            # Moving from memory back to disk requires twice as much free space as staying on disk. This prevents
             # flapping.
             on_disk = available_bytes > MEMORY_BYTES * (1 if self._on_disk or self._connection is None else 2)
             self._limit_bytes = min(FILE_BYTES, available_bytes) if on_disk else MEMORY_BYTES

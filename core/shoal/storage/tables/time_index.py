@@ -52,9 +52,8 @@ CLOCK_US: Final = _corrected(f"({_READING_US})", "c.value ->> 3", "e.position", 
 HAPPENED_US: Final = f"coalesce(e.occurred_us, {CLOCK_US})"
 """SQL for the time supplied by an event's sender, falling back to `CLOCK_US`. Needs the `occurred_us` column."""
 
-# SQL for the first and last position of a block, used below to compute the block's time range. `clock_block` stores
-# uncorrected times, and a clock correction may apply to only part of a block. The range therefore covers both the
-# corrected and the uncorrected times.
+# SQL for the first and last position of a block of events. A clock correction may apply to only some of a block's
+# events. The block's time range, computed below, therefore covers both the corrected and the uncorrected times.
 _ENDS: Final = (f"block * {BLOCK}", f"block * {BLOCK} + {BLOCK - 1}")
 _LOWEST_US: Final = _corrected("lowest_us", "min(c.value ->> 3, 0)", *_ENDS)
 _HIGHEST_US: Final = _corrected("highest_us", "max(c.value ->> 3, 0)", *_ENDS)

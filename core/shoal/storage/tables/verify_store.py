@@ -352,8 +352,8 @@ class StoreVerifier:
             schema_of(self._connection) < SUBSCRIPTIONS_SINCE
         ):  # an older schema, which has no subscriptions yet
             return
-        # Rows are paged by (name, 0), starting after ("", -1). The constant 0 ensures that a name corrupted to "" is
-        # found too.
+        # `_rows` pages by a two-column key, so add a constant 0 as the second column. Starting after ("", -1) then also
+        # finds a row whose name was corrupted to "".
         sql = (
             f"SELECT name, 0, {SUBSCRIPTION_COLUMNS}, digest, {_STORED_HEAD} FROM subscription "  # noqa: S608 - constants
             "WHERE (name, 0) > (?, ?) ORDER BY name LIMIT ?"

@@ -110,8 +110,8 @@ class Compaction:
         if not self._next_generation.acquire(blocking=False):
             return
         if self._free_space.full is not None:
-            # The disk is full. Delete the file that reserves space for emergencies, because compaction will free more
-            # space.
+            # The disk is full, so release the disk space kept in reserve. Compaction needs room for its copy of the
+            # databases.
             self._free_space.release_reserve()
         copy = self._make_copy(appends_need_bytes=self._free_space.appends_need_bytes)
         try:

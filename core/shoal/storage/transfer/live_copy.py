@@ -201,8 +201,8 @@ class Copy:
 
         Those entries are needed while `db/INSTALL` exists, because a restart would replay them onto the new files.
         """
-        # The node now runs on the new database files. `close` deletes them while `_install` is set, so clear it before
-        # the next call, which may fail.
+        # The node now uses the new database files. `close` would delete those files if `_install` were still set, so
+        # clear `_install` before `remove_replaced`, which may raise.
         install, self._install = self._planned, None
         remove_replaced(self._files, self._layout, install)
         self._engine.copied_after = MAX_VERSION

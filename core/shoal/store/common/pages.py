@@ -37,7 +37,7 @@ async def follow(
         found += more
         if cursor == before:  # the cursor did not advance, so the loop would never end
             return found
-    # A cursor does not prove that more items match the filter, so look for one more item before warning.
+    # A next-page cursor does not prove that more items match, so try to read one more item before warning.
     if is_default and cursor is not None and await follow(read, cursor, 1):
         warn_caller(
             TruncatedReadWarning(

@@ -327,7 +327,7 @@ class PullingConsumer(Consumer):
     async def nack(
         self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
     ) -> None:
-        # Queued acks are sent before the nack, so LeaseExpired may be about a previously acked event.
+        # The flush below sends queued acks first, so this method may raise LeaseExpired for one of those acks.
         self._check_not_left()
         self._current = None
         expired: LeaseExpired | None = None
@@ -335,8 +335,8 @@ class PullingConsumer(Consumer):
             await self.flush()
         except LeaseExpired as error:
             expired = error
-        # In an ordered subscription, a nack invalidates the stream's later events in the buffer. Identify them now:
-        # after the nack, the buffer may also contain their redeliveries, which must be kept.
+        # In an ordered subscription, a nack invalidates the buffered later events of the same stream. Note their leases
+        # before sending the nack. Afterwards, the buffer may also hold valid redeliveries of those events.
         held = self._held_back_by(event) if self._options.ordered and action != "skip" else set()
         try:
             await self._retrying(

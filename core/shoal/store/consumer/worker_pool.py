@@ -121,7 +121,7 @@ class Pool:
         while worker.events:
             event = worker.events[0]
             worker.since_ms = self._now_ms()
-            # A handler that hangs or blocks the event loop can delay the periodic lease extension.
+            # Extend the leases now if the periodic extension is late, as when a handler has blocked the event loop.
             if self._settler.is_overdue:
                 await self._extend()
             # Skip the event if its lease was lost. In an ordered subscription, also skip it if an earlier event of its

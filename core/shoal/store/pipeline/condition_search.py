@@ -66,7 +66,8 @@ class Conditions:
             # outdated. If this node becomes the leader, it then has to run a real check before proposing the append.
             pending.checked = Checked(None, 0, after, _NO_STORE)
             self._lanes.put(pending, limit)
-        elif memory.base <= after <= memory.state.position:  # only events in memory can match
+        elif memory.base <= after <= memory.state.position:
+            # All events beyond `after` are in memory, so SQLite need not be searched.
             pending.checked = Checked(None, memory.deletes, after, memory.since)
             self._lanes.put(pending, limit)
         else:
@@ -87,7 +88,7 @@ class Conditions:
         elif checked.hit is None:
             holds = checked.after >= memory.base
         elif checked.hit.stream_id is None:
-            # The matching event was already removed and still counts as a match, so later deletes change nothing.
+            # The condition matched an event that was already removed. Further deletions cannot change that result.
             holds = True
         else:
             holds = memory.is_readable(checked.hit.stream_id, checked.hit.version, checked.deletes)

@@ -253,7 +253,8 @@ class StoreContext:
         if history == self.history():
             return
         check_history(history)
-        # Catch up and compare again, because the client may have got `history` from a node that is ahead of this node.
+        # This node may lag behind the node that gave the client its history id. Catch up with the leader and compare
+        # again.
         await self.read_barrier("linearizable")
         self._require_open()
         if history != self.history():

@@ -198,8 +198,8 @@ class Decider:
         self.committed = None
         for name, position in positions.items():
             found = self.stores.get(name)
-            # Skip a store that was created after entry `index`: the committed position belongs to an older store of the
-            # same name.
+            # `position` is the store's position at log entry `index`. If the store was recreated after that entry,
+            # `position` belongs to the dropped store, so ignore it.
             if found is not None and index >= found.since:
                 found.forget(index, position)
 

@@ -218,7 +218,8 @@ class Sequencer:
             self.decider.flush()
             return
         if self.committed_entries:
-            # Flush now, because a node that is catching up may never run out of entries.
+            # Pass a full batch to the SQLite writer now. A node that is catching up may never become idle, so the flush
+            # below might not run.
             if self.decider.has_full_batch:
                 self.decider.flush()
             self._begin(self.committed_entries.take())
@@ -381,7 +382,7 @@ class Sequencer:
         if isinstance(why, DiskFull):
             self._disk_full(batch, why)
             return
-        # The entry will never be applied, so its commands can safely be queued for the next leader.
+        # The batch's log entry will never be applied, so its commands can safely be queued again for the next leader.
         self._queue.lanes.put_back(batch)
         self._wake()
 

@@ -201,8 +201,8 @@ class StoreMemory:
         absent.
         """
         head, greatest = self.heads.get(stream_id), self.greatest_uuid
-        # `greatest_uuid` ignores the ids of removed events, so always look up the id if the stream has had events
-        # removed.
+        # If events were removed from the stream, always look up the id, because `greatest_uuid` does not cover removed
+        # events.
         if head is None or head.visible_from or greatest is None:
             return True
         return isinstance(event_id, str) or event_id <= greatest

@@ -117,8 +117,8 @@ class Aggregation:
         if until_us is None:
             return last, last
         begins_at = first.begins_at
-        # The start of the stream may have been removed, along with its timestamps. We only know that the removed events
-        # happened no later than `certain_us`, which comes from the oldest remaining event.
+        # If the stream's first events were removed, their timestamps are unknown. They happened no later than
+        # `certain_us`, the time at which the oldest remaining event was recorded.
         certain_us = max((max(event.epoch_us, event.clock_us) for event in first.events), default=until_us)
         if begins_at is not None and until_us < certain_us:
             raise BeginningRemoved(
@@ -129,7 +129,7 @@ class Aggregation:
             )
         latest = await read(stream_id, last, 1, "backward", until=until_us, consistency=consistency)
         if not latest and begins_at is not None:
-            return last, last  # All requested events were removed, but a snapshot may still include them.
+            return last, last  # The events up to `last` were removed, but a snapshot may still cover them.
         if not latest:
             raise NotFound(
                 f"stream {stream_id!r} has no event that occurred at or before {timestamp(until_us)}",
@@ -185,8 +185,8 @@ class Aggregation:
         page = await self._streams.read_page(
             stream_id, at, FOLD_PAGE, direction, consistency=self._consistency
         )
-        # Without a snapshot to start from, the aggregate needs the stream's first events, so fail if they were removed.
-        # Backward aggregation never uses a snapshot.
+        # Raise an error if events that the aggregate needs have been removed. If there is no snapshot, the aggregate
+        # needs the stream from its first event. Backward aggregation never uses a snapshot.
         if at is None or direction == "backward":
             if page.begins_at is not None:
                 raise BeginningRemoved(stream_id, page.begins_at)

@@ -73,8 +73,8 @@ class LocalScans:
                 found = await context.reader.run(
                     context.queries.series, view(), query._replace(only_sample=True)
                 )
-            # The summaries showed that the series is empty, and the scan ran only to explain why. That result is exact,
-            # so do not mark it as sampled.
+            # If the cached summaries show that the series is empty and the scan agrees, the result is exact. Do not
+            # mark it as sampled.
             return found if exact is None or found.points else found._replace(sampled=False)
 
     async def preceding(self, query: SeriesQuery, scope: Scope) -> Series:

@@ -156,8 +156,8 @@ class LocalStreams(InProcessStreams):
                     timed = True
         if count > limits.events_per_append:
             check_event_count(count, limits, "/events")
-        # `size` is an estimate, and the encoded size is less than eight times `size`. So measure the encoded size only
-        # if it could exceed the limit.
+        # Measuring the encoded size is needed only for large appends: it is always less than eight times the estimate
+        # `size`.
         if 8 * size > limits.body_bytes:
             encoded = entry_bytes(writes)
             # Allow a margin above the HTTP body limit, because a log entry may be larger than the request body.
@@ -186,8 +186,8 @@ class LocalStreams(InProcessStreams):
         await context.submit(
             DeleteStream(context.name, stream_id, expected_version, hard), stream_id, EVENT_OVERHEAD
         )
-        # Record which deleted events the output connectors had not sent yet. Do this after the delete, which could have
-        # been refused. A failure here is only a warning, because the delete has already succeeded.
+        # Record which of the deleted events the output connectors had not sent yet. This must follow the delete,
+        # because a refused delete loses nothing. If recording fails, only warn: the delete has succeeded.
         try:
             await record_losses(context, stream_id, lost, end)
         except Unavailable as error:
@@ -383,7 +383,7 @@ class LocalStreams(InProcessStreams):
         consistency: Consistency | None = None,
         patterns: tuple[str, ...] = (),
     ) -> Event:
-        # The `patterns` argument is for the HTTP layer, which limits the search to the streams that a token may read.
+        # The HTTP layer passes `patterns` to limit the search to the streams that the access token may read.
         context = self._context
         check_event_id(event_id, context.limits)
         if stream_id is not None:

@@ -92,7 +92,7 @@ class Dispatcher:
             return await self._take(call, count, wait_ms)
         except asyncio.CancelledError:
             if not call.left and not self.delivery.consumers.leased(consumer):
-                self.leave(consumer)  # the consumer has stopped waiting and holds no events
+                self.leave(consumer)  # the pull was cancelled, and the consumer holds no leases
             raise
         finally:
             if not call.left:
@@ -183,7 +183,8 @@ class Dispatcher:
         while True:
             self._require_running()
             batch = await self._lease(call.consumer, count)
-            self._require_running()  # if the dispatcher has ended meanwhile, the leases have already been released
+            # Stopping the dispatcher releases all leases, so `batch` would be invalid.
+            self._require_running()
             if call.left:
                 return []
             if batch or (deadline_ms is not None and self._context.now_ms() >= deadline_ms):
@@ -328,13 +329,13 @@ class Dispatcher:
             found, through = await self._context.read_applied(
                 self._context.queries.events_at, positions, max(AHEAD_BYTES, 1024 * len(positions))
             )
-            # The database returned only some of the missing rows. Drop the cached rows, so that they are not delivered
-            # out of order.
+            # The read stopped at its byte limit, at position `through`. Drop the cached rows too, or they could be
+            # delivered before earlier events that were not read.
             if through is not None:
                 rows.clear()
                 missing = [item for item in missing if item.position <= through]
             rows.update((row[POSITION], row) for row in found)
-            # Fill in the versions. An event that is replayed after being parked has none until its row is loaded.
+            # Copy each event's version from its row. The version of a replayed parked event is unknown until now.
             for item in missing:
                 item.version = rows[item.position][VERSION] if item.position in rows else item.version
             lost = [item for item in missing if item.position not in rows]
@@ -351,7 +352,7 @@ class Dispatcher:
             try:
                 await self.flush()
             except NotFound:
-                # NotFound is ignored if a reset replaced `self.delivery` during the flush.
+                # Raise only if `self.delivery` is unchanged. Otherwise the subscription was reset during the flush.
                 if delivery is self.delivery:
                     raise
             revision = self._revision
@@ -377,8 +378,8 @@ class Dispatcher:
             raise
         delivery.offer_parked(found)
         if len(found) == REPLAY_ROWS and not delivery.replays_wanted and delivery is self.delivery:
-            # The page is full and no new replay was requested during the read, so the next load continues after this
-            # page.
+            # The page is full, so more parked events may follow. Continue after this page next time. (If a new replay
+            # was requested during the read, the next load starts from the beginning instead.)
             self._replayed_through = found[-1][0]
             delivery.replays_wanted = True
 
@@ -483,7 +484,8 @@ class Dispatcher:
         self._begin_request()
         context, delivery = self._context, self.delivery
         delivery.extend(leases, context.now_ms(), context.memory.state.position)
-        self._wake()  # the lease is no longer overdue, so its consumer may receive events again
+        # An overdue lease stops deliveries to its consumer, and extending the lease lets them resume.
+        self._wake()
         self._set_timer()
         checkpoint, leadership = delivery.checkpoint, context.leadership
         positions = [lease.position for lease in leases if not delivery.is_settled(lease.position)]
@@ -523,7 +525,8 @@ class Dispatcher:
         if missing := others - positions.keys():
             return missing
         for stream_id, version in others:
-            # This event is not awaiting an ack. Accept the ack anyway if the event is already settled.
+            # A repeated ack of an already settled event is harmless. Refuse an ack of any other event that is not
+            # leased.
             if not self.delivery.is_settled(positions[stream_id, version]):
                 raise LeaseExpired(
                     f"event {version} of {stream_id!r} is not currently delivered to any consumer; nothing was settled"

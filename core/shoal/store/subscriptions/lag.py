@@ -151,7 +151,7 @@ class Lag:
         of `old`.
         """
         index = next((index for index, block in enumerate(self._blocks) if block is old), None)
-        if index is None:  # the subscription settled all events in `old` while they were being recounted
+        if index is None:  # `old` was dropped during the recount, because all its events were settled
             return
         parts = [new] if new.matches else []
         if new.high < old.high:

@@ -58,7 +58,8 @@ class OutputFeed:
         """
         context = self._context
         while self._replays_wanted:
-            # Wait for the previous batch's progress to be saved, or its events would be replayed again.
+            # Wait until the previous batch is recorded as sent. Otherwise the query below would return its events
+            # again.
             await self.saved()
             self._replays_wanted = False
             found = await context.read_applied(context.queries.replaying, self._state.name, 0, count)
@@ -72,8 +73,8 @@ class OutputFeed:
         rows = await self._source.next(count)
         # A full batch suggests that more events are waiting, so prefetch them while this batch is sent.
         self._reading = asyncio.create_task(self._source.fill(count)) if len(rows) == count else None
-        # No events were found to send. Save the checkpoint only if it is far behind the scanned position, so that an
-        # idle output does not wear out the SD card.
+        # If there is nothing to send, save the checkpoint only once it is far behind the scan. Frequent saves would
+        # wear out the SD card.
         if not rows and self._source.scanned - self._checkpoint >= CHECKPOINT_LAG_POSITIONS:
             await self.finish([], {})
         return rows

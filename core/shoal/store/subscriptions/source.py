@@ -72,7 +72,7 @@ class Source:
         memory = self._context.memory
         self.stop_listening()
         if self._ahead and memory.deletes != self._deletes:
-            # A delete may have hidden some of the buffered rows, so read them again.
+            # Events were deleted since the buffer was filled, so discard the buffered rows and read them again.
             self._reached = self.scanned
             self._ahead.clear()
         while not self._ahead and self._reached < memory.state.position:

@@ -389,8 +389,8 @@ class LocalSubscriptions(Subscriptions):
         positions: dict[tuple[str, int], int] = {}
         created_us = (await self._await_state(name)).created_us
         while True:
-            # `ack_events` returns the events whose positions it still needs. Look those up and try again. This can take
-            # several rounds, because other tasks may change the delivery state during the lookup.
+            # `dispatcher.ack_events` may return events whose positions it does not know. Look up those positions and
+            # call it again. Repeat as needed, because other tasks can change the subscription's state meanwhile.
             dispatcher = await self._dispatcher(name)
             self._require_same(name, created_us)
             outcome = await dispatcher.ack_events(wanted, positions)

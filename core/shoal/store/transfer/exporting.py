@@ -71,7 +71,7 @@ class Export:
                     continue
                 last = self._last_versions.get(event.stream_id)
                 if last is None and event.version > 0 and (beginning := await self._beginning(event)):
-                    yield [*items, beginning]  # snapshots can be large, so hold only one at a time
+                    yield [*items, beginning]  # `beginning` may hold large snapshots, so end the page here
                     items = []
                 elif last is not None and self._whole_streams and event.version != last + 1:
                     raise _removed(event.stream_id)
@@ -108,8 +108,8 @@ class Export:
                 event = await store.streams.read_event(
                     first.stream_id, snapshot.version, consistency=consistency
                 )
-                # A snapshot that is older than the event at its version cannot include that event, so skip it.
-                # Aggregation skips it too.
+                # Skip a snapshot that was saved before the event with the same version, because it cannot include that
+                # event. Aggregation skips such snapshots too.
                 if event.position <= self.head and event.epoch_us <= snapshot.epoch_us:
                     return snapshot
         return None

@@ -175,8 +175,8 @@ class Import:
         page = await store.streams.read_page(stream_id, None, 1)
         state = _value(snapshot.data_raw, snapshot.content_type)
         if page.begins_at is None and version < page.events[0].version:
-            # In this store, the snapshot would come before the stream's first event, so it has no valid version. Fold
-            # `event` into the snapshot's state, and save the result at that event's version instead.
+            # The converted version is lower than that of the stream's first event, so the snapshot cannot be saved
+            # there. Apply `event` to the snapshot's state, and save the result at the version of `event`.
             saved = exact_value(snapshot.data_raw, snapshot.content_type)
             version, state = stored.version, aggregates.foldl([event], saved, exact=True)
         if version >= (page.begins_at or 0) and not await store.snapshots.exists_at(stream_id, version):
@@ -209,7 +209,7 @@ class Import:
                 self._refuse(events[0], error.detail)
             except InvalidRequest as error:
                 if error.pointer.endswith("occurred_at"):
-                    raise  # the node's feature level is too low, which affects every stream
+                    raise  # the node's feature level is too low for `occurred_at`, so abort the whole import
                 if isinstance(error, BodyTooLarge) and len(events) > 1:
                     await self._append_to(stream_id, events[: len(events) // 2])
                     events = events[len(events) // 2 :]
@@ -340,8 +340,8 @@ def _why_not_continued(last: Event, first: Event, held: int | None, recreated_fr
             )
         if last.version != first.version - 1:
             return f"{begins}, but in the store it ends at {last.version}"
-    # The file does not identify the event that preceded `first`, so compare timestamps instead. If `last` is newer than
-    # `first`, it cannot be that event.
+    # The store's `last` event cannot precede the file's `first` event if its timestamp is later. Timestamps are the
+    # only check, because the file does not name the event before `first`.
     if last.clock_us > max(first.epoch_us, first.clock_us):
         return f"{begins}, but the store has other, newer events before that version"
     return None

@@ -65,7 +65,7 @@ async def _download(
     def take(piece: bytes) -> None:
         try:
             file.write(piece)
-        except OSError as error:  # convert it, or the code below would report it as a connection error
+        except OSError as error:  # the code below would mistake an OSError for a connection error
             raise unwritable(path, error) from error
         digest.update(piece)
 

@@ -170,7 +170,8 @@ class BatchAppender:
         self._sending = [record.line for record in batch]
         timed = [record.misread or record.event for record in batch]
         timeless = [msgspec.structs.replace(event, occurred_at=None) for event in timed]
-        for events in (timed, timeless):  # shoal's first release stored no `occurred_at`
+        # Retry without `occurred_at`, which shoal's first release did not store.
+        for events in (timed, timeless):
             with suppress(EventIdReused):
                 result = await self._appender.append(store, self._stream_id, MAX_VERSION, events)
                 self._count(result, len(events))

@@ -75,7 +75,8 @@ class Leader:
                 items = delivery.lease(name, count, self.now_ms)
                 delivery.mark_sent(items)
                 batch = [delivery.lease_of(item).token for item in items]
-            # End the batch, so that `ready` gives the same count whether or not the events were leased as a range.
+            # Starting a new batch ends the current one. `ready` then gives the same count for range leases and single
+            # leases.
             delivery._ready_queues.begin_call()
             tokens += batch
             if self.random.random() < 0.8:

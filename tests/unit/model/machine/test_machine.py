@@ -263,12 +263,13 @@ def test_ids_are_known_for_thirty_days_of_the_stores_own_time(store):
 def test_only_the_most_recently_deleted_ids_of_a_store_are_known(store, monkeypatch):
     monkeypatch.setattr(deleted_ids, "KNOWN_IDS", 4)
     store.append("t", NO_STREAM, *(event(f"t-{n}") for n in range(3)))
-    store.delete("t")  # reaches the limit of 4 remembered ids: 3 of stream `t`, 1 of stream `soft`
+    store.delete("t")  # the store now remembers 4 deleted ids (the limit): 3 from `t`, 1 from `soft`
     for stream, known in (("soft", "soft-one"), ("t", "t-0")):
         with pytest.raises(EventDeleted):
             late_retry(store, known, stream)
     store.append("t", NO_STREAM, event("t-3"))
-    # Stream `t` now has four deleted ids, which is the limit. The store therefore forgets the id from stream `soft`.
+    # Stream `t` now fills the limit of 4 remembered ids of deleted events, so the store forgets the event id from
+    # stream `soft`.
     store.delete("t")
     assert late_retry(store, "soft-one").change.freed
     with pytest.raises(EventDeleted):

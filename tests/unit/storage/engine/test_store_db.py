@@ -105,7 +105,8 @@ def test_batched_appends_of_several_entries_keep_their_own_clock_readings(store)
     store.apply(changes, StoreState(4, 1_000))
     store.commit(3, 1)
     readings = store.connection.execute("SELECT reading_us FROM event ORDER BY position").fetchall()
-    assert readings == [(900,), (900,), (None,), (77,)]  # A reading equal to `epoch_us` is stored as NULL.
+    # `reading_us` is stored as NULL if it equals `epoch_us`.
+    assert readings == [(900,), (900,), (None,), (77,)]
     assert problems(store) == []
 
 

@@ -242,7 +242,7 @@ def test_a_read_concurrent_with_appends_and_drops_misses_nothing(tmp_path):
     journal._files.read = read
     found = [index for index, _ in entries(journal, after=60)]
     assert found == list(range(61, 201))
-    # Simulate what a reader can see during two writes: the first batch is still zeros, but the second is complete.
+    # Simulate a read that races with two appends: entry 201 still reads as zeros, but entry 202 is already complete.
     end, size = journal._segments[-1].end, record_bytes(8)
     later, _ = encode_record(Kind.NORMAL, 202, 1, b"2" * 8, synced_to=end + size, chain=0, salt=journal._salt)
     with segments(tmp_path / "j")[-1].open("r+b") as file:

@@ -177,8 +177,8 @@ def test_a_deleted_stream_leaves_nothing_parked_in_any_subscription(store, hard)
     )
     store.apply([StreamDeleted("s", Head(9, 10, tombstoned=hard))], STATE)
     assert (counted(store), positions(store)) == ({"a": 1}, [12])
-    # A command to park events may be applied after their stream was deleted. Here 5 is deleted, 14 is not in the named
-    # stream, and 99 does not exist. So only 13 is parked.
+    # A command to park events may arrive after their stream was deleted. Only event 13 can be parked here: 5 is
+    # deleted, 14 is given with the wrong stream, and 99 does not exist.
     store.apply([changed("b", park=[parked(5), parked(13, "t"), parked(14), parked(99)])], STATE)
     assert (counted(store), positions(store, "b")) == ({"a": 1, "b": 1}, [13])
     store.commit(1, 1)
@@ -238,7 +238,7 @@ def test_parked_rows_come_in_order_by_count_and_by_bytes(full):
     assert found(6, 3) == ([8, 10, 12], True)
     assert found(18, 3) == ([20], False)
     assert found(20, 3) == ([], False)
-    assert found(0, 9, 15) == ([2, 4], True)  # Each event counts as nine bytes, so two exceed the limit.
+    assert found(0, 9, 15) == ([2, 4], True)  # At 9 bytes each, the second event passes the 15-byte limit.
     assert found(0, 9, 0) == ([2], True)
     (second,), _ = queries.parked_rows(full, "a", 2, 1, 99)
     event, *rest = second

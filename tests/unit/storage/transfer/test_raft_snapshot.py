@@ -256,8 +256,8 @@ def test_another_sender_resumes_only_if_it_has_the_same_events(source, make_targ
         other.apply(append("main", f"o{n}", 7))
     other.engine.commit()
     exporter = Exporter(other.engine)
-    # The new sender, `other`, has different events in the first two stores, so their transfer restarts from position 0.
-    # The new sender has no events in the third store.
+    # In the first two stores, `other` has different events from `source`, so the transfer restarts at position 0. In
+    # the third store, `other` has no events that could differ.
     assert [store.after for store in exporter.begin(cursor).stores] == [0, 0, 12]
     exporter.close()
     exporter = Exporter(source.engine)
@@ -300,7 +300,7 @@ def test_entries_that_follow_the_snapshot_stay(source, make_target):
     target.journal.close()
     again = make_target()
     assert again.journal.last_term == 2
-    assert again.engine.applied_index == index  # The next entry is not yet known to be committed.
+    assert again.engine.applied_index == index  # Entry `index + 1` is not known to be committed.
     assert [record.index for record in again.journal.read(index)] == [index + 1]
 
 

@@ -134,13 +134,13 @@ def pace(**options: int) -> BatchSizer:
 @pytest.mark.parametrize(
     ("got", "took_ms", "count"),
     [
-        (32, 100, 64),  # a batch handled within a tenth of the ack timeout doubles the batch size
+        (32, 100, 64),  # handling took at most a tenth of the ack timeout, so the batch size doubles
         (32, 101, 32),
         (32, 250, 32),
         (32, 251, 16),  # handling took over a quarter of the ack timeout, so the batch size halves
         (31, 0, 32),  # fewer events arrived than requested, so the batch size stays the same
         (1, 7, 32),
-        # One event took 8 ms, so 32 would take over a quarter of the ack timeout. The batch size is therefore halved.
+        # At 8 ms per event, a full batch of 32 would take over a quarter of the ack timeout, so the batch size halves.
         (1, 8, 16),
         (0, 9_999, 32),
     ],

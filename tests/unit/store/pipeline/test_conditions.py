@@ -61,7 +61,8 @@ async def test_a_match_found_by_the_search_refuses_the_append(node):
     assert refused.exception().position == 7
     ((search,), (condition,)) = node.searches, conditions(node)
     assert (search.store, search.query, search.low, search.high) == ("main", QUERY, 1, 10)
-    # The logged condition starts just before the match, so replaying the log need not search earlier positions.
+    # The match is at position 7. The condition is logged with `after=6`, so a replay of the log need not search
+    # positions 1 to 6.
     assert condition == Condition(QUERY, 6)
 
 

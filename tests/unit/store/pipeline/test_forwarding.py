@@ -422,7 +422,7 @@ def test_deduplication_state_is_bounded_and_evicted_commands_are_not_accepted_ag
     assert fresh(1, 2, 3, 4, 5) == [1, 2, 3, 4, 5]
     assert fresh(1, 2, 3, 4, 5) == []
     assert fresh(6) == [6]
-    assert fresh(1, instance=7) == [1]  # a restarted process has its own command numbers
+    assert fresh(1, instance=7) == [1]  # a restarted process is a new instance, and may reuse command numbers
     assert fresh(1, instance=7) == []
     monkeypatch.setattr(forwarding, "INSTANCES_MAX", 3)
     for instance in range(100, 110):  # a node that restarts repeatedly

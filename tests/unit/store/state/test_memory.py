@@ -189,7 +189,7 @@ def test_an_event_is_readable_until_a_delete_may_have_hidden_it(memory):
     assert not memory.is_readable("a", 3, 0)
     # The state of stream "b" is cached in memory, and shows that "b" was not deleted.
     assert memory.is_readable("b", 1, 0)
-    # This stream is not in memory, so any delete might have hit it.
+    # The stream "elsewhere" is not cached, so it must be treated as possibly deleted.
     assert not memory.is_readable("elsewhere", 3, 0)
     assert memory.is_readable("elsewhere", 3, 1)
 

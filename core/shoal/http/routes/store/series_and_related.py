@@ -241,8 +241,8 @@ async def _series_of_streams(
     following = names[SEARCHED_STREAMS - 1] if len(names) > SEARCHED_STREAMS else None
     queries = [query._replace(stream_id=name) for name in names[:SEARCHED_STREAMS]]
     limit = min(requested.limit or SEARCHED_STREAMS, RESPONSE_POINTS // query.points)
-    # Compute the shared time range from one more stream than fits on the page. The loop detects a next page by finding
-    # points in that extra stream, so the range must cover it.
+    # Make the time range cover `limit + 1` streams. The loop below learns that there is a next page only if the extra
+    # stream has points in that range.
     span = await _shared_span(call, query, queries, scope, limit + 1)
     previous = requested.previous and query.since_us is not None
     found: list[SeriesPoints] = []

@@ -120,7 +120,8 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
         preconditions.refuse_unsupported(call.request, ())  # a live response has no ETag
         # If the stream was deleted permanently, fail now, before the HTTP status is sent. A missing stream is not an
         # error, because the client may be waiting for its first event.
-        with suppress(StreamNotFound):  # starting at MAX_VERSION checks the stream without loading events
+        # Reading from MAX_VERSION loads no events, but still checks for deletion.
+        with suppress(StreamNotFound):
             await call.store.streams.read_page(call.stream_id, MAX_VERSION, 1, consistency="local")
         selection = EventFilter(system=True, since=since, until=until)
         return await sse.tail_stream(call, selection, query.from_ or 0, resumed)
