@@ -18,7 +18,7 @@ def logged(directory):
 
 
 @pytest.mark.parametrize(
-    ("chip", "sleep_s", "surroundings"),
+    ("chip", "sleep_s", "environment"),
     [
         ("RP2040", 600, {}),
         ("RP2040", 60, {"timer_never_stops": True}),
@@ -27,10 +27,10 @@ def logged(directory):
     ],
 )
 def test_a_device_sleeps_as_long_as_it_asked_with_radio_and_watchdog_off(
-    tmp_path, chip, sleep_s, surroundings
+    tmp_path, chip, sleep_s, environment
 ):
     install(tmp_path, program(f"await asyncio.sleep(3); return {sleep_s}"), boot={"send_within_s": 0})
-    run = start(tmp_path, chip, limit_s=sleep_s + 100, **surroundings)
+    run = start(tmp_path, chip, limit_s=sleep_s + 100, **environment)
     assert (run.asleep_ms, run.armed, run.radio) == (sleep_s * 1000, False, False)
     assert run.awake_ms < 4000
     assert b"sample" in logged(tmp_path)
@@ -55,7 +55,7 @@ def test_a_program_that_blocks_is_reset_and_reported(tmp_path, chip):
 
 
 @pytest.mark.parametrize(("chip", "cause"), [("RP2040", "reset"), ("ESP32", "watchdog")])
-def test_a_reset_that_only_looks_like_the_watchdog_is_no_crash(tmp_path, chip, cause):
+def test_a_reset_that_only_looks_like_the_watchdog_is_not_a_crash(tmp_path, chip, cause):
     """The ESP32's first chip revision reports a watchdog reset after every power cut (ESP-IDF issue 168)."""
     install(tmp_path, program("pass"))
     start(tmp_path, chip, limit_s=6, cause=cause)

@@ -41,8 +41,8 @@ async def node():
         yield node
 
 
-async def run(*arguments, **surroundings):
-    return await asyncio.to_thread(start, *arguments, **surroundings)
+async def run(*arguments, **environment):
+    return await asyncio.to_thread(start, *arguments, **environment)
 
 
 def reading_times(result):
@@ -161,7 +161,7 @@ async def test_a_sleeping_device_reaches_the_last_node_if_the_others_are_switche
 
 
 @pytest.mark.parametrize(
-    ("chip", "wifi", "surroundings", "message"),
+    ("chip", "wifi", "environment", "message"),
     [
         ("RP2040", {"password": "mistyped"}, {}, "wrong password"),
         ("ESP32", {"password": "mistyped"}, {}, "wrong password"),
@@ -172,9 +172,9 @@ async def test_a_sleeping_device_reaches_the_last_node_if_the_others_are_switche
     ],
 )
 @pytest.mark.soak
-async def test_a_device_says_once_why_it_has_no_wifi(tmp_path, chip, wifi, surroundings, message):
+async def test_a_device_says_once_why_it_has_no_wifi(tmp_path, chip, wifi, environment, message):
     install(tmp_path, STEADY, urls=["http://barn-1"], wifi=WIFI | wifi)
-    result = await run(tmp_path, chip, 50, **surroundings)
+    result = await run(tmp_path, chip, 50, **environment)
     assert result.printed.count(f"Wi-Fi: {message}") == 1
     assert (reading_times(result), result.lookups) == (list(range(0, 50_001, 5000)), [])
 

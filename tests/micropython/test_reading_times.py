@@ -74,7 +74,7 @@ async def site(request, node, tmp_path, monkeypatch):
 
 
 @in_loop
-async def test_a_reading_after_a_wake_has_no_drift_and_the_wake_is_no_boot(site):
+async def test_a_reading_after_a_wake_has_no_drift_and_the_wake_is_not_a_boot(site):
     for _ in range(3):
         await site.start(online=True, drift_s=72)
     assert await site.times() == [("node", 0)] * 3

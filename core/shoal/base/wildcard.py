@@ -25,7 +25,7 @@ def wildcard_to_regex(pattern: str) -> str:
     """Translate `pattern` into a regular expression, for use with `re.fullmatch` and `re.DOTALL`.
 
     Atomic groups prevent backtracking, so the text between two stars matches only at its first occurrence. No match is
-    lost, because the first occurrence leaves the most room for the rest of the pattern.
+    lost, because the first occurrence leaves the most space for the rest of the pattern.
     """
     first, *runs = re.split(r"\*+", pattern)
     if not runs:

@@ -57,7 +57,7 @@ class RaftDriver:
     """Proposes and replicates log entries, and passes the committed ones to the state machine.
 
     Implements shoal.store.common.ports.Consensus. `failed` is called when the log can no longer be trusted. If the
-    `accepts` callback says that the node has no room for a message's entries, the message is dropped as if it were
+    `accepts` callback says that the node has no space for a message's entries, the message is dropped as if it were
     lost.
     """
 

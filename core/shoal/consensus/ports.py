@@ -38,7 +38,7 @@ class Log(Protocol):
         """Append (kind, index, term, payload) records durably in one batch. Returns the sync's duration in ns."""
 
     def fits(self, payload_bytes: int, records: int = 1) -> bool:
-        """Return whether the current segment has room for `records` records with `payload_bytes` of payload."""
+        """Return whether the current segment has space for `records` records with `payload_bytes` of payload."""
 
     def reserve_space(self, payload_bytes: int, *, use_reserve: bool = False) -> None:
         """Begin the next segment if the current one has no space for the payload. Raises DiskFull."""

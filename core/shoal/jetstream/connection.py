@@ -14,6 +14,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 from nats import errors
 
+from shoal.base.backoff import backoff
 from shoal.base.text import escape_lines
 from shoal.config import DEFAULT_JETSTREAM_CLUSTER, Config
 from shoal.errors import ConfigError, Unavailable
@@ -133,14 +134,14 @@ class Connection:
         """
         subject = f"{self.names.api}.{operation}"
         body = b"" if request is None else msgspec.json.encode(request)
-        began_s, timeout_s = time.monotonic(), 0.5
+        began_s, timeouts = time.monotonic(), 0
         while True:
             try:
-                message = await self.client.request(subject, body, timeout=timeout_s)
+                message = await self.client.request(subject, body, timeout=backoff(timeouts + 1, 0.5, 4.0))
             except errors.Error as error:
                 # JetStream drops requests while it has no leader, so back off and retry.
                 if isinstance(error, TimeoutError):
-                    timeout_s = min(timeout_s * 2, 4.0)
+                    timeouts += 1
                 if f'"{subject}"'.lower() in self._denial and self._denied_s >= began_s:
                     raise ConfigError("nats.credentials_file", self._denial) from None
                 if self.names.inbox.lower() in (denied := self._denied_subscription or ""):

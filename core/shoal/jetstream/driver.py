@@ -457,8 +457,8 @@ class JetStreamDriver:
                         self.configuration = msgspec.msgpack.decode(entry.data, type=Configuration)
                 self._cache.add(entries)
                 self._proposals.dispatch(entries, self.take)
-            case ReadIndex(answer, index):
-                answer(index)
+            case ReadIndex(done, index):
+                done(index)
             case Fetch(sequence):
                 self._fetching = sequence
                 request = msgspec.json.encode(

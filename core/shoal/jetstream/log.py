@@ -229,7 +229,7 @@ class JetStreamLog:
     def tick(self, now_ms: int, *, listening: bool) -> None:
         """Handle timeouts, heartbeats, elections and resends.
 
-        `listening` is false while the node is disconnected or has no room for more entries.
+        `listening` is false while the node is disconnected or has no space for more entries.
         """
         if not listening or now_ms - self._ticked_ms > 2 * HEARTBEAT_MS:
             # This node was paused or not listening, so it may have missed heartbeats. Wait for the next one before

@@ -1,7 +1,7 @@
 """Handles a node that has a journal but no databases: a witness, or a node still copying them from the leader.
 
 A witness keeps an entry only while another member may still need it. When its journal reaches `storage.witness_bytes`,
-the witness refuses new entries but still votes. It never drops entries to make room, because it may have the last copy
+the witness refuses new entries but still votes. It never drops entries to make space, because it may have the last copy
 of acknowledged events.
 """
 
@@ -97,9 +97,9 @@ class JournalOnly:
             self._sequencer.take(entries)
 
     def _accepts(self, entries: Sequence[Entry]) -> bool:
-        """Return whether this node has room for `entries`.
+        """Return whether this node has space for `entries`.
 
-        A witness needs room in its journal. Any other node needs room in its in-memory queue of committed entries.
+        A witness needs space in its journal. Any other node needs space in its in-memory queue of committed entries.
         """
         if not self._consensus.is_witness:
             return not (entries and self._sequencer.committed_entries.is_full)

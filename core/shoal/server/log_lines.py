@@ -23,7 +23,7 @@ from shoal.system.safe_output import STDERR
 MAX_BUFFERED_LINES: Final = 1000
 """The maximum number of lines that are buffered while stderr blocks."""
 CLOSE_S: Final = 1.0
-"""The timeout for each of the two waits at exit: for room in the buffer, and for the buffer to be written."""
+"""The timeout for each of the two waits at exit: for space in the buffer, and for the buffer to be written."""
 
 
 def configure_logging(config: Config) -> PrintingHandler:

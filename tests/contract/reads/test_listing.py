@@ -100,7 +100,7 @@ async def test_all_are_listed_however_many_there_are(any_store):
     assert await any_store.streams.list_streams() == names
 
 
-async def test_a_dot_is_a_valid_prefix_although_it_is_no_stream_id(any_store):
+async def test_a_dot_is_a_valid_prefix_although_it_is_not_a_stream_id(any_store):
     for name in (".a", "..b", "c"):
         await any_store.streams.append(name, NO_STREAM, [NewEvent("e", 1)])
     assert await any_store.streams.list_streams(".") == ["..b", ".a"]

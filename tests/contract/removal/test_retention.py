@@ -82,5 +82,5 @@ async def test_a_reading_dated_2099_does_not_block_removal_by_time(any_store):
         assert done.events == events
 
 
-async def test_a_pattern_that_is_no_stream_id_matches_nothing(any_store):
+async def test_a_pattern_that_is_not_a_stream_id_matches_nothing(any_store):
     assert (await any_store.retention.set(".", name="dot", max_count=1)).streams == 0

@@ -72,7 +72,7 @@ def test_stores_on_one_disk_are_merged_only_on_request_and_only_if_they_agree(tm
 def test_a_recreated_stream_gets_new_files(tmp_path: Path) -> None:
     usb = disk(tmp_path / "usb")
 
-    async def two_lives() -> None:
+    async def delete_and_recreate() -> None:
         async with opened(with_archives(tmp_path / "data", usb=usb)) as node:
             streams = node.store("main").streams
             for _ in range(2):
@@ -80,7 +80,7 @@ def test_a_recreated_stream_gets_new_files(tmp_path: Path) -> None:
                 await streams.scavenge("s", keep_versions=1, require_snapshot=False, archive="usb")
                 await streams.delete("s")
 
-    asyncio.run(two_lives())
+    asyncio.run(delete_and_recreate())
     versions, document = read("--archive", usb)
     assert (versions, document["missing"], document["recreated_at"]) == ([0, 1, 3, 4], [(2, 2)], [3])
 

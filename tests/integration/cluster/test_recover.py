@@ -144,7 +144,7 @@ async def test_former_members_with_data_are_reported_as_a_split_brain(cluster: I
         telemetry.detach("test")
 
 
-async def test_removed_members_that_still_run_are_no_split_brain(
+async def test_removed_members_that_still_run_are_not_a_split_brain(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = await cluster.grow()

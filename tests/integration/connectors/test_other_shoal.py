@@ -242,7 +242,7 @@ async def test_tls_and_tokens_are_checked_and_each_mistake_has_a_remedy(server, 
         (413, Refused),
     ],
 )
-async def test_only_a_response_about_the_batch_refuses_it_and_a_web_page_is_no_delivery(status, outcome):
+async def test_only_a_response_about_the_batch_refuses_it_and_a_web_page_is_not_a_delivery(status, outcome):
     async def proxy(reader, writer):
         for head, body in (("200 OK\r\nShoal-History: h", '{"refused":{}}'), (f"{status} X", "<html>")):
             request = (await reader.readuntil(b"\r\n\r\n")).lower()

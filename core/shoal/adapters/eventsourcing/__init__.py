@@ -1,4 +1,7 @@
-"""A persistence module for the `eventsourcing` library: set `PERSISTENCE_MODULE=shoal.adapters.eventsourcing`."""
+"""A persistence module for the `eventsourcing` library: set `PERSISTENCE_MODULE=shoal.adapters.eventsourcing`.
+
+It translates the library's recorders into calls of an embedded or remote store, and nothing else in shoal imports it.
+"""
 
 from importlib.util import find_spec
 

@@ -12,7 +12,7 @@ from shoal.alarms.notify.attempt import NotDelivered
 
 _PUBLISH: Final = 3
 _HEADER_BYTES: Final = 1 << 17
-"""The room for a packet's topic and properties, in addition to its payload."""
+"""The space for a packet's topic and properties, in addition to its payload."""
 _MALFORMED: Final = "the broker sent a packet that is not valid MQTT"
 
 

@@ -77,14 +77,14 @@ def time_of(value: Any, zone: tzinfo | None, now_us: int) -> int:
                 )
     elif isinstance(value, str):
         try:
-            moment = datetime.fromisoformat(value)
+            parsed = datetime.fromisoformat(value)
         except ValueError:
             raise ValueError(f"{value!r:.60} is not an ISO 8601 time") from None
-        if moment.tzinfo is None and zone is None:
+        if parsed.tzinfo is None and zone is None:
             raise ValueError(f"{value!r:.60} has no zone: set the input's time zone")
-        moment = moment.replace(tzinfo=moment.tzinfo or zone)
-        if first <= moment.timestamp() < last:
+        parsed = parsed.replace(tzinfo=parsed.tzinfo or zone)
+        if first <= parsed.timestamp() < last:
             # A local time occurs twice when summer time ends. Choose the occurrence that is nearer to now.
-            both = (parse_timestamp(moment.replace(fold=fold), "time") for fold in (0, 1))
+            both = (parse_timestamp(parsed.replace(fold=fold), "time") for fold in (0, 1))
             return min(both, key=lambda time_us: abs(time_us - now_us))
     raise ValueError(f"{value!r:.60} is not a time between the years 2000 and 2199")

@@ -33,7 +33,7 @@ async def read(
 ) -> web.StreamResponse:
     """Send up to `limit` events page by page, followed by `{"end":true,"version":n}`.
 
-    Raises TooBusy if the server's memory budget for responses has no room for the first page. Later pages wait for room
+    Raises TooBusy if the memory budget for responses has no space for the first page. Later pages wait for space
     instead.
     """
     budget = call.context.response_budget

@@ -96,7 +96,7 @@ class LiveBudget:
         self.free = _LIVE_BYTES
         """The bytes still available for buffering unsent events. See shoal.http.protocol.live_writer."""
         self.reserved = _LIVE_BYTES // 2
-        """The part of the buffer budget that stalled clients may not use, which keeps room for clients that read."""
+        """The part of the buffer budget that stalled clients may not use, which keeps space for clients that read."""
         self.catching_up = asyncio.Semaphore(_CATCHING_UP)
         """Limits how many live event streams read old events at once, to keep reader threads free for other reads."""
 

@@ -76,7 +76,7 @@ class FreeSpace:
         self._worker.submit(self._hold, self._on_reserve)
 
     def release_reserve(self) -> None:
-        """Delete the reserve file to make room for an operation that frees space. Safe to call from any thread.
+        """Delete the reserve file to make space for an operation that frees space. Safe to call from any thread.
 
         Appends are refused until the reserve is allocated again.
         """

@@ -47,7 +47,7 @@ class Writer:
     - `committed` receives a report after each commit.
     - `resumed` is called when a large backlog has drained.
     - `failed` is called after a fatal database error.
-    - `full` is called when the disk has filled up and the preallocated reserve file was deleted to make room.
+    - `full` is called when the disk has filled up and the preallocated reserve file was deleted to make space.
     """
 
     def __init__(

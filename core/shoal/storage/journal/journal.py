@@ -182,7 +182,7 @@ class Journal:
         return elapsed_ns
 
     def reserve_space(self, payload_bytes: int, *, use_reserve: bool = False) -> None:
-        """Start a new segment if the current one has no room for a record of `payload_bytes`.
+        """Start a new segment if the current one has no space for a record of `payload_bytes`.
 
         Raises DiskFull, in which case nothing was written.
         """

@@ -23,7 +23,7 @@ from shoal.types import Limits
 MOST_BYTES: Final = 512 * 1024 * 1024
 """The maximum size of an append or a snapshot.
 
-It is well below SQLite's limit on a row, to leave room for names and tags, which grow when escaped.
+It is well below SQLite's limit on a row, to leave space for names and tags, which grow when escaped.
 """
 ROW_BYTES: Final = 999_000_000
 """The maximum combined size of the data and metadata in one row. The other columns are small."""

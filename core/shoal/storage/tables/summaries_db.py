@@ -230,7 +230,7 @@ class SummariesDb:
     # -- series and their chunks -----------------------------------------------------------------
 
     def series(self, key: bytes, now: Changes) -> tuple[int, Changes] | None:
-        """Find or create the series `key`. Returns None if the series is new and there is no room for it.
+        """Find or create the series `key`. Returns None if the series is new and there is no space for it.
 
         Otherwise returns the series id, and the removals and time corrections (`Changes`) that its summaries already
         reflect.

@@ -110,7 +110,7 @@ class Compaction:
         if not self._next_generation.acquire(blocking=False):
             return
         if self._free_space.full is not None:
-            # The disk is full, so release the disk space kept in reserve. Compaction needs room for its copy of the
+            # The disk is full, so release the disk space kept in reserve. Compaction needs space for its copy of the
             # databases.
             self._free_space.release_reserve()
         copy = self._make_copy(appends_need_bytes=self._free_space.appends_need_bytes)

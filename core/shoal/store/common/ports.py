@@ -57,7 +57,7 @@ class Consensus(Protocol):
     Those are reported to the `done` callback that was passed to `propose`.
     """
     accepts: Callable[[Sequence[Entry]], bool]
-    """Returns whether the node has room for these committed entries. If not, they are offered again later."""
+    """Returns whether the node has space for these committed entries. If not, they are offered again later."""
     changed: Callable[[], None]
     """Called when the role, the leader, `serves` or the configuration may have changed."""
     behind: Callable[[str], None]

@@ -559,7 +559,7 @@ class Dispatcher:
 
     async def _settle(self) -> int:
         delivery = self.delivery
-        # Wake waiting consumers: settling events may have made room for more in flight, or unblocked a stream.
+        # Wake waiting consumers: settling events may have made space for more in flight, or unblocked a stream.
         self._wake()
         self._set_timer()
         if not delivery.unreplicated and not self._is_replicating:
