@@ -167,14 +167,8 @@ class RemoteStreams(Streams):
         dry_run: bool = False,
         archive: str | None = None,
     ) -> Scavenged:
-        require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
         fields = _removal_fields(before_version, before, keep_versions)
-        fields |= {
-            "require_snapshot": require_snapshot,
-            "force": force,
-            "dry_run": dry_run,
-            "archive": archive,
-        }
+        fields |= _removal_options(require_snapshot, force, dry_run, archive)
         events = size = 0
         while True:
             batch_size = _SCAVENGE_BATCH if limit is None else require_int(limit, "limit") - events
@@ -198,15 +192,9 @@ class RemoteStreams(Streams):
         dry_run: bool = False,
         archive: str | None = None,
     ) -> ScavengedStreams:
-        require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
         check_stream_id(pattern, UNLIMITED, "pattern")
         fields = _removal_fields(before_version, before, keep_versions)
-        fields |= {
-            "require_snapshot": require_snapshot,
-            "force": force,
-            "dry_run": dry_run,
-            "archive": archive,
-        }
+        fields |= _removal_options(require_snapshot, force, dry_run, archive)
         fields["limit"] = limit
         streams: dict[str, Scavenged] = {}
         uncovered: list[str] = []
@@ -427,6 +415,14 @@ def _removal_fields(
     """Return the body fields that say which events a scavenge request removes. Raises InvalidRequest."""
     time = None if before is None else as_sent(parse_timestamp(before, "before"))
     return {"before_version": plain_version(before_version), "before": time, "keep_versions": keep_versions}
+
+
+def _removal_options(
+    require_snapshot: object, force: object, dry_run: object, archive: str | None
+) -> dict[str, Any]:
+    """Return the body fields that say how a scavenge request removes events. Raises InvalidRequest."""
+    flags = removal_flags(require_snapshot, force, dry_run)
+    return dict(zip(("require_snapshot", "force", "dry_run"), flags, strict=True), archive=archive)
 
 
 def _joined(earlier: Scavenged | None, later: Scavenged) -> Scavenged:
