@@ -114,7 +114,7 @@ async def _record_final_state(cluster: LabCluster, plan: Plan, recorder: Recorde
     final, differences = await read_final(cluster.nodes)
     try:
         await drain_all(plan.seed, cluster.nodes, recorder)
-    except Unavailable as error:  # Record the failure, and go on with the other checks.
+    except Unavailable as error:  # Record the failure, and continue with other checks.
         recorder.add(ViolationRecord(str(error)))
     for what in differences:
         recorder.add(ViolationRecord(what))

@@ -81,7 +81,7 @@ class SteadyTime:
         self.observed = observed
         """The clock observation to save, so that tracking can resume after a restart."""
         self._first: tuple[Observed, int] | None = None
-        """The reference point for detecting clock jumps: an observation, and its monotonic time in ms.
+        """The baseline for detecting clock jumps: an observation, and its monotonic time in ms.
 
         It is the first synchronised reading since the process started, or since the clock last jumped or lost
         synchronisation.
