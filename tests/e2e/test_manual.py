@@ -22,6 +22,7 @@ from typing import NamedTuple
 import psutil
 import pytest
 
+import shoal
 from shoal_host.local.cluster_layout import free_ports
 from shoal_host.local.nats_servers import find_server
 from tests.support.fixtures.micropython import needs_micropython
@@ -140,27 +141,59 @@ async def test_a_node_accepts_a_token_that_was_created_before_it_started(tmp_pat
         assert '"events"' in await output_of(*curl, "-H", f"Authorization: Bearer {token}", cwd=tmp_path)
 
 
-@pytest.mark.soak
-async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(tmp_path: Path) -> None:
-    """Runs the manual's steps, but with loopback addresses, and with seed addresses instead of multicast."""
-    port, peer_port = free_ports(2)
-    peers = {number: f"127.0.0.1{number}:{peer_port}" for number in (1, 2, 3)}
-    seeds = " ".join(f"--seed {peer}" for peer in peers.values())
+class Boards:
+    """Adapts the manual's steps for three boards to loopback addresses, with seeds instead of multicast."""
 
-    def step(title: str, number: int = 1) -> str:
+    def __init__(self) -> None:
+        self.port, peer_port = free_ports(2)
+        self._peers = {number: f"127.0.0.1{number}:{peer_port}" for number in (1, 2, 3)}
+
+    def step(self, title: str, number: int = 1) -> str:
         text = (
             TITLED[title].text.replace("0.0.0.0:", f"192.168.1.1{number}:").replace("192.168.1.", "127.0.0.")
         )
-        return text.replace(":4589", f":{port}").replace(" /data", f" card-{number}").strip()
+        return text.replace(":4589", f":{self.port}").replace(" /data", f" card-{number}").strip()
 
+    async def start(self, title: str, stack: AsyncExitStack, cwd: Path) -> None:
+        """Run the step that starts `shoald` on each board, until `stack` is closed."""
+        seeds = " ".join(f"--seed {peer}" for peer in self._peers.values())
+        scripts = [
+            f"{self.step(title, number)} --peer-listen {peer} --discovery static {seeds}"
+            for number, peer in self._peers.items()
+        ]
+        for printed in [await stack.enter_async_context(running(script, cwd)) for script in scripts]:
+            await printed.readuntil(b"shoald ready")
+
+
+@pytest.mark.slow
+async def test_a_single_node_grows_to_three_with_its_events_and_tokens(tmp_path: Path) -> None:
+    boards, single = Boards(), Shoald(tmp_path / "card-1")
+    create = "shoal tokens create --role append --data-dir card-1 2>/dev/null"
+    token = (await output_of("bash", "-ec", create, cwd=tmp_path)).strip()
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(single.close)
+        await single.start()
+        async with shoal.connect(single.url, token=token) as store:
+            await store.streams.append("order-1", shoal.ANY_VERSION, [shoal.NewEvent("ordered", "tea")])
+        await output_of("bash", "-ec", boards.step("grow_keys"), cwd=tmp_path)
+        await single.stop()
+        await boards.start("grow_board", stack, tmp_path)
+        added = await output_of("bash", "-ec", boards.step("grow_add"), cwd=tmp_path)
+        assert_printed(TITLED["grow_add"].expected_output, added)
+        for number in (1, 2, 3):
+            curl = ("curl", "-sS", "--fail", "--retry", "20", "--retry-delay", "1", "--retry-all-errors")
+            access = ("--cacert", "shoal-ca/ca.pem", "-H", f"Authorization: Bearer {token}")
+            url = f"https://127.0.0.1{number}:{boards.port}/v1/events?consistency=local"
+            assert '"tea"' in await output_of(*curl, *access, url, cwd=tmp_path)
+
+
+@pytest.mark.soak
+async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(tmp_path: Path) -> None:
+    boards = Boards()
+    step = boards.step
     await output_of("bash", "-ec", step("keys"), cwd=tmp_path)
     async with AsyncExitStack() as stack:
-        scripts = [
-            f"{step('board', number)} --peer-listen {peer} --discovery static {seeds}"
-            for number, peer in peers.items()
-        ]
-        for printed in [await stack.enter_async_context(running(script, tmp_path)) for script in scripts]:
-            await printed.readuntil(b"shoald ready")
+        await boards.start("board", stack, tmp_path)
         await output_of("bash", "-ec", step("token"), cwd=tmp_path)
         (healthy,) = TITLED["status"].expected_output
         status = ""

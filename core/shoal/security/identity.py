@@ -89,6 +89,25 @@ def load_identity(directory: Path) -> TlsIdentity:
     )
 
 
+def require_own_data(identity: TlsIdentity, data_dir: str, *, cluster_id: str, node_id: str) -> None:
+    """Raise ConfigError unless `identity` is that of the node whose data is in `data_dir`."""
+    if (cluster_id, node_id) == (identity.cluster_id, identity.node_id):
+        return
+    # The advice names new directories, because `shoal ca` overwrites neither an authority nor another node's keys.
+    commands = f"shoal ca issue {node_id} --to tls-{node_id} --host ADDRESS"
+    if cluster_id != identity.cluster_id:
+        ca_dir = f"--ca-dir ca-{cluster_id}"
+        commands = f"shoal ca init --cluster-id {cluster_id} {ca_dir} && {commands} {ca_dir}"
+    raise ConfigError(
+        "data_dir",
+        f"{data_dir} holds the data of node {node_id!r} of cluster {cluster_id!r}, and the certificate is for "
+        f"{identity.node_id!r} of {identity.cluster_id!r}. If that node has keys, start it with those.\n"
+        f"If it has none, run `{commands}` with the address that clients use, and start with "
+        f"--tls-dir tls-{node_id}\n"
+        "To copy its events into another cluster instead: shoal cluster add --adopt",
+    )
+
+
 def joining_context() -> ssl.SSLContext:
     """Return a TLS context for a joining node. It verifies nothing: shoal.enrolment authenticates the peer."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -79,14 +79,23 @@ def ca() -> None:
     """
 
 
-@ca.command(epilog=examples("shoal ca init --cluster-id reef"))
+@ca.command(epilog=examples("shoal ca init --cluster-id reef", "shoal ca init --data-dir ./shoal-data"))
+@click.option("--cluster-id", metavar="ID", help="Name of the cluster. It cannot be changed later.")
 @click.option(
-    "--cluster-id", required=True, metavar="ID", help="Name of the cluster. It cannot be changed later."
+    "--data-dir",
+    type=DIRECTORY,
+    help="Take the cluster's name from this data directory, whose node becomes the first member.",
 )
 @ca_dir_option
 @json_option
-def init(*, cluster_id: str, ca_dir: Path, as_json: bool) -> None:
-    """Create the certificate authority for a new cluster."""
+def init(*, cluster_id: str | None, data_dir: Path | None, ca_dir: Path, as_json: bool) -> None:
+    """Create the certificate authority for a new cluster.
+
+    Pass --cluster-id if all nodes start empty, or --data-dir if a single node grows into a cluster.
+    """
+    from shoal_host.admin.data_owner import owner_of
+
+    cluster_id = _one_name("--cluster-id", cluster_id, data_dir and owner_of(data_dir).cluster_id)
     with _as_config_error("--cluster-id"):
         made = create_authority(ca_dir, cluster_id)
     if as_json:
@@ -98,10 +107,13 @@ def init(*, cluster_id: str, ca_dir: Path, as_json: bool) -> None:
 
 @ca.command(
     epilog=examples(
-        "shoal ca issue board-1 --to ./board-1/tls", "shoal ca issue board-1 --to ./board-1/tls --new-key"
+        "shoal ca issue board-1 --to ./board-1/tls",
+        "shoal ca issue board-1 --to ./board-1/tls --new-key",
+        "shoal ca issue --data-dir ./shoal-data --to ./tls",
     )
 )
-@click.argument("node_id", metavar="NODE_ID")
+@click.argument("node_id", metavar="[NODE_ID]", required=False)
+@click.option("--data-dir", type=DIRECTORY, help="Take NODE_ID from the data directory of an existing node.")
 @click.option(
     "--to",
     "directory",
@@ -121,8 +133,9 @@ def init(*, cluster_id: str, ca_dir: Path, as_json: bool) -> None:
 @ca_dir_option
 @json_option
 def issue(
-    node_id: str,
+    node_id: str | None,
     *,
+    data_dir: Path | None,
     directory: Path,
     hosts: tuple[str, ...],
     new_key: bool,
@@ -139,6 +152,7 @@ def issue(
     takes effect only after shoald restarts.
     """
     authorities = load_authority(ca_dir)
+    node_id = _one_name("NODE_ID", node_id, data_dir and _node_in(data_dir, authorities.cluster_id))
     _check_node_id(node_id)
     with _as_config_error("--to"):
         certificate = directory / CERTIFICATE_FILE
@@ -162,9 +176,34 @@ def issue(
             f"the node's key has the fingerprint {made.key_hash.hex()[:12]}. "
             "On the node: shoald --mode cluster --tls-dir DIR"
         )
-        note(
-            "add --bootstrap-expect 3 for a new cluster of three, or --bootstrap-expect 0 to join an existing one"
+        if data_dir is None:
+            note(
+                "add --bootstrap-expect 3 for a new cluster of three, or --bootstrap-expect 0 to join an existing one"
+            )
+
+
+def _one_name(key: str, given: str | None, stored: str | None) -> str:
+    """Return the name that was given as `key`, or else the one from --data-dir. Raises ConfigError."""
+    if given is not None and stored not in {None, given}:
+        raise ConfigError(key, f"is {given!r}, but the name in --data-dir is {stored!r}: leave {key} out")
+    name = given if stored is None else stored
+    if name is None:
+        raise ConfigError(key, "specify it, or pass --data-dir for a node that already has data")
+    return name
+
+
+def _node_in(data_dir: Path, cluster_id: str) -> str:
+    """Return the id of the node whose data is in `data_dir`. Raises ConfigError if it is of another cluster."""
+    from shoal_host.admin.data_owner import owner_of
+
+    owner = owner_of(data_dir)
+    if owner.cluster_id != cluster_id:
+        raise ConfigError(
+            "--ca-dir",
+            f"this is the authority of cluster {cluster_id!r}, but {data_dir} belongs to {owner.cluster_id!r}: pass "
+            f"that cluster's authority, or create it with `shoal ca init --data-dir {data_dir} --ca-dir NEW_DIR`",
         )
+    return owner.node_id
 
 
 @ca.command(epilog=examples("shoal ca rename board-2 --to /media/card/data/tls --data-dir /media/card/data"))

@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
+import shoal.sync
 from shoal.enrolment.join_tokens import JoinTokens, read_token
 from shoal.security.authority import load_authority
 from shoal.security.identity import NEXT_KEY_FILE, load_identity
+from shoal.storage.journal.segment_files import SUFFIX
 from tests.support.fixtures.cli import run
 
 
@@ -52,6 +54,28 @@ def test_existing_files_are_not_overwritten(directory: Path) -> None:
     assert "another directory" in refused("issue", "board-1", "--to", "one", "--ca-dir", "other", code=2)
     assert run_json("show") == first
     assert load_identity(directory / "one").cluster_id == "reef"
+
+
+def test_names_that_contradict_the_data_directory_are_refused(directory: Path) -> None:
+    with shoal.sync.open("main", directory / "data"):
+        cluster_id = run_json("init", "--data-dir", "data")["cluster_id"]
+    node_id = run_json("issue", "--data-dir", "data", "--to", "one")["node_id"]
+    assert run_json("issue", node_id, "--data-dir", "data", "--to", "one")["cluster_id"] == cluster_id
+    assert "leave NODE_ID out" in refused("issue", "board-1", "--data-dir", "data", "--to", "two", code=2)
+    other = ("--ca-dir", "other")
+    assert cluster_id in refused("init", "--cluster-id", "reef", "--data-dir", "data", *other, code=2)
+    run_json("init", "--cluster-id", "reef", *other)
+    assert "ca init --data-dir" in refused("issue", "--data-dir", "data", "--to", "two", *other, code=2)
+    assert not (directory / "two").exists()
+
+
+def test_a_name_or_a_directory_with_data_is_required(directory: Path) -> None:
+    assert "--data-dir" in refused("init", code=2)
+    assert "no journal" in refused("init", "--data-dir", "missing", code=2)
+    (directory / "data" / "journal").mkdir(parents=True)
+    (directory / "data" / "journal" / f"1{SUFFIX}").write_bytes(b"noise")
+    assert "shorter than its header" in refused("init", "--data-dir", "data", code=2)
+    assert [path.name for path in directory.iterdir()] == ["data"]
 
 
 def test_a_nodes_directory_is_made_and_renewed(directory: Path) -> None:
