@@ -5,9 +5,13 @@ It builds the release from git's history, and writes the folder `COMMIT` beside 
     offers.json               names, commands, options, configuration keys and routes with their signatures
     board.tar.xz, board.json  the data directory of a node that was killed, and its expected HTTP responses
     backup.xz                 a backup of that node; the first release could not make one
+    exports.tar.xz            exports of that node in each lossless format; from feature level 3 on
+    archive.tar.xz            the archive that the node wrote; from feature level 3 on
     log.tar.xz, log.json      a journal with every kind of command, their outcomes, and its expected HTTP responses
 
-Run it in the release's own checkout at release time, because the log is written with the release's modules.
+Run it in the release's own checkout at release time, because the log is written with the release's modules. First
+add what the release introduced to `commands.py` and `workload.py`, and its level to `data.py`
+(all in tests/support/released).
 """
 
 from __future__ import annotations

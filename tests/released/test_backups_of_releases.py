@@ -104,10 +104,14 @@ async def test_a_release_starts_on_a_backup_from_before_a_confirmation(
             await writer.append("after", readings(700, 3), 200)
 
     after = await restored(chain, tmp_path / "after")
-    refused = Shoald(after, environ=environ_of(release))
-    await refused.launch()
-    assert await asyncio.wait_for(refused.ended(), TIMEOUT_S) not in {None, 0}
-    assert kept.TOO_NEW.search(refused.log)
+    if kept.LEVELS[commit] < LATEST_LEVEL:
+        refused = Shoald(after, environ=environ_of(release))
+        await refused.launch()
+        assert await asyncio.wait_for(refused.ended(), TIMEOUT_S) not in {None, 0}
+        assert kept.TOO_NEW.search(refused.log)
+    else:
+        async with running(after, release) as (node, writer):
+            assert list(lost(await get_all(writer.session, node.url, expected_responses), shown_after)) == []
     async with running(after) as (node, writer):
         shown = await get_all(writer.session, node.url, expected_responses)
         assert list(lost(shown_after, shown)) == []

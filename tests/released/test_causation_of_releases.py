@@ -19,8 +19,10 @@ from tests.support.processes.shoald import Shoald as Process
 from tests.support.released import data as kept
 from tests.support.released.build import environ_of
 
+INDEX_LEVEL = 3
 
-async def test_the_index_is_built_only_after_the_level_is_confirmed(commit: str, tmp_path: Path) -> None:
+
+async def test_the_index_exists_only_from_its_level_on(commit: str, tmp_path: Path) -> None:
     data_dir = await asyncio.to_thread(kept.unpack, commit, kept.BOARD, tmp_path / "board")
     async with (
         Shoald(configured(data_dir)) as shoald,
@@ -46,7 +48,7 @@ async def test_the_index_is_built_only_after_the_level_is_confirmed(commit: str,
             ]
             != []
         )
-        assert not await on_writer(has_related)
+        assert await on_writer(has_related) == (kept.LEVELS[commit] >= INDEX_LEVEL)
         node = HttpNode(shoald.urls[0], session)
         assert (await node.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})).status == 200
         async with asyncio.timeout(60):

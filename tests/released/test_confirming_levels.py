@@ -34,6 +34,7 @@ async def refusal(node: Shoald) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("commit", kept.commits_below(LATEST_LEVEL), scope="session")
 async def test_a_release_refuses_its_data_once_a_later_level_is_confirmed(
     commit: str, release: Path, tmp_path: Path
 ) -> None:
@@ -91,6 +92,7 @@ async def test_what_the_first_release_deleted_is_stored_again_once_the_level_is_
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("commit", kept.commits_below(LATEST_LEVEL), scope="session")
 async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older_release(
     commit: str, release: Path, tmp_path: Path
 ) -> None:

@@ -1,4 +1,4 @@
-"""Tests that an output connector holds back its events while the receiving node runs an earlier release.
+"""Tests that an output connector holds back its events while the receiving node runs a release without connectors.
 
 Sending resumes once that node is updated and its feature level is confirmed.
 """
@@ -10,14 +10,16 @@ from pathlib import Path
 import pytest
 
 from shoal.connectors.outputs import engine
-from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.machine.feature_levels import CONNECTORS, LATEST_LEVEL
 from tests.support.fakes.output_target import set_output, until_status
 from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import environ_of
+from tests.support.released.data import commits_below, commits_from
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("commit", commits_below(CONNECTORS), scope="session")
 async def test_an_output_waits_for_the_update_of_its_target(
     release: Path, tmp_path: Path, monkeypatch
 ) -> None:
@@ -38,3 +40,17 @@ async def test_an_output_waits_for_the_update_of_its_target(
             )
             assert (await target.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})).status == 200
             await until_status(source, lag=0, transferred=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", commits_from(CONNECTORS), scope="session")
+async def test_an_output_sends_to_a_release_that_has_connectors(release: Path, tmp_path: Path) -> None:
+    old = Shoald(tmp_path / "target", environ=environ_of(release))
+    async with running_node(tmp_path / "source") as source:
+        await source.append("a", 1, 2)
+        try:
+            await old.start()
+            await set_output(source, f"shoal+{old.url}")
+            await until_status(source, lag=0, transferred=2, parked=0, last_error=None)
+        finally:
+            await old.close()

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
+from shoal.model.machine.commands import Command
 from tests.support.released import data as kept
-from tests.support.released.log import decide_again
+from tests.support.released.log import command_kinds, decide_again
 from tests.support.released.recording import keep
 
 KEPT_BYTES = 100_000
@@ -23,4 +25,5 @@ def test_the_current_code_can_be_recorded_as_a_release(
     assert sum(path.stat().st_size for path in (tmp_path / "today").glob("*.xz")) < KEPT_BYTES
     summary = kept.read("today", "log.json")
     assert decide_again(kept.unpack("today", kept.LOG, tmp_path / "log"))["state"] == summary["state"]
+    assert command_kinds(tmp_path / "log") == {kind.__name__ for kind in get_args(Command)}
     assert kept.read("today", "board.json")["answers"]

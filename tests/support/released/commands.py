@@ -12,6 +12,7 @@ from shoal.model.machine.commands import (
     Append,
     AppendAndSave,
     AppendExtended,
+    AppendSkipping,
     ChangeSubscription,
     ChangeTokens,
     Command,
@@ -31,6 +32,7 @@ from shoal.model.machine.commands import (
     ReplayParked,
     ResetSubscription,
     SaveSnapshot,
+    SetArchivingRetention,
     SetRetention,
     Settle,
     TimedEvent,
@@ -43,6 +45,7 @@ from shoal.types import (
     ANY_VERSION,
     NO_STREAM,
     STREAM_EXISTS,
+    ArchivingPolicy,
     Condition,
     Query,
     QueryItem,
@@ -90,6 +93,7 @@ def entries(generation_of: Callable[[str], int]) -> Iterator[list[Command]]:
     yield from _subscriptions()
     yield from _settlements(generation_of("all"))
     yield from _level_two(generation_of("all"))
+    yield from _level_three()
     other = Append("second", [Write("s", ANY_VERSION, [event(1)])])
     yield [other, other, CreateStore(MAIN), DropStore("second")]
     yield [other, DropStore("never made")]
@@ -232,3 +236,21 @@ def _level_two(generation: int) -> Iterator[list[Command]]:
         ExtendLeases(MAIN, "all", generation, [5]),
     ]
     yield [ChangeTokens([], ["0123456789ab"])]
+
+
+def _level_three() -> Iterator[list[Command]]:
+    def skipping(stream_id: str, version: int, *numbers: int, data: bytes = b"1") -> AppendSkipping:
+        events = [TimedEvent(f"id-{n}", own_id=True, event_type="dated", data=data) for n in numbers]
+        return AppendSkipping(MAIN, [TimedWrite(stream_id, version, events)])
+
+    yield [skipping("f", NO_STREAM, 50, 51), skipping("f", ANY_VERSION, 51, 52, 50, 53)]
+    yield [
+        skipping("f", ANY_VERSION, 53, 50),
+        skipping("f", 0, 54),
+        skipping("f", ANY_VERSION, 50, data=b"2"),
+    ]
+    yield [skipping("g", ANY_VERSION, 50), DeleteStream(MAIN, "g", ANY_VERSION, hard=False)]
+    yield [skipping("g", ANY_VERSION, 50, 55), skipping("c", ANY_VERSION, 56)]
+    policy = ArchivingPolicy(name="archives", pattern="f", max_count=100, archive="usb")
+    yield [SetArchivingRetention(MAIN, policy), SetArchivingRetention(MAIN, policy)]
+    yield [SetArchivingRetention("not made", policy)]

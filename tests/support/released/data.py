@@ -17,6 +17,11 @@ OFFERS = "offers.json"
 BOARD = "board"
 LOG = "log"
 BACKUP = "backup.xz"
+ARCHIVE = "archive"
+EXPORTS = "exports"
+
+LEVELS = {"d7668b9": 1, "b6116b1": 2, "99698b2": 3}
+"""The highest feature level that each release supports."""
 
 TOO_NEW = re.compile(r"written by a later release|understands levels up to \d")
 """Matches the two errors with which an old release refuses newer data: one for databases, one for the log."""
@@ -28,6 +33,16 @@ UNWANTED = {"LOCK", "spare"}
 def released_commits() -> list[str]:
     """Return the commit ids of the releases for which test data was recorded."""
     return sorted(path.parent.name for path in FOLDER.glob(f"*/{OFFERS}"))
+
+
+def commits_below(level: int) -> list[str]:
+    """Return the recorded releases that do not support this feature level."""
+    return [commit for commit in released_commits() if LEVELS[commit] < level]
+
+
+def commits_from(level: int) -> list[str]:
+    """Return the recorded releases that support this feature level."""
+    return [commit for commit in released_commits() if LEVELS[commit] >= level]
 
 
 def read(commit: str, name: str) -> Any:

@@ -15,12 +15,15 @@ from typing import Any
 
 import aiohttp
 
+from shoal.export_file import SUFFIXES
 from tests.support import ROOT
+from tests.support.archives import disk
 from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
 from tests.support.released.build import environ_of
 from tests.support.released.responses import Responses, everything, get_all
 from tests.support.released.workload import (
+    ARCHIVE_NAME,
     DELETED,
     SETTINGS_PATHS,
     Writer,
@@ -64,8 +67,12 @@ def _printed(module: str, environ: Mapping[str, str], *arguments: str) -> Any:
 
 
 async def _keep_node(commit: str, environ: Mapping[str, str], folder: Path) -> None:
-    first = Shoald(folder / "board", environ=environ)
-    second = Shoald(folder / "board", environ={**environ, "SHOAL_STORAGE_COMMIT_ROWS": COMMIT_ROWS})
+    archiving = {
+        **environ,
+        "SHOAL_ARCHIVES": f"{ARCHIVE_NAME}={await asyncio.to_thread(disk, folder / 'archive')}",
+    }
+    first = Shoald(folder / "board", environ=archiving)
+    second = Shoald(folder / "board", environ={**archiving, "SHOAL_STORAGE_COMMIT_ROWS": COMMIT_ROWS})
     async with aiohttp.ClientSession() as session:
         try:
             await first.start()
@@ -78,6 +85,7 @@ async def _keep_node(commit: str, environ: Mapping[str, str], folder: Path) -> N
             await first.close()
             await second.close()
     kept.pack(folder / "board", commit, kept.BOARD)
+    kept.pack(folder / "archive", commit, kept.ARCHIVE)
     kept.write(commit, "board.json", await _shown(commit, kept.BOARD, environ, folder / "board-again"))
 
 
@@ -104,6 +112,15 @@ async def _keep_log(commit: str, environ: Mapping[str, str], folder: Path) -> No
     kept.write(commit, "log.json", summary | await _shown(commit, kept.LOG, environ, folder / "log-again"))
 
 
+def _keep_exports(commit: str, environ: Mapping[str, str], url: str) -> None:
+    """Exports the store `main` in each lossless format, with the release's own command."""
+    with TemporaryDirectory(prefix="shoal-exports-") as folder:
+        for suffix in SUFFIXES:
+            command = [sys.executable, "-m", "shoal_host.cli", "export", f"main{suffix}", "--url", url]
+            subprocess.run(command, cwd=folder, env=environ, check=True, stdout=subprocess.DEVNULL)
+        kept.pack(Path(folder), commit, kept.EXPORTS)
+
+
 async def _shown(commit: str, name: str, environ: Mapping[str, str], data_dir: Path) -> dict[str, Responses]:
     """Starts an earlier release on its recorded data directory, and returns its HTTP responses."""
     node = Shoald(kept.unpack(commit, name, data_dir), environ=environ)
@@ -114,6 +131,7 @@ async def _shown(commit: str, name: str, environ: Mapping[str, str], data_dir: P
             if name == kept.BOARD:
                 async with session.get(f"{node.url}/v1/backup", raise_for_status=True) as backup:
                     (kept.FOLDER / commit / kept.BACKUP).write_bytes(lzma.compress(await backup.read()))
+                await asyncio.to_thread(_keep_exports, commit, environ, node.url)
             settings = await get_all(session, node.url, SETTINGS_PATHS)
             return {"answers": responses | settings}
         finally:

@@ -30,6 +30,9 @@ async def get_response(session: aiohttp.ClientSession, url: str, path: str) -> A
     """
     async with session.get(url + path) as response:
         body = json.loads(await response.text(), parse_float=str)
+        if path == "/v1/outputs" and response.status == 200:
+            for output in body["outputs"]:
+                del output["status"]  # It describes the running process, and is not stored.
         return [response.status, body if response.status == 200 else body["code"]]
 
 

@@ -12,8 +12,19 @@ import cbor2
 DELETED = ("deleted", "deleted-for-ever", "never-written")
 """Streams that must not appear in a listing, because they were deleted or never written."""
 
-SETTINGS_PATHS = ("/v1/retention", "/v1/corrections", "/v1/alarms", "/v1/mp/devices")
-"""The routes that return the settings made by `_use_level_two`."""
+SETTINGS_PATHS = (
+    "/v1/retention",
+    "/v1/corrections",
+    "/v1/alarms",
+    "/v1/mp/devices",
+    "/v1/dashboard",
+    "/v1/outputs",
+    "/v1/events/step-1-1/graph",
+    "/v1/correlations/job-2",
+)
+"""The routes that return what `_use_level_two` and `_use_level_three` have set up."""
+
+ARCHIVE_NAME = "usb"
 
 ODD_NAME = "küche ☃/a b?c"
 
@@ -77,6 +88,7 @@ async def write_first_run(writer: Writer) -> None:
     await writer.settle("one-stream", "ack", leases=[acked])
     await writer.settle("one-stream", "nack", leases=[parked], action="park", reason="holds its stream up")
     await _use_level_two(writer, 1)
+    await _use_level_three(writer, 1)
 
 
 async def write_second_run(writer: Writer) -> None:
@@ -95,6 +107,7 @@ async def write_second_run(writer: Writer) -> None:
     await writer.call("POST", "subscriptions/begun-again/reset", {"to": 5})
     await writer.call("DELETE", "subscriptions/passing", status=204)
     await _use_level_two(writer, 2)
+    await _use_level_three(writer, 2)
 
 
 async def _use_level_two(writer: Writer, run: int) -> None:
@@ -112,6 +125,34 @@ async def _use_level_two(writer: Writer, run: int) -> None:
     condition = {"kind": "value", "field": "celsius", "stream": stream_id, "above": 90}
     await writer.call("PUT", f"alarms/hot-{run}", {"condition": condition, "for_ms": 60_000})
     await writer.call("PUT", f"mp/devices/chip-{run}", {"key": f"{run:064x}"})
+
+
+async def _use_level_three(writer: Writer, run: int) -> None:
+    """Uses the features of level 3, such as `skip_known`, archives, causation, outputs and the dashboard."""
+    stream_id = f"archived-{run}"
+    await writer.append(stream_id, readings(0, 4))
+    await writer.call("POST", f"streams/{stream_id}", {"events": readings(2, 4), "skip_known": True}, 201)
+    removal = {"before_version": 4, "require_snapshot": False, "force": True, "archive": ARCHIVE_NAME}
+    await writer.call("POST", f"streams/{stream_id}/scavenge", removal)
+    policy = {"pattern": stream_id, "max_count": 1_000, "archive": ARCHIVE_NAME}
+    await writer.call("PUT", f"retention/archiving-{run}", policy)
+    for step in range(3):
+        metadata = {"causation_id": f"step-{run}-{step - 1}", "correlation_id": f"job-{run}"}
+        event = {"event_type": "done", "data": step, "metadata": metadata, "event_id": f"step-{run}-{step}"}
+        await writer.append(f"steps-{step % 2}", [event])
+    conditions = {
+        "leak": {"kind": "value", "field": "state", "stream": stream_id, "equals": "ON"},
+        "quiet": {"kind": "silent", "stream": stream_id, "types": ["measured"]},
+    }
+    for name, condition in conditions.items():
+        await writer.call("PUT", f"alarms/{name}-{run}", {"condition": condition, "for_ms": 10**13})
+    chart = {"title": f"Run {run}", "query": {"stream": stream_id, "field": "celsius"}}
+    await writer.call("PUT", "dashboard", {"charts": [chart]})
+    # The authority's file is missing on purpose, so that a node that opens this data connects to nothing.
+    url = "shoal+https://token@central.invalid?ca=/missing/ca.pem"
+    await writer.call(
+        "PUT", f"outputs/central-{run}", {"url": url, "stream_pattern": "steps-*", "prefix": "a-"}
+    )
 
 
 async def _append_every_kind(writer: Writer) -> None:
