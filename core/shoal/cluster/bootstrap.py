@@ -287,10 +287,16 @@ class Bootstrap:
         if promise.begun:
             return f"the cluster of {names} has begun"
         gone = [member.node_id for member in promise.members if self._was_replaced(member)]
+        if started := sorted(node_id for node_id, each in self._eligible().items() if not each.empty):
+            return (
+                f"this node has promised to join the cluster of {names}, and {', '.join(started)} already contain "
+                "data. If `shoal cluster status` there does not list this node, add it with `shoal cluster add`"
+            )
         if gone:
             return (
                 f"this node has promised to join the cluster of {names}, but {', '.join(gone)} was wiped or replaced "
-                "since. If no node has started the cluster, move every node's data directory aside and start again"
+                "since. Start all of these nodes. If `shoal cluster status` says for each that the cluster has not "
+                "formed, they hold no events: move their data directories aside and start again"
             )
         if not self._is_initiator(promise):
             return f"this node has promised to join the cluster of {names} and waits for it to begin"

@@ -37,7 +37,7 @@ from shoal.peers.hello import PROTOCOL_VERSION, Hello, PeerSeen, Refusal
 from shoal.peers.transport import PeerTransport
 from shoal.raft.log import Member
 from shoal.raft.membership import holds_key
-from shoal.security.identity import TlsIdentity, identity_files, load_identity
+from shoal.security.identity import TlsIdentity, identity_files, load_identity, require_own_data
 from shoal.security.key_watch import KeyWatch
 from shoal.store.pipeline.forwarding import Forward, Refused
 
@@ -98,7 +98,7 @@ class ClusterNode:
         self.transport = PeerTransport(
             identity,
             self._hello,
-            refusal=lambda seen: self.members.refusal(seen) or self.stale_members.objection(seen),
+            refusal=lambda seen: self.members.admission.refusal(seen) or self.stale_members.objection(seen),
             received=self._received,
             seen=self._on_seen,
             lost=self._on_lost,
@@ -125,7 +125,6 @@ class ClusterNode:
             stale_members=self.stale_members,
             duplicates=duplicates,
         )
-        self.members.is_reported_removed = lambda: self.monitor.removed
         self.members.waiting_member = self.stale_members.waiting_member
         self.keys = KeyWatch(identity_files(tls_dir), partial(load_identity, tls_dir), self.transport.reload)
 
@@ -165,7 +164,10 @@ class ClusterNode:
         config = msgspec.structs.replace(config, cluster_id=identity.cluster_id, node_id=identity.node_id)
         node = await Node.open(config, dependencies=dependencies, clock=clock)
         try:
-            _require_own_data(node, identity)
+            info = node.info()
+            require_own_data(
+                identity, info["data_dir"], cluster_id=info["cluster_id"], node_id=info["node_id"]
+            )
             enrols = await asyncio.to_thread(can_enrol, tls_dir)
             return cls(config, node, identity, tls_dir, enrols=enrols)
         except BaseException:
@@ -236,6 +238,7 @@ class ClusterNode:
             self.members.known_addresses(),
             self.stale_members.instance,
             tuple(self.config.archives),
+            self.members.admission.announcement(),
         )
 
     def _on_refused(self, node_id: str, refusal: Refusal) -> None:
@@ -243,8 +246,15 @@ class ClusterNode:
         self.stale_members.refused(node_id, refusal)
 
     def _on_seen(self, seen: PeerSeen) -> None:
+        admission = self.members.admission
+        admission.observe(self.node.dependencies.clock.monotonic_ms())
+        admission.hear(seen)
+        if admission.refusal(seen) is not None and admission.claims_to_be_ahead(seen):
+            # A member that this node believes may confirm the claim, but only a new connection brings a new hello.
+            connected = (self.transport.address_of(member.node_id) for member in self.members.newest.members)
+            self.transport.probe([address for address in connected if address is not None])
         if self.stale_members.on_hello(seen) and self.members.on_hello(seen):
-            if self.members.find(seen.hello.node_id) is not None:
+            if self.members.newest.find(seen.hello.node_id) is not None:
                 self.on_member(seen.hello.node_id, seen.addresses_to_try)
             self._bootstrap.seen(seen)
             self.transport.dial(self.members.addresses_to_dial())
@@ -342,7 +352,7 @@ class ClusterNode:
 
     def _probe_for_peers(self) -> None:
         """Probe the addresses where disconnected members, or candidates for a new cluster, might be found."""
-        missing = [m for m in self.members.configuration.members if m.node_id != self._driver.own.node_id]
+        missing = [m for m in self.members.newest.members if m.node_id != self._driver.own.node_id]
         if not missing or any(not self.transport.connected(m.node_id) for m in missing):
             hints = dict.fromkeys((*self.hints(), *self.members.shared_addresses()))
             self.transport.probe([a for a in hints if a not in self.members.advertised.addresses])
@@ -396,6 +406,7 @@ class ClusterNode:
         self._on_moved()
 
     def _on_change(self) -> None:
+        self.members.admission.observe(self.node.dependencies.clock.monotonic_ms())
         self.transport.dial(self.members.addresses_to_dial())
         self.transport.recheck()
 
@@ -427,16 +438,3 @@ class ClusterNode:
     def view(self) -> dict[str, Any]:
         """The cluster as this node sees it: the body of `GET /v1/cluster`."""
         return self.monitor.view()
-
-
-def _require_own_data(node: Node, identity: TlsIdentity) -> None:
-    """Raise ConfigError if the data directory belongs to a different cluster or node than the certificate."""
-    info = node.info()
-    if (info["cluster_id"], info["node_id"]) != (identity.cluster_id, identity.node_id):
-        raise ConfigError(
-            "data_dir",
-            f"{info['data_dir']} holds the data of node {info['node_id']!r} of cluster {info['cluster_id']!r}, and the "
-            f"certificate is for {identity.node_id!r} of {identity.cluster_id!r}.\nTo begin a cluster with this data: "
-            f"shoal ca init --cluster-id {info['cluster_id']}, then issue a certificate for {info['node_id']}.\n"
-            "To copy its events into another cluster: shoal cluster add --adopt",
-        )

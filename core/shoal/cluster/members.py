@@ -16,11 +16,12 @@ import msgspec
 
 import shoal
 from shoal.base.address import split_address
+from shoal.cluster.admission import Admission
 from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import Change, MembershipChanges
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound, Unavailable
 from shoal.peers.addresses import Advertised
-from shoal.peers.hello import KNOWN_MAX, NOT_A_MEMBER, OLD_KEY, OLD_RELEASE, Hello, PeerSeen, Refusal
+from shoal.peers.hello import KNOWN_MAX, Hello, PeerSeen
 from shoal.peers.transport import PeerTransport
 from shoal.raft import membership
 from shoal.raft.errors import ChangeRefused
@@ -73,8 +74,7 @@ class Membership:
         self._former_members: set[str] = set()
         self._warned_key = b""
         self.advertised = Advertised((), "")
-        self.is_reported_removed: Callable[[], bool] = lambda: False
-        """Whether the other members report that this node was removed."""
+        self.admission = Admission(driver.own, lambda: driver.core)
         self.waiting_member: Callable[[], str] = lambda: ""
         """Returns a message about a member whose new hardware an operator must approve, or "" if there is none."""
 
@@ -96,8 +96,7 @@ class Membership:
 
     def is_member(self, node_id: str, incarnation: bytes) -> bool:
         """Return whether a member has both this node id and this data directory id (`incarnation`)."""
-        member = self.find(node_id)
-        return member is not None and member.incarnation == incarnation
+        return self.configuration.lists(node_id, incarnation)
 
     def alive(self, node_id: str) -> bool:
         """Return whether `node_id` is this node or a connected peer."""
@@ -110,46 +109,13 @@ class Membership:
 
     def has_other_key(self, node_id: str, key_hash: bytes) -> bool:
         """Return whether a member named `node_id` exists and its key differs from `key_hash`."""
-        member = self.find(node_id)
+        member = self.newest.find(node_id)
         return member is not None and not holds_key(member, key_hash)
 
-    def _known(self) -> list[Member]:
-        """Return the members of both the latest and the committed configuration.
-
-        A member is thus included until its removal is committed.
-        """
-        log = self._driver.core.log
-        return [*log.configuration.members, *log.committed_configuration.members]
-
-    def refusal(self, seen: PeerSeen) -> Refusal | None:
-        """Return why a node must not connect as a peer, or None if it may connect.
-
-        Non-members are refused, unless this node knows no members yet. A member is refused if it uses a key that was
-        replaced, or if its release does not support the cluster's feature level.
-        """
-        log = self._driver.core.log
-        node = (seen.hello.node_id, seen.hello.incarnation)
-        named = [
-            configuration
-            for configuration in (log.configuration, log.committed_configuration)
-            if any((m.node_id, m.incarnation) == node for m in configuration.members)
-        ]
-        if not named and self._known():
-            return Refusal(
-                NOT_A_MEMBER, "it is not a member, or its data was replaced: add it with `shoal cluster add`"
-            )
-        if named and all(is_retired(configuration, seen.key_hash) for configuration in named):
-            return Refusal(
-                OLD_KEY, "its key was replaced by a newer one: issue another with `shoal ca issue --new-key`"
-            )
-        supported, level = seen.hello.feature_level, self.configuration.feature_level
-        if supported < level:
-            return Refusal(
-                OLD_RELEASE,
-                f"its release supports feature levels up to {supported}, and the cluster is at {level}: install the "
-                "release that the other nodes run",
-            )
-        return None
+    @property
+    def newest(self) -> Configuration:
+        """The latest configuration that this node knows of. While the node catches up, its log does not have it yet."""
+        return self.admission.configurations()[0]
 
     def on_hello(self, seen: PeerSeen) -> bool:
         """Record a node that has connected. Return False if the node is rejected.
@@ -160,7 +126,7 @@ class Membership:
         id has another, valid key. Otherwise the node is accepted, so that a removed node can rejoin.
         """
         node_id = seen.hello.node_id
-        if is_retired(self.configuration, seen.key_hash) and self._has_valid_key(node_id):
+        if is_retired(self.newest, seen.key_hash) and self._has_valid_key(node_id):
             self._warn_of(seen)
             return False
         before = self.discovered.get(node_id)
@@ -179,8 +145,8 @@ class Membership:
         A key is retired when it is replaced, or when its member is removed.
         """
         seen = self.discovered.get(node_id)
-        return self.find(node_id) is not None or (
-            seen is not None and not is_retired(self.configuration, seen.key_hash)
+        return self.newest.find(node_id) is not None or (
+            seen is not None and not is_retired(self.newest, seen.key_hash)
         )
 
     def _warn_of(self, seen: PeerSeen) -> None:
@@ -197,13 +163,13 @@ class Membership:
 
     def forget_gone(self) -> None:
         """Forget removed members, and non-members that have made no contact for `SILENT_MS`."""
-        known = {member.node_id for member in self._known()}
-        gone = self._former_members - known
+        known = {member.node_id for member in self.admission.members()}
+        gone = {node_id for node_id in self._former_members - known if not self._is_guest(node_id)}
         # While there are no members yet (during bootstrap), do not forget silent nodes. Each node then sends only one
         # hello message, so live nodes appear silent too.
         if known:
             now_ms = self._now_ms()
-            non_members = {seen.hello.node_id for seen in self.non_members()}
+            non_members = {s.hello.node_id for s in self.non_members() if not self.alive(s.hello.node_id)}
             gone |= {
                 node_id
                 for node_id in non_members
@@ -214,15 +180,23 @@ class Membership:
             self._discovered_ms.pop(node_id, None)
         self._former_members = known
 
+    def _is_guest(self, node_id: str) -> bool:
+        return node_id in self.discovered and self.admission.is_guest(self.discovered[node_id])
+
     def addresses_to_dial(self) -> Mapping[str, tuple[str, ...]]:
         """Map each node that this node should stay connected to, by id, to that node's addresses.
 
-        These nodes are the other members or, while no members are known, all discovered nodes.
+        These nodes are the other members and the guests (see `Admission.is_guest`) or, while no members are known, all
+        discovered nodes.
         """
-        known = self._known()
+        known = self.admission.members()
         if not known:
             return {node_id: seen.addresses_to_try for node_id, seen in self.discovered.items()}
-        return {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
+        found = {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
+        for node_id, seen in self.discovered.items():
+            if self.admission.is_guest(seen):
+                found[node_id] = tuple(dict.fromkeys((*found.get(node_id, ()), *seen.addresses_to_try)))
+        return found
 
     def latest_hello(self, member: Member) -> PeerSeen | None:
         """Return the latest handshake received from a member, or None if there was none.
@@ -256,7 +230,7 @@ class Membership:
 
     def non_members(self) -> list[PeerSeen]:
         """Return the discovered nodes that are not members, including former members with a new data directory."""
-        known = {(member.node_id, member.incarnation) for member in self._known()}
+        known = {(member.node_id, member.incarnation) for member in self.admission.members()}
         return [
             seen
             for name, seen in sorted(self.discovered.items())
@@ -296,8 +270,16 @@ class Membership:
             if self.has_forgotten(member.node_id):
                 if member.voter:
                     yield membership.with_learner_again(configuration, member.node_id)
-            elif not member.voter and not member.stays_learner and self._lag_of(member) <= CAUGHT_UP_ENTRIES:
+            elif not (member.voter or member.stays_learner or self._why_not_promoted(member)):
                 yield membership.with_voter(configuration, member.node_id)
+
+    def _why_not_promoted(self, member: Member) -> str:
+        """Return why a learner must not vote yet, or "". A voter that is down would count against the quorum."""
+        if (lacks := self._lag_of(member)) > CAUGHT_UP_ENTRIES:
+            return f"{member.node_id} still lacks {lacks} entries: promote it when it has caught up"
+        if not self.alive(member.node_id):
+            return f"{member.node_id} cannot be reached: promote it when it runs again"
+        return ""
 
     def feature_levels(self) -> dict[str, int]:
         """Map each other member to the highest feature level that it supports, or to 0 if it has not connected."""
@@ -432,15 +414,29 @@ class Membership:
         return next((s for s in self.discovered.values() if address in {s.address, *s.hello.addresses}), None)
 
     async def remove(self, node_id: str) -> None:
-        """Remove a member, which may be the leader or unreachable."""
-        await self._change(lambda before: membership.without(before, node_id))
+        """Remove a member, which may be the leader or unreachable.
+
+        Raises InvalidRequest if too few of the remaining voters run. Also raises NoLeader, Unavailable, Timeout.
+        """
+        await self._change(lambda before: self._without(before, node_id))
+
+    def _without(self, before: Configuration, node_id: str) -> Configuration:
+        """Return the configuration without a member. Raises ChangeRefused if that would lose the quorum."""
+        after = membership.without(before, node_id)
+        down = [n for n in voters(after) if not self.alive(n) or self.has_forgotten(n)]
+        if down and len(voters(after)) - len(down) < after.quorum:
+            raise ChangeRefused(
+                f"nothing was changed: without {node_id}, too few voters would run to store events. First start "
+                f"{', '.join(down)}, or remove what is permanently lost: shoal cluster remove {down[0]}"
+            )
+        return after
 
     async def promote(self, node_id: str) -> None:
         """Make a learner a voter. Raises InvalidRequest, NoLeader, Unavailable, Timeout."""
         self._changes.require_leader()
         member = self.find(node_id)
-        if member is not None and not member.voter and (lacks := self._lag_of(member)) > CAUGHT_UP_ENTRIES:
-            raise Unavailable(f"{node_id} still lacks {lacks} entries: promote it when it has caught up")
+        if member is not None and not member.voter and (why := self._why_not_promoted(member)):
+            raise Unavailable(why)
         await self._change(lambda before: membership.with_voter(before, node_id))
 
     async def _change(self, change: Change) -> None:
@@ -508,7 +504,13 @@ class Membership:
                 f"{', '.join(running)}. Make them reachable from here: check firewalls and --advertise-peer",
                 pointer="node_id",
             )
-        if self.is_reported_removed():
+        if ahead := self._members_ahead():
+            raise InvalidRequest(
+                f"nothing was changed, because this node is still catching up, and {', '.join(ahead)} may have newer "
+                "events. Run the recovery there, if the cluster needs one",
+                pointer="node_id",
+            )
+        if self.admission.removal is not None:
             raise InvalidRequest(
                 "other members report that this node was removed, so the cluster still exists. If those members were "
                 "destroyed since then, restart this node and run the recovery again",
@@ -522,6 +524,11 @@ class Membership:
             ", ".join(m.node_id for m in self.configuration.members if m.node_id != own) or "nobody else",
         )
         await self._driver.become_sole_voter(self._random)
+
+    def _members_ahead(self) -> list[str]:
+        """Return the connected members that store events, if this node's log lacks changes of the members."""
+        others = (m.node_id for m in self.newest.members if m.node_id != self.own_id and not m.witness)
+        return [node_id for node_id in others if self.alive(node_id)] if self.admission.is_outdated else []
 
 
 def check_id_or_address(node_id: str | None, address: str | None) -> None:

@@ -16,7 +16,7 @@ from shoal.cluster.members import CAUGHT_UP_ENTRIES, Membership
 from shoal.cluster.stale_members import StaleMemberDetector
 from shoal.errors import NoLeader, NoQuorum, Unavailable
 from shoal.node.node import Node
-from shoal.peers.hello import NOT_A_MEMBER, OLD_KEY, OLD_RELEASE
+from shoal.peers.hello import NOT_A_MEMBER, NOT_KNOWN, OLD_KEY, OLD_RELEASE
 from shoal.peers.transport import PeerTransport
 from shoal.raft.history import history_id
 from shoal.raft.log import Member
@@ -25,9 +25,9 @@ from shoal.raft.membership import is_retired, voters
 LAG_MS_MAX: Final = 5_000
 """A node whose replication lag exceeds this refuses requests until it has caught up."""
 LONG_MS: Final = 60_000
-_RESTORED: Final = (
-    ". If the lag does not shrink, the node has lost acknowledged data, as when it runs from an old copy of its "
-    "card: stop the node, move its data directory aside, and add it again"
+_STUCK: Final = (
+    ". If it makes no progress, it may run from an old copy of its card. Then run `shoal cluster transfer-leader`, "
+    "because a new leader checks again which entries this node has"
 )
 _TWO: Final = 2
 
@@ -64,12 +64,6 @@ class ClusterMonitor:
         """The keys of the members that this process saw a quorum remove. Such nodes cannot elect a leader."""
         self._refused_by: defaultdict[str, set[str]] = defaultdict(set)
         """Maps each refusal reason to the peers that have refused this node since it last had a leader."""
-        self._was_member = False
-        """Whether this node has been a member at any time since the process started.
-
-        A new node replays old Raft configurations that do not list it. This flag stops it from concluding that it was
-        removed.
-        """
         self._logged_removed = False
         self._logged_waiting = ""
         self._logged_conflict = ""
@@ -90,8 +84,6 @@ class ClusterMonitor:
 
     def tick(self) -> None:
         """Run all of the monitor's checks. Called once a second."""
-        own = self._driver.own
-        self._was_member = self._was_member or self._members.is_member(own.node_id, own.incarnation)
         self._members.forget_gone()
         self._log_bootstrap_status()
         self._log_conflict()
@@ -109,10 +101,10 @@ class ClusterMonitor:
 
     def refused(self, node_id: str, reason: str) -> None:
         """Record that another node has refused a connection from this node."""
-        if reason in {OLD_KEY, OLD_RELEASE} or (
-            reason == NOT_A_MEMBER and self._members.find(node_id) is not None
-        ):
+        if reason in {OLD_KEY, OLD_RELEASE}:
             self._refused_by[reason].add(node_id)
+        elif reason in {NOT_A_MEMBER, NOT_KNOWN} and self._members.newest.find(node_id) is not None:
+            self._refused_by[NOT_KNOWN].add(node_id)
 
     def _refusers(self, reason: str) -> str:
         """Name the nodes that have refused this node for `reason`, or return "" if there are none."""
@@ -148,7 +140,7 @@ class ClusterMonitor:
     def _report_quorum(self) -> None:
         members = self._members
         size = members.configuration.quorum
-        if not voters(members.configuration):
+        if not voters(members.configuration) or members.admission.is_outdated:
             return
         before, self._quorum = self._quorum, members.margin >= 0
         if before is self._quorum or (before is None and self._quorum):
@@ -171,18 +163,23 @@ class ClusterMonitor:
         others = (s for s in self._members.non_members() if s.key_hash not in self._removed_keys)
         seen = (s.hello for s in others if not s.hello.empty)
         outside = frozenset(hello.node_id for hello in seen if hello.node_id != self._members.own_id)
-        own = self._driver.own
-        inside = self._driver.leader is not None and self._members.is_member(own.node_id, own.incarnation)
+        inside = self._driver.leader is not None and self._knows_members()
         split = outside if inside and len(outside) >= _TWO else frozenset()
         if split - self._split:
             nodes = ",".join(sorted(split))
             _emit(telemetry.CLUSTER_SPLIT_BRAIN_DETECTED, nodes=nodes)
             _log.error(
                 "split brain possible: %s hold this cluster's data but are not members of it. If they run as a second "
-                "cluster, the two clusters will diverge. Stop these nodes and move their data directories aside",
+                "cluster, the two clusters will diverge. Stop these nodes, and keep their data, which may hold events "
+                "that this cluster lacks",
                 nodes,
             )
         self._split = split
+
+    def _knows_members(self) -> bool:
+        """Return whether this node's log is current enough to say that another node is not a member."""
+        core = self._driver.core
+        return not self._members.admission.is_outdated and core.log.last_index >= core.known_commit
 
     def _measure_lag(self) -> None:
         target, at_ms = self._target
@@ -202,33 +199,38 @@ class ClusterMonitor:
 
     @property
     def removed(self) -> bool:
-        """Whether this node was a member and has been removed."""
-        members, own = self._members, self._driver.own
-        if not members.configuration.members:
-            return False
-        if self._was_member and not members.is_member(own.node_id, own.incarnation):
-            return True
-        return self._driver.leader is None and bool(self._refusers(NOT_A_MEMBER))
+        """Whether a committed configuration, newer than this node's own, proves that this node was removed."""
+        return self._members.admission.removal is not None
 
     def why_unavailable(self) -> Unavailable | None:
         """Return an error that says why this node cannot serve requests and what to do, or None if it can serve."""
         members = self._members
         if not members.configuration.members:
             return NoLeader(self._conflict() or self._why_not_joined())
-        if why := self._why_removed() if self.removed else self._stale_members.problem():
+        if why := self._why_removed() or self._stale_members.problem():
             return Unavailable(why)
-        if self._driver.leader is None:
-            if why := self._why_refused():
-                return NoLeader(why)
-            if members.margin < 0:
-                return NoQuorum(self._no_quorum())
-            return NoLeader("no leader is known; an election takes a second or two: try again")
-        return self._why_lagging()
+        return self._why_leaderless() if self._driver.leader is None else self._why_lagging()
+
+    def _why_leaderless(self) -> Unavailable:
+        if why := self._why_refused():
+            return NoLeader(why)
+        if self._members.admission.is_outdated:
+            names = ", ".join(
+                m.node_id for m in self._members.newest.members if m.node_id != self._members.own_id
+            )
+            return NoLeader(
+                "this node has not received the latest changes of the members yet, and waits for a leader to send "
+                f"them. The other members may be {names}: start those that are down, and see `shoal cluster status` "
+                "there"
+            )
+        if self._members.margin < 0:
+            return NoQuorum(self._no_quorum())
+        return NoLeader("no leader is known; an election takes a second or two: try again")
 
     def _why_lagging(self) -> Unavailable | None:
         if (lag_ms := self.lag_ms) > LAG_MS_MAX:
             late = f"this node is catching up with the leader and is {lag_ms / 1000:.0f} s behind"
-            return Unavailable(late + (_RESTORED if lag_ms > LONG_MS else ""), lag_ms=lag_ms)
+            return Unavailable(late + (_STUCK if lag_ms > LONG_MS else ""), lag_ms=lag_ms)
         if not self._is_current():
             return Unavailable("this node is catching up with the leader")
         if not (self._node.stores or self._driver.is_witness):
@@ -254,11 +256,19 @@ class ClusterMonitor:
         )
 
     def _why_removed(self) -> str:
-        own = self._members.own_id
-        who = self._refusers(NOT_A_MEMBER) or "its own log"
+        """Return what to do if this node was removed, or else ""."""
+        if (removal := self._members.admission.removal) is None:
+            return ""
+        who = removal.reported_by or "its own log"
+        how = (
+            f"by a recovery on {who}, which may lack some of its events"
+            if removal.by_recovery
+            else f"as reported by {who}"
+        )
         return (
-            f"this node was removed from the cluster, as reported by {who}. To add it again: stop it, move its data "
-            f"directory aside, start it, and run `shoal cluster add {own}` on a member"
+            f"this node was removed from the cluster, {how}. Stop it. To add it again, check that a member has a "
+            "leader, move its data directory aside, start it with --bootstrap-expect 0, and run "
+            f"`shoal cluster add {self._members.own_id}` on that member"
         )
 
     def _why_refused(self) -> str:
@@ -271,6 +281,12 @@ class ClusterMonitor:
             return (
                 f"{who} refuses this node, because this release does not support the feature level of the cluster. "
                 "Install the release that the other nodes run"
+            )
+        if who := self._refusers(NOT_KNOWN):
+            return (
+                f"{who} does not know this node as a member, and may have an outdated list of members. Keep this "
+                "node's data. Start the members that are down, update those that run an earlier release, and see "
+                "`shoal cluster status`"
             )
         return ""
 

@@ -150,7 +150,7 @@ class StaleMemberDetector:
             if copied := self._objection_to_copy(seen):
                 return copied
             objection = self._processes.objection(seen)
-            if objection is not None and len(voters(self._members.configuration)) > _TWO:
+            if objection is not None and len(voters(self._members.newest)) > _TWO:
                 return objection
         if seen.hello.process.hardware.waits or self._processes.has_moved(
             *_key(seen.hello), seen.hello.process.hardware
@@ -187,7 +187,7 @@ class StaleMemberDetector:
         found = {node_id: copies for node_id, copies in self._copies.items() if copies.addresses()}
         self._copies = found
         copied = next((copies.conflict() for copies in found.values()), "")
-        return copied or self._own_hardware_message() or self.waiting_member()
+        return copied or self._superseded_message() or self._own_hardware_message() or self.waiting_member()
 
     def waiting_member(self) -> str:
         """Return a message about a member whose hardware changed and that the operator must accept, or ""."""
@@ -251,7 +251,7 @@ class StaleMemberDetector:
             self._start(self._record_data_loss)
 
     def _is_known(self, node_id: str) -> bool:
-        return self._members.find(node_id) is not None
+        return self._members.newest.find(node_id) is not None
 
     def _wait(self) -> None:
         """Start waiting for an operator to accept this node's move to new hardware, and tell all peers."""
@@ -349,12 +349,25 @@ class StaleMemberDetector:
         """Return why this node refuses requests, or "" if it accepts them."""
         if self._copied and self._now_ms() - self._copied_ms < SILENT_MS:
             return self._copied
+        if superseded := self._superseded_message():
+            return superseded
         if self.instance.hardware.waits or not self.instance.forgot:
             return self._own_hardware_message()
         who = f", as {self._reported_by} reports" if self._reported_by else ""
         return (
             f"this node lacks entries that it had acknowledged{who}: an old copy of its card was restored. It does "
             "not vote until the leader has resent them, which requires a majority of the other nodes to be running"
+        )
+
+    def _superseded_message(self) -> str:
+        """Return a message if this node runs from a copy that was made while it was the only voter, or else ""."""
+        if not (other := self._members.admission.superseded_by):
+            return ""
+        own = self._members.own_id
+        return (
+            f"{own} runs from an old copy of its data, from when it was the only voter: {other} has a later list of "
+            f"members. Stop {own}, move its data directory aside and keep it, because it may hold events that the "
+            f"cluster lacks, then start the node with --bootstrap-expect 0 and run `shoal cluster add {own}`"
         )
 
     def _own_hardware_message(self) -> str:
@@ -395,6 +408,9 @@ class StaleMemberDetector:
             self._end_grace_period()
         forgot = self.instance.forgot or self._later_boot is not None
         core.abstains = not core.is_alone and (forgot or self.instance.hardware.waits or not self._grace_over)
+        if self._members.admission.superseded_by:
+            core.abstains = True
+            self._driver.step_down()
 
     def _end_grace_period(self) -> None:
         """End the period after startup in which this node does not vote, and process the deferred vote requests."""

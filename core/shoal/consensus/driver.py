@@ -286,6 +286,12 @@ class RaftDriver:
         self._next_full_transfer_ms = now_ms + FULL_TRANSFER_INTERVAL_MS
         return True
 
+    def step_down(self) -> None:
+        """Give up leadership without a successor, if this node is the leader."""
+        if self.core.role == "leader":
+            self.core.step_down()
+            self._process_ready()
+
     async def resign(self, timeout_s: float) -> None:
         """Transfer leadership before a shutdown, if this node is the leader and another member can take over."""
         try:

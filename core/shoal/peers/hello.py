@@ -23,6 +23,8 @@ KNOWN_MAX: Final = 64
 
 NOT_A_MEMBER: Final = "stranger"
 """Refusal reason: the node is not a member, or its data directory is not the one that it joined with."""
+NOT_KNOWN: Final = "not-known"
+"""Refusal reason: the refusing node does not know the node as a member, but its own log may be outdated."""
 OLD_KEY: Final = "old-key"
 """Refusal reason: the member's key has been replaced."""
 OLD_RELEASE: Final = "old-release"
@@ -76,6 +78,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     - `feature_level` is the latest level that the sender's release supports.
     - `known` lists `HOST:PORT` addresses of other nodes of the cluster. Earlier releases neither send nor read it.
     - `archives` lists the names of the archives in the sender's configuration.
+    - `members` is an encoded shoal.cluster.announcement.Announcement. Earlier releases neither send nor read it.
     """
 
     version: int
@@ -89,6 +92,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     known: tuple[str, ...] = ()
     process: ProcessInstance = ProcessInstance()
     archives: tuple[str, ...] = ()
+    members: bytes = b""
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):

@@ -110,6 +110,11 @@ class LogView:
         return next(committed, Configuration())
 
     @property
+    def committed_configuration_index(self) -> int:
+        """The index of the latest committed configuration."""
+        return next((index for index, _ in reversed(self._configurations) if index <= self.commit), 0)
+
+    @property
     def cached_from(self) -> int:
         """The index of the first entry that is cached in memory."""
         return self.last_index - len(self._entries) + 1

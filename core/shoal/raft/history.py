@@ -39,6 +39,15 @@ def is_mark(prefix: bytes) -> bool:
     return prefix.startswith(_LEAD)
 
 
+def mark_of(configuration: Configuration) -> bytes:
+    """Return the history mark of a configuration, or b"" if it has none, as in clusters of the first release."""
+    return _mark_in(configuration.retired_keys)
+
+
+def _mark_in(retired: bytes) -> bytes:
+    return b"".join(prefix for prefix in prefixes(retired) if is_mark(prefix))
+
+
 def with_new_history(configuration: Configuration, random_bytes: bytes) -> Configuration:
     """Return `configuration` with a new history mark, replacing any previous mark.
 
@@ -62,6 +71,5 @@ def history_id(configuration: Configuration, cluster_id: str, created_index: int
 @lru_cache(maxsize=1024)
 def _id_of(retired_keys: bytes, cluster_id: str, created_index: int) -> str:
     """Compute `history_id`. The result is cached, because every HTTP response carries it."""
-    mark = b"".join(prefix for prefix in prefixes(retired_keys) if is_mark(prefix))
-    whole = b"%d:%b:%b" % (created_index, mark, cluster_id.encode())
+    whole = b"%d:%b:%b" % (created_index, _mark_in(retired_keys), cluster_id.encode())
     return blake2b(whole, digest_size=8).hexdigest()

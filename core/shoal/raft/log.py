@@ -79,6 +79,11 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
         """Return the member with this node id, whatever its incarnation, or None."""
         return next((member for member in self.members if member.node_id == node_id), None)
 
+    def lists(self, node_id: str, incarnation: bytes) -> bool:
+        """Return whether a member has both this node id and this incarnation."""
+        member = self.find(node_id)
+        return member is not None and member.incarnation == incarnation
+
 
 def level_at(configurations: Sequence[tuple[int, Configuration]], index: int) -> int:
     """The feature level in force after entry `index`, given a log's (index, configuration) pairs."""

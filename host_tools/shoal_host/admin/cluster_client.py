@@ -25,6 +25,7 @@ IDLE_TIMEOUT_MS: Final = 60_000
 """A streamed response fails if no data arrives for this long."""
 RETRY_DELAY_S: Final = 0.5
 MAX_ATTEMPTS: Final = 20
+QUERY_ROUNDS: Final = 3
 
 View = dict[str, Any]
 T = TypeVar("T")
@@ -81,17 +82,33 @@ class ClusterClient:
             yield response.content.iter_any()
 
     async def query_members(self) -> list[NodeResponse]:
-        """Query the given nodes, and then all other members that they report."""
-        responses = list(await asyncio.gather(*(self._query(url) for url in self.urls)))
-        known = {view["node_id"] for view in reported_views(responses)}
-        others: dict[str, str] = {}
-        for each in responses:
-            for member in [] if each.view is None else each.view["members"]:
-                url = member["url"].rstrip("/")
-                new = member["id"] not in known and url not in self.urls
-                if new and is_usable_url(url, each.url) and self._may_receive_token(url):
-                    others.setdefault(url, member["id"])
-        return responses + list(await asyncio.gather(*(self._query(url) for url in others)))
+        """Query the given nodes, and then all other members that they report.
+
+        A node that is catching up reports outdated members, so the members that those report are queried too.
+        """
+        given = list(await asyncio.gather(*(self._query(url) for url in self.urls)))
+        found: list[NodeResponse] = []
+        for _ in range(QUERY_ROUNDS):
+            found += await asyncio.gather(*(self._query(url) for url in self._unqueried([*given, *found])))
+        leaders = [view for view in reported_views([*given, *found]) if view["role"] == "leader"]
+        current = {member["url"].rstrip("/") for view in leaders for member in view["members"]}
+        # A former member is not expected to respond.
+        return given + [each for each in found if each.view or not leaders or each.url in current]
+
+    def _unqueried(self, responses: Sequence[NodeResponse]) -> list[str]:
+        """Return the URLs of the members that `responses` list and that have not been queried yet."""
+        known = {view["node_id"] for view in reported_views(responses) if not view.get("removed")}
+        queried = {each.url for each in responses}
+        urls = (
+            url
+            for each in responses
+            for member in ([] if each.view is None else each.view["members"])
+            if member["id"] not in known
+            and (url := member["url"].rstrip("/")) not in queried
+            and is_usable_url(url, each.url)
+            and self._may_receive_token(url)
+        )
+        return list(dict.fromkeys(urls))
 
     async def _query(self, url: str) -> NodeResponse:
         try:

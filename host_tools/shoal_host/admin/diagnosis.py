@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from shoal.errors import Forbidden, ShoalError, Unauthorized
@@ -50,6 +50,8 @@ def diagnose(responses: Sequence[NodeResponse]) -> list[Finding]:
     found = reported_views(responses)
     if not found:
         return [Finding("error", str(each.error), _remedy(each.error)) for each in responses]
+    responses = _without_unproven_removals(responses, best_view(found))
+    found = reported_views(responses)
     view = best_view(found)
     findings = [
         *_clusters(found),
@@ -68,6 +70,29 @@ def diagnose(responses: Sequence[NodeResponse]) -> list[Finding]:
 def accepts_writes(findings: Iterable[Finding]) -> bool:
     """Return True if no finding is an error. The cluster then accepts writes and has no split brain."""
     return all(finding.level != "error" for finding in findings)
+
+
+def _without_unproven_removals(responses: Sequence[NodeResponse], best: View) -> list[NodeResponse]:
+    """Replace each node's claim that it was removed, and its advice, unless a leader with a quorum confirms the claim.
+
+    A node of an earlier release believes any peer that refuses it. And while the cluster has no leader, the data of a
+    removed node may be the only copy left.
+    """
+    leads = best["role"] == "leader" and best["quorum"]["margin"] >= 0
+    members = {member["id"] for member in best["members"]}
+
+    def checked(each: NodeResponse) -> NodeResponse:
+        view = each.view
+        if view is None or not view["removed"]:
+            return each
+        is_current = leads and best["cluster_id"] == view["cluster_id"] and best["term"] >= view["term"]
+        if is_current and view["node_id"] not in members:
+            return each
+        doubt = "the leader lists a member of that name" if is_current else "no leader confirms that"
+        status = f"it does not count itself as a member, but {doubt}. Keep its data"
+        return replace(each, view=view | {"removed": False, "unproven": True, "status": status})
+
+    return [checked(each) for each in responses]
 
 
 def _clusters(found: Sequence[View]) -> Iterator[Finding]:
@@ -89,8 +114,8 @@ def _leaders(found: Sequence[View]) -> Iterator[Finding]:
         "error",
         f"split brain: {leaders_text}",
         "check again in a few seconds: a leader that was cut off notices and steps down. If both remain, somebody ran "
-        "`shoal cluster recover` while other nodes were alive: stop the group with fewer events, move its data "
-        "directories aside, and add its nodes to the other group",
+        "`shoal cluster recover` while other nodes were alive, and each group may have events that the other lacks: "
+        "save a backup of each with `shoal backup`, then stop one group and add its nodes, empty, to the other",
     )
 
 
@@ -182,13 +207,20 @@ def _of_node(view: View) -> Iterator[Finding]:
         )
     if view["removed"]:
         yield Finding("warning", f"{name}: {view['status']}", f"wipe {name} and add it again, or turn it off")
+    elif view.get("unproven"):
+        yield Finding(
+            "warning",
+            f"{name}: {view['status']}",
+            "start the members that are down, update those that run an earlier release, and check again with the "
+            "--url of every node",
+        )
     elif view["status"] and view["members"] and view["leader"] is not None:
         yield Finding("info", f"{name}: {view['status']}", "no action is needed unless this persists")
 
 
 def _members(view: View) -> Iterator[Finding]:
     for member in view["members"]:
-        if member["role"] == "learner":
+        if member["role"] == "learner" and member["alive"]:
             yield Finding(
                 "info",
                 f"{member['id']} is a learner and does not vote",
@@ -212,11 +244,12 @@ def _non_members(view: View) -> Iterator[Finding]:
             yield Finding("warning", what, f"shoal cluster add {name}")
         elif peer["empty"]:
             yield Finding("info", f"{name} waits to be added", f"shoal cluster add {name}")
-        else:
+        elif view["role"] == "leader":  # the members that any other node knows may be outdated
             yield Finding(
                 "warning",
                 f"{name} holds data of this cluster and is not a member of it",
-                "turn it off, or move its data directory aside and add it again",
+                f"turn it off, and keep its data unless it reports that it was removed; shoal cluster add {name} says "
+                "how to add it again",
             )
 
 

@@ -134,10 +134,10 @@ async def test_the_key_of_a_removed_node_is_refused_for_a_new_node_with_its_name
     await leader.change("join", node_id="n3")
     await until(lambda: voters(leader) == 3)
     assert retired(leader, "n3", old.key_hash)
-    refusal = members.refusal(thief)
+    refusal = members.admission.refusal(thief)
     assert refusal is not None
     assert refusal.reason == OLD_KEY
-    assert members.refusal(members.discovered["n3"]) is None
+    assert members.admission.refusal(members.discovered["n3"]) is None
     assert caplog.text.count(f"refused a connection from {thief.address} with a replaced key of n3") == 1
 
 

@@ -409,7 +409,7 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
         f"n3 runs a release that supports levels up to {now}",
     ]
     old_hello = structs.replace(members.discovered["n2"].hello, feature_level=1)
-    refusal = members.refusal(structs.replace(members.discovered["n2"], hello=old_hello))
+    refusal = members.admission.refusal(structs.replace(members.discovered["n2"], hello=old_hello))
     assert refusal is not None
     assert refusal.reason == OLD_RELEASE
     await members.reconcile()

@@ -101,7 +101,6 @@ def test_a_node_that_only_the_leader_cannot_reach_is_a_network_problem() -> None
     ("values", "level", "word", "remedy"),
     [
         ({"disk_full": True}, "warning", "the disk of n1 is full", "free some space"),
-        ({"removed": True, "status": "no member"}, "warning", "n1: no member", "wipe n1"),
         ({"met": [{"id": "n4", "addresses": [], "empty": True}]}, "info", "n4 waits", "shoal cluster add n4"),
         (
             {"met": [{"id": "n3", "addresses": [], "empty": True}]},

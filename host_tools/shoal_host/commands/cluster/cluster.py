@@ -14,7 +14,15 @@ from typing import Any, Final, TypeVar
 import click
 
 from shoal.errors import ConfigError, InvalidRequest, NotFound, Unavailable
-from shoal_host.admin.cluster_client import RETRY_DELAY_S, ClusterClient, View, views, with_cluster
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal_host.admin.cluster_client import (
+    RETRY_DELAY_S,
+    ClusterClient,
+    View,
+    reported_views,
+    views,
+    with_cluster,
+)
 from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, member_rows, on_jetstream
 from shoal_host.arguments.options import NAME, Target, examples, target_options
 from shoal_host.commands.cluster.cluster_time import time
@@ -168,7 +176,8 @@ async def _add_when_discovered(client: ClusterClient, board: str, body: dict[str
 def remove(node: str, *, target: Target, as_json: bool) -> None:
     """Remove a member, even one that is permanently lost.
 
-    If the member is the leader, it transfers the leadership first.
+    If the member is the leader, it transfers the leadership first. The command is refused if too few of the remaining
+    voters run to store events.
 
     Stop the node after removing it. Until then it keeps serving local reads of its data, even to tokens that you revoke
     later. To add the node again, move its data directory aside, start the node and add it.
@@ -223,8 +232,8 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
     Acknowledged events that only the destroyed nodes had are lost.
 
     The node at --url becomes a cluster of one and keeps all its data. Choose the survivor with the highest log entry.
-    Then wipe the other nodes and add them again. They must never run with their old data, or there would be two
-    diverging stores. The command is refused while a majority is alive.
+    Then add the other nodes again, with empty data directories. They must never run with their old data, or there would
+    be two diverging stores. The command is refused while a majority is alive.
     """
     if len(target.urls) != 1:
         raise ConfigError("--url", "specify exactly one node: the surviving node that is to continue alone")
@@ -251,7 +260,8 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
     body = {"node_id": node_id, "cluster_id": cluster_id}
     done = with_cluster(target, lambda client: client.post(client.urls[0], "recover", body))
     text = (
-        f"{node_id} continues alone from log entry {view['last_index']}; wipe the other nodes, then add them"
+        f"{node_id} continues alone from log entry {view['last_index']}; move the data directories of the other nodes "
+        "aside, then add them"
     )
     print_result(done, text, as_json=as_json)
 
@@ -272,6 +282,8 @@ def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
     way for a single node and for a cluster.
     """
     level = with_cluster(target, lambda client: client.feature_level())
+    if level["latest"] < LATEST_LEVEL:
+        _require_no_later_release(level, target)
     if level["confirmed"] == level["latest"]:
         print_result(
             level,
@@ -287,6 +299,27 @@ def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
         raise InvalidRequest("nothing was changed; in a script, pass --yes", pointer="--yes")
     done = with_cluster(target, lambda client: client.confirm(level["latest"]))
     print_result(done, f"the data is at feature level {done['confirmed']} now", as_json=as_json)
+
+
+def _require_no_later_release(level: dict[str, Any], target: Target) -> None:
+    """Raise Unavailable if the leader's `level` would make an unfinished update look complete.
+
+    The leader runs an earlier release than this command, and so takes its own level for the latest. That level may be
+    confirmed only if it is not in force yet and no member is known to support a later one.
+    """
+    found = reported_views(with_cluster(target, lambda client: client.query_members()))
+    if level["confirmed"] == level["latest"] or any(
+        v.get("latest_level", 0) > level["latest"] for v in found
+    ):
+        leader = next((view["leader"] for view in found if view["leader"]), "the leader")
+        raise Unavailable(
+            f"not yet: {leader} runs a release that supports levels up to {level['latest']}, and the data is at level "
+            f"{level['confirmed']} of {LATEST_LEVEL}. Update every node, then confirm"
+        )
+    note(
+        f"The leader runs an earlier release than this command. For level {LATEST_LEVEL}, update every node and "
+        "confirm again."
+    )
 
 
 def _describe_level_change(level: dict[str, Any]) -> list[str]:

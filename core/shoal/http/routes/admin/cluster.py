@@ -13,7 +13,7 @@ from shoal.errors import AlreadyExists, NoLeader, NotFound, OutcomeUnknown, Shoa
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, H, Response, RouteTable
-from shoal.model.machine.feature_levels import LevelStatus
+from shoal.model.machine.feature_levels import LATEST_LEVEL, LevelStatus
 
 _Name = Annotated[str, Meta(min_length=1, max_length=128)]
 _Address = Annotated[
@@ -108,6 +108,7 @@ class Cluster(msgspec.Struct, frozen=True):
     - `status`: what is wrong with the node; empty if nothing is.
     - `conflict`: an identity conflict and its remedy. The cause is a cloned memory card or a move to other hardware.
     - `mode`: `single`, `cluster` or `jetstream`. With `jetstream`, the members are the nodes that are running.
+    - `latest_level`: the latest feature level that the responding node supports.
     """
 
     cluster_id: str
@@ -127,6 +128,7 @@ class Cluster(msgspec.Struct, frozen=True):
     status: str
     conflict: str = ""
     mode: str = ""
+    latest_level: int = 0
 
 
 _CHANGED: Final = Response("The cluster after the change", Cluster)
@@ -262,5 +264,5 @@ async def confirm(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 def _view(call: Call) -> web.StreamResponse:
-    view = call.context.cluster.view() | {"mode": call.context.config.mode}
+    view = call.context.cluster.view() | {"mode": call.context.config.mode, "latest_level": LATEST_LEVEL}
     return call.respond(msgspec.convert(view, Cluster))
