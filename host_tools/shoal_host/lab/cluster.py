@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import signal
 from collections.abc import Callable, Mapping, Sequence
@@ -28,15 +29,19 @@ _LAB_TOKEN: Final = "shoal lab"  # noqa: S105 - this is the token's name, not it
 
 # Use small storage limits, so that even a short run has many journal segments, commits and database copies.
 _STORAGE: Final = {
-    "SHOAL_STORAGE_SEGMENT_BYTES": str(128 * 1024),
     "SHOAL_STORAGE_RESERVE_BYTES": str(1024 * 1024),
     "SHOAL_STORAGE_COMMIT_ROWS": "500",
     "SHOAL_NATS_COPY_AFTER_BYTES": str(128 * 1024),
 }
+_SMALL_SEGMENTS: Final = {"SHOAL_STORAGE_SEGMENT_BYTES": str(128 * 1024)}
+_COPYING: Final = re.compile("copying the databases from|downloading the databases")
 
 
 class LabNode:
-    """One node's process. The callback `died` is called if the process exits unexpectedly."""
+    """One node's process. The callback `died` is called if the process exits unexpectedly.
+
+    A node that `keeps_journal` has segments of the default size, so its journal stays complete for some minutes.
+    """
 
     def __init__(
         self,
@@ -44,8 +49,15 @@ class LabNode:
         options: Sequence[str],
         died: Callable[[str], None],
         session: aiohttp.ClientSession,
+        *,
+        keeps_journal: bool = False,
     ) -> None:
         self.place = place
+        self.keeps_journal = keeps_journal
+        self.removed = False
+        """Whether the lab has asked the cluster to remove this member."""
+        self.copied_databases = False
+        """Whether the node has logged that it fetches a copy of the databases."""
         faults = place.data_dir.with_name(f"{place.node_id}.faults.json")
         self._disk = FaultFile(faults)
         self.token: str | None = None
@@ -89,7 +101,7 @@ class LabNode:
         self._child = await Child.start(
             self.node_id,
             ["-m", "shoal_host.lab.node", *self._options],
-            environ=_environ(os.environ),
+            environ=_environ(os.environ) | ({} if self.keeps_journal else _SMALL_SEGMENTS),
             on_output=self._write_log,
         )
         self._watching = asyncio.create_task(self._watch(self._child))
@@ -168,12 +180,16 @@ class LabNode:
             self._child.send_signal(number)
 
     def _write_log(self, line: str) -> None:
+        self.copied_databases = self.copied_databases or _COPYING.search(line) is not None
         with self._log.open("a", encoding="utf-8") as file:
             file.write(line + "\n")
 
 
 class LabCluster:
-    """The lab's nodes, their network and their NATS servers, if any. `async with` starts and stops them."""
+    """The lab's nodes, their network and their NATS servers, if any. `async with` starts and stops them.
+
+    If `whole_journal` is set, the last node keeps its journal (see `LabNode`).
+    """
 
     def __init__(
         self,
@@ -181,10 +197,13 @@ class LabCluster:
         network: Network,
         died: Callable[[str], None],
         nats: NatsServers | None = None,
+        *,
+        whole_journal: bool = False,
     ) -> None:
         self.nats = nats
+        self._whole_journal = whole_journal
         self.servers = nats.servers if nats else []
-        self._places = places
+        self._places = list(places)
         self._died = died
         self.network = network
         self.nodes: list[LabNode] = []
@@ -195,7 +214,9 @@ class LabCluster:
         try:
             await self.network.start()
             for number, place in enumerate(self._places):
-                self.nodes.append(LabNode(place, self._options(number), self._died, self._session))
+                keeps = self._whole_journal and place is self._places[-1]
+                options = self._options(number)
+                self.nodes.append(LabNode(place, options, self._died, self._session, keeps_journal=keeps))
                 await self.nodes[-1].set_disk_faults(DiskFaults())
             await self.start_all()
         except BaseException:
@@ -227,6 +248,19 @@ class LabCluster:
             await asyncio.wait_for(poll(self._is_ready), READY_S)
         except TimeoutError:
             raise Unavailable(f"there is no leader {READY_S:g} s after all nodes were ready") from None
+
+    async def start_instead(self, old: LabNode, place: Place, *, keeps_journal: bool) -> LabNode:
+        """Start an empty node at `place`, with the addresses of the dead node `old`. It forms no new cluster."""
+        await old.stop()
+        number = self.nodes.index(old)
+        self._places[number] = place
+        options = [*self._options(number), *(() if self.nats else ("--bootstrap-expect", "0"))]
+        new = LabNode(place, options, self._died, self._session, keeps_journal=keeps_journal)
+        new.token = old.token  # the node learns the cluster's tokens when it catches up
+        self.nodes[number] = new
+        await new.set_disk_faults(DiskFaults())
+        await new.start()
+        return new
 
     async def _is_ready(self) -> bool:
         infos = await self.infos()

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from shoal.config import DEFAULT_JETSTREAM_CLUSTER
 from shoal.testing.faulty_files import DiskFaults
 from shoal_host.lab.cluster import LabCluster
+from shoal_host.lab.replacement import Replacer
 from shoal_host.lab.schedule import NATS_KINDS, Fault
 from shoal_host.local.nats_servers import NatsServer, NatsServers
 
@@ -15,8 +16,9 @@ from shoal_host.local.nats_servers import NatsServer, NatsServers
 class Injector:
     """Injects faults into one cluster, and reports each action to `log`."""
 
-    def __init__(self, cluster: LabCluster, log: Callable[[str], None]) -> None:
+    def __init__(self, cluster: LabCluster, replacer: Replacer, log: Callable[[str], None]) -> None:
         self._cluster = cluster
+        self._replacer = replacer
         self._log = log
         self._stalls = 0
         self._active: list[tuple[Fault, int]] = []
@@ -24,6 +26,8 @@ class Injector:
 
     async def begin(self, faults: tuple[Fault, ...]) -> list[str]:
         """Inject the faults, and return the ids of the affected nodes and servers. Raises Unavailable."""
+        if faults[0].kind == "replace":
+            return await self._replacer.run(faults[0])
         taken = {fault.target for fault in faults if fault.kind not in NATS_KINDS}
         for fault in faults:
             if self._cluster.nats is not None and fault.kind in NATS_KINDS:

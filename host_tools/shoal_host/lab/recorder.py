@@ -41,6 +41,19 @@ class FaultRecord(msgspec.Struct, frozen=True, tag_field="line", tag="fault"):
     over_us: int
 
 
+class ReplacementRecord(msgspec.Struct, frozen=True, tag_field="line", tag="replacement"):
+    """The node `new` has taken the place of `old`, and serves requests.
+
+    `copied` means that it started from a copy of the databases, and not from the beginning of the log. `later_leader`
+    means that it was added to a Raft cluster whose leader was not a founder.
+    """
+
+    old: str
+    new: str
+    copied: bool
+    later_leader: bool
+
+
 class FinalEventRecord(msgspec.Struct, frozen=True, tag_field="line", tag="final"):
     """An event that was in the store at the end of the run."""
 
@@ -57,7 +70,7 @@ class ViolationRecord(msgspec.Struct, frozen=True, tag_field="line", tag="found"
     fatal: bool = False
 
 
-Line = RunRecord | OperationRecord | FaultRecord | FinalEventRecord | ViolationRecord
+Line = RunRecord | OperationRecord | FaultRecord | ReplacementRecord | FinalEventRecord | ViolationRecord
 
 
 class Recorder:

@@ -17,6 +17,7 @@ from shoal_host.lab.recorder import (
     FinalEventRecord,
     Line,
     OperationRecord,
+    ReplacementRecord,
     RunRecord,
     ViolationRecord,
 )
@@ -62,6 +63,7 @@ class Report(msgspec.Struct, frozen=True):
     violations: list[str]
     elections: int | None = None
     history: str = ""
+    replacements: tuple[ReplacementRecord, ...] = ()
 
 
 def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: str = "") -> Report:
@@ -86,6 +88,7 @@ def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: st
         violations=found,
         elections=elections,
         history=history,
+        replacements=tuple(line for line in lines if isinstance(line, ReplacementRecord)),
     )
 
 
@@ -157,6 +160,20 @@ def _acked(operation: Operation) -> bool:
 def _outcome(operation: Operation) -> str:
     what = operation.kind.replace("_", " ")
     return f"{what}: {operation.outcome}" + (f", {operation.error}" if operation.error else "")
+
+
+def describe_replacements(report: Report) -> str:
+    """Return one sentence that says how many nodes were replaced, and under which conditions."""
+    done = report.replacements
+    if not done:
+        return "no node was replaced"
+    copied = sum(each.copied for each in done)
+    later = sum(each.later_leader for each in done)
+    return (
+        f"{len(done)} nodes replaced: {sum(each.old == each.new for each in done)} under the old name, "
+        f"{len(done) - copied} from the whole log, {copied} from a copy of the databases"
+        + (f", {later} under a leader that joined later" if later else "")
+    )
 
 
 def fields(report: Report) -> dict[str, Any]:

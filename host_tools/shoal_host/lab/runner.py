@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Literal
 
 from shoal.errors import ConfigError, Unavailable
+from shoal.security.certificates import Authority, make_ca
+from shoal.security.identity import issue
 from shoal_host.lab import namespaces
 from shoal_host.lab.cluster import LabCluster
 from shoal_host.lab.final import read_final
 from shoal_host.lab.injector import Injector
 from shoal_host.lab.network import Network, Proxies
 from shoal_host.lab.recorder import FaultRecord, FinalEventRecord, Recorder, RunRecord, ViolationRecord
+from shoal_host.lab.replacement import Replacer, watch_removals
 from shoal_host.lab.report import Report, evaluate
 from shoal_host.lab.schedule import NONE, Episode, Kind, make_schedule
 from shoal_host.lab.workload import Workload, drain_all
-from shoal_host.local.cluster_layout import Place, free_ports, issue_identities
+from shoal_host.local.cluster_layout import Place, free_ports
 from shoal_host.local.nats_servers import NatsServers
 
 HISTORY: Final = "history.ndjson"
@@ -52,9 +57,10 @@ async def run(plan: Plan, log: Callable[[str], None]) -> Report:
         raise ConfigError("--network", "--jetstream works only with --network proxies")
     nats = NatsServers.for_nodes(plan.data_dir) if plan.jetstream else None
     plan = await _without_unsupported_faults(plan, log)
-    episodes = make_schedule(plan.seed, plan.nodes, plan.seconds, plan.kinds)
+    episodes = make_schedule(plan.seed, plan.nodes, plan.seconds, plan.kinds, jetstream=plan.jetstream)
     require_empty(plan.data_dir)
-    network, places = await _assign_addresses(plan, nats)
+    authority = make_ca(f"local-{secrets.token_hex(4)}") if plan.nodes > 1 and nats is None else None
+    network, places = await _assign_addresses(plan, nats, authority)
     path = plan.data_dir / HISTORY
     with Recorder(path) as recorder:
         recorder.add(RunRecord(plan.seed, plan.nodes, plan.seconds, plan.kinds, network.name))
@@ -64,30 +70,46 @@ async def run(plan: Plan, log: Callable[[str], None]) -> Report:
             recorder.add(ViolationRecord(what))
 
         log(f"starting {plan.nodes} node(s) on {network.name}, seed {plan.seed}, in {plan.data_dir}")
-        async with LabCluster(places, network, died, nats) as cluster:
+        whole_journal = authority is not None and "replace" in plan.kinds
+        async with LabCluster(places, network, died, nats, whole_journal=whole_journal) as cluster:
             first_term = await cluster.term()
             elections = None
+            watching = asyncio.create_task(watch_removals(cluster.nodes, recorder))
             try:
-                await _run_episodes(cluster, plan, episodes, recorder, log)
+                await _run_episodes(cluster, authority, plan, episodes, recorder, log=log)
                 elections = await cluster.term() - first_term
                 log("killing and restarting all nodes, then comparing their events")
                 await _restart_all(cluster)
                 await _record_final_state(cluster, plan, recorder)
             except Unavailable as error:  # a node that fails to recover is reported as a violation
                 recorder.add(ViolationRecord(f"the run could not continue: {error}", fatal=True))
+            finally:
+                watching.cancel()
+                with suppress(asyncio.CancelledError):
+                    await watching
     log(f"checking {len(recorder.lines):,} lines of history")
     return evaluate(recorder.lines, elections=elections, history=str(path))
 
 
 async def _run_episodes(
     cluster: LabCluster,
+    authority: Authority | None,
     plan: Plan,
     episodes: Sequence[Episode],
     recorder: Recorder,
+    *,
     log: Callable[[str], None],
 ) -> None:
     """Inject each episode's faults in turn while clients run. An episode lasts its full time even if it starts late."""
-    injector = Injector(cluster, lambda what: log(f"{recorder.now_us() / 1e6:6.1f} s  {what}"))
+
+    def log_with_time(what: str) -> None:
+        log(f"{recorder.now_us() / 1e6:6.1f} s  {what}")
+
+    replacer = Replacer(cluster, authority, recorder, log_with_time)
+    injector = Injector(cluster, replacer, log_with_time)
+    if "replace" in plan.kinds:
+        log("storing some megabytes of events, which new nodes will have to fetch")
+        await replacer.write_past()
     async with Workload(plan.clients, plan.seed, cluster.nodes, recorder, consumers=CONSUMERS) as workload:
         begin_us = recorder.now_us()
         await asyncio.sleep(episodes[0].begin_s)
@@ -97,7 +119,8 @@ async def _run_episodes(
             begin_us, begin_s = recorder.now_us(), time.monotonic()
             try:
                 nodes = await injector.begin(episode.faults)
-                await asyncio.sleep(episode.hold_s)
+                if episode.faults[0].kind != "replace":  # a replacement is over when `begin` returns
+                    await asyncio.sleep(episode.hold_s)
             finally:
                 end_us = recorder.now_us()
                 await injector.end()
@@ -136,13 +159,17 @@ async def _restart_all(cluster: LabCluster) -> None:
     await cluster.start_all()
 
 
-async def _assign_addresses(plan: Plan, nats: NatsServers | None) -> tuple[Network, list[Place]]:
+async def _assign_addresses(
+    plan: Plan, nats: NatsServers | None, authority: Authority | None
+) -> tuple[Network, list[Place]]:
     """Choose the kind of network, and assign each node its addresses and directories."""
     numbers = range(plan.nodes)
     node_ids = [f"n{number + 1}" for number in numbers]
     tls: dict[str, Path] = {}
-    if plan.nodes > 1 and nats is None:
-        tls = await asyncio.to_thread(issue_identities, plan.data_dir / "tls", node_ids)
+    if authority is not None:
+        for node_id in node_ids:
+            tls[node_id] = plan.data_dir / "tls" / node_id
+            await asyncio.to_thread(issue, authority, node_id, tls[node_id])
     if nats is None and await _has_namespaces(plan):
         network: Network = namespaces.Namespaces(plan.nodes)
         ports = [(_HTTP_PORT, _PEER_PORT)] * plan.nodes

@@ -9,8 +9,9 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 
 from shoal.errors import ConfigError
+from shoal.raft.membership import MEMBERS_MAX
 
-_CommonKind = Literal["kill", "pause", "cut", "one-way", "delay", "slow-disk", "full-disk"]
+_CommonKind = Literal["kill", "pause", "cut", "one-way", "delay", "slow-disk", "full-disk", "replace"]
 Kind = Literal[_CommonKind, "wipe", "nats-kill", "nats-pause", "nats-kill-all"]
 KINDS: Final[tuple[Kind, ...]] = get_args(_CommonKind)
 JETSTREAM_KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
@@ -18,6 +19,9 @@ NATS_KINDS: Final = frozenset[Kind]({"nats-kill", "nats-pause", "nats-kill-all"}
 """The faults of NATS servers."""
 NETWORK_KINDS: Final = frozenset[Kind]({"cut", "one-way", "delay"})
 """The network faults. They apply only to a cluster that has several nodes or uses JetStream."""
+
+Successor = Literal["new name", "old name", "old name, new key"]
+"""The identity of the empty node that replaces another. A new name comes with a new key."""
 
 NONE: Final = "none"
 """The fault name that the report shows for the period before the first fault."""
@@ -36,6 +40,10 @@ class Fault(msgspec.Struct, frozen=True):
     A one-way cut blocks outgoing traffic if `outwards` is true, and otherwise incoming traffic. `amount_ms` is the
     added network or disk latency. If `once` is set, `amount_ms` is instead the length of a single disk stall. If
     `until_failover` is set, a NATS server's fault lasts at least until the nodes work without that server.
+
+    A replacement always hits the oldest node, which on Raft is first made the leader if `target` is None. If
+    `removed_first` is set, that node is removed while it runs. Otherwise it is killed, and stays a member until its
+    `successor` is added.
     """
 
     kind: Kind
@@ -44,6 +52,8 @@ class Fault(msgspec.Struct, frozen=True):
     amount_ms: int = 0
     once: bool = False
     until_failover: bool = False
+    successor: Successor = "new name"
+    removed_first: bool = False
 
     def __str__(self) -> str:
         details = {
@@ -52,6 +62,7 @@ class Fault(msgspec.Struct, frozen=True):
             "slow-disk": f"one stall of {self.amount_ms} ms"
             if self.once
             else f"{self.amount_ms} ms per sync",
+            "replace": self.successor + (", removed first" if self.removed_first else ""),
         }
         detail = "until the failover" if self.until_failover else details.get(self.kind)
         return f"{self.kind} ({detail})" if detail else self.kind
@@ -72,7 +83,7 @@ class Episode(msgspec.Struct, frozen=True):
 def choose_kinds(wanted: Sequence[str], nodes: int, *, jetstream: bool = False) -> tuple[Kind, ...]:
     """Validate the fault kinds in `wanted`. If it is empty, return all possible kinds. Raises ConfigError."""
     known = JETSTREAM_KINDS if jetstream else KINDS
-    possible = [kind for kind in known if jetstream or nodes > 1 or kind not in NETWORK_KINDS]
+    possible = [kind for kind in known if jetstream or nodes > 1 or kind not in {*NETWORK_KINDS, "replace"}]
     for kind in wanted:
         if kind not in JETSTREAM_KINDS:
             raise ConfigError("--faults", f"{kind!r} is not one of {', '.join(known)}")
@@ -83,15 +94,19 @@ def choose_kinds(wanted: Sequence[str], nodes: int, *, jetstream: bool = False) 
     return tuple(kind for kind in possible if not wanted or kind in wanted)
 
 
-def make_schedule(seed: int, nodes: int, seconds: float, kinds: Sequence[Kind]) -> list[Episode]:
+def make_schedule(
+    seed: int, nodes: int, seconds: float, kinds: Sequence[Kind], *, jetstream: bool = False
+) -> list[Episode]:
     """Generate the episodes of a run. Every kind of fault occurs once before any kind is repeated.
 
     Raises ConfigError if the run is too short to include every kind.
     """
     rng = random.Random(seed)  # noqa: S311 - the same seed must give the same run
     shortest = (seconds - _WARM_UP_S) / len(kinds)
-    if shortest < 3.0:
-        needed = (3.0 * len(kinds) + _WARM_UP_S) / 60
+    # A replacement takes as long as it needs, so it sets no lower limit.
+    needed_s = 3.0 * max(1, sum(kind != "replace" for kind in kinds)) + _WARM_UP_S
+    if seconds < needed_s:
+        needed = needed_s / 60
         raise ConfigError("--minutes", f"{len(kinds)} kinds of faults need at least {needed:.2g} minutes")
     episodes: list[Episode] = []
     bag: list[Kind] = []
@@ -103,7 +118,13 @@ def make_schedule(seed: int, nodes: int, seconds: float, kinds: Sequence[Kind]) 
         end_s = begin_s + min(hold_s + rng.uniform(1.0, 3.5), shortest)
         if end_s > seconds + 0.001:
             return episodes
-        faults = _faults(rng, nodes, bag.pop(), kinds)
+        kind = bag.pop()
+        # A replacement never comes with a second fault, because the two together could cost the quorum.
+        faults = (
+            (_replacement(rng, nodes, jetstream=jetstream),)
+            if kind == "replace"
+            else _faults(rng, nodes, kind, kinds)
+        )
         episodes.append(Episode(round(begin_s, 3), round(hold_s, 3), round(end_s, 3), faults))
         begin_s = end_s
 
@@ -111,7 +132,7 @@ def make_schedule(seed: int, nodes: int, seconds: float, kinds: Sequence[Kind]) 
 def _faults(rng: random.Random, nodes: int, kind: Kind, kinds: Sequence[Kind]) -> tuple[Fault, ...]:
     """Choose one fault, or sometimes two of different kinds at different nodes."""
     targets: list[int | None] = list(rng.sample(range(nodes), min(nodes, 2)))
-    others = [other for other in kinds if other != kind]
+    others = [other for other in kinds if other not in {kind, "replace"}]
     if nodes > 2 and others and rng.random() < _SECOND_FAULT_PROBABILITY:
         return tuple(
             _fault(rng, each, target)
@@ -121,6 +142,15 @@ def _faults(rng: random.Random, nodes: int, kind: Kind, kinds: Sequence[Kind]) -
     if kind in {"nats-kill", "nats-pause"}:
         return (Fault(kind, target, until_failover=rng.random() < 0.5),)
     return (_fault(rng, kind, target),)
+
+
+def _replacement(rng: random.Random, nodes: int, *, jetstream: bool) -> Fault:
+    if jetstream:  # which has neither members nor keys
+        return Fault("replace", 0, successor=rng.choice(("new name", "old name")))
+    # Two members have no quorum once one is killed, and a full cluster has no room for another member.
+    removed_first = rng.random() < 0.5 or not 2 < nodes < MEMBERS_MAX
+    successor = rng.choice(("new name", *get_args(Successor)))
+    return Fault("replace", rng.choice((0, None)), successor=successor, removed_first=removed_first)
 
 
 def _fault(rng: random.Random, kind: Kind, target: int | None) -> Fault:

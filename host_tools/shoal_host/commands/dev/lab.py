@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     "--faults",
     metavar="LIST",
     default="",
-    help="kill,pause,cut,one-way,delay,slow-disk,full-disk, or some of them. With --jetstream also "
+    help="kill,pause,cut,one-way,delay,slow-disk,full-disk,replace, or some of them. With --jetstream also "
     "wipe,nats-kill,nats-pause,nats-kill-all. [default: all that apply]",
 )
 @click.option(
@@ -82,14 +82,15 @@ def lab(
 ) -> None:
     """Run real nodes under faults, and check that the store keeps its promises.
 
-    Nodes are killed, paused, disconnected in one or both directions, delayed, and given slow or full disks.
-    Meanwhile clients of all nodes append with expected versions, read with each consistency, and consume a
-    subscription. Finally all nodes are killed at once and restarted. With --jetstream, nodes also lose their
-    data directories, and NATS servers are killed and paused.
+    Nodes are killed, paused, disconnected in one or both directions, delayed, given slow or full disks, and replaced
+    by empty nodes. Meanwhile clients of all nodes append with expected versions, read with each consistency, and
+    consume a subscription. Finally all nodes are killed at once and restarted. With --jetstream, nodes also lose
+    their data directories, and NATS servers are killed and paused.
 
     The command then checks the results. No acknowledged event may be lost or stored twice. Versions and positions
     must have no gaps, and reads must be linearizable. Every event must be delivered, and must not be delivered
-    again after its consumer acknowledged it.
+    again after its consumer acknowledged it. Every new node must catch up and vote, and no member may say that it was
+    removed.
 
     For each fault the report shows how often it was injected, which traffic it hit, and the longest time without an
     acknowledgement. That time ignores periods with two faults at once. The exit code is 1 if a check fails or a fault
@@ -135,7 +136,7 @@ def _log(what: str) -> None:
 
 
 def _show(report: Report, *, as_json: bool) -> None:
-    from shoal_host.lab.report import fields
+    from shoal_host.lab.report import describe_replacements, fields
 
     if as_json:
         print_json(fields(report))
@@ -154,6 +155,7 @@ def _show(report: Report, *, as_json: bool) -> None:
         ],
     )
     print_table(("outcome", "operations"), sorted(report.outcomes.items()))
+    click.echo(describe_replacements(report))
     for violation in report.violations:
         click.echo(one_line(f"WRONG: {violation}"))
     click.echo(f"{len(report.violations)} violations" if report.violations else "no violations")
