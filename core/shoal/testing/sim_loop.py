@@ -10,7 +10,7 @@ import heapq
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final
@@ -42,6 +42,24 @@ class SimProcess:
         self.context.run(_process.set, self)
 
 
+def current_process() -> SimProcess:
+    """Return the process in which the caller runs. Raises RuntimeError outside of all processes."""
+    if (process := _process.get()) is None:
+        raise RuntimeError("this can only be done in a simulated process")
+    return process
+
+
+class _Task(asyncio.Task[Any]):
+    """A task that is hashed by its `number`, so that a set of tasks has the same order in each run."""
+
+    def __init__(self, work: Any, number: int, **options: Any) -> None:
+        self._number = number
+        super().__init__(work, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
 class SimLoop(asyncio.BaseEventLoop):
     """An event loop that runs on simulated time.
 
@@ -59,7 +77,10 @@ class SimLoop(asyncio.BaseEventLoop):
         self.spent_s = 0.0
         """The simulated time that the current job has taken so far (see `sim_worker`)."""
         self.errors: list[str] = []
+        self.connect: Callable[[Any, str], Awaitable[asyncio.Transport]] | None = None
+        """Connects a protocol to a host. `SimNetwork` sets it."""
         self.set_exception_handler(self._on_error)
+        self.set_task_factory(self._make_task)
 
     # -- time ------------------------------------------------------------------------------------
 
@@ -136,6 +157,19 @@ class SimLoop(asyncio.BaseEventLoop):
         except BaseException as error:  # noqa: BLE001 - passed to the waiter
             future.set_exception(error)
         return future
+
+    async def create_connection(
+        self, protocol_factory: Any, host: Any = None, _port: Any = None, **_options: Any
+    ) -> Any:
+        """Open a connection on the simulated network. Raises OSError."""
+        if self.connect is None:
+            raise OSError("this simulation has no network")
+        protocol = protocol_factory()
+        return await self.connect(protocol, host), protocol
+
+    def _make_task(self, _loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
+        self._number += 1
+        return _Task(work, self._number, loop=self, **options)
 
     def _run_once(self) -> None:
         while not self._next:

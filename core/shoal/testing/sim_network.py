@@ -1,189 +1,224 @@
-"""A simulated network. As in the real transport, a node sends only on connections that it has dialled.
+"""Simulated TCP connections between boards. The real peer transport runs on them, and decides who may connect.
 
-A link models two TCP connections: one for control messages and one for bulk data. When a link breaks, some frames in
-flight are lost, and the others may arrive late. Frames can also be duplicated (`repeats`) or lost (`drops`) on a
-working link. TCP would prevent that, but the Raft core must tolerate it.
+TLS is reduced to its result: each end learns the other's certificate. When a connection is reset, some data in flight
+is lost, and the rest may arrive late. Writes can also be duplicated (`repeats`) or lost (`drops`) on a working
+connection. TCP would prevent that, but the Raft core must tolerate it.
 """
 
 from __future__ import annotations
 
+import asyncio
 import random
-from collections.abc import Callable, Iterable
-from typing import Any, Protocol
+from collections import deque
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from contextvars import copy_context
+from dataclasses import dataclass
+from itertools import count
+from typing import Any, Final
+from unittest import mock
 
-from shoal.testing.sim_loop import SimLoop, SimProcess
+from shoal.peers.link import Link
+from shoal.security.identity import PEERS
+from shoal.testing.sim_loop import SimLoop, SimProcess, current_process
 
-PATIENCE_S = 3.0
-"""How long a link may carry no traffic before the node that dialled it considers it broken."""
-BULK_BYTES_S = 10e6
-
-
-class Host(Protocol):
-    """A node on the network. Its callbacks run in the context of its current process."""
-
-    @property
-    def listening(self) -> SimProcess | None:
-        """The process that currently accepts connections."""
-
-    def connected(self, peer: str) -> None:
-        """Called when a link to the peer is established."""
-
-    def broken(self, peer: str) -> None:
-        """Called when the link to the peer breaks."""
-
-    def gone(self, peer: str) -> None:
-        """Called when the peer's machine refuses a connection."""
-
-    def received(self, peer: str, frame: bytes) -> None:
-        """Called when a frame arrives."""
+PORT: Final = 4590
+BYTES_S: Final = 10e6
+RETRY_S: Final = 0.1
+"""How often TCP tries again to reach a board that does not respond."""
 
 
-class _Link:
-    """The simulated connections from one process of a node to a peer."""
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """A process on the network. `certificate` returns the one in use, and `accept` takes the caller's address."""
 
-    def __init__(self, process: SimProcess, peer_process: SimProcess) -> None:
+    process: SimProcess
+    certificate: Callable[[], bytes]
+    accept: Callable[[str], Link]
+
+
+@dataclass(frozen=True, slots=True)
+class _Handshake:
+    """Stands in for the `ssl.SSLObject` of a finished handshake."""
+
+    certificate: bytes
+
+    def selected_alpn_protocol(self) -> str:
+        return PEERS
+
+    def getpeercert(self, *, binary_form: bool) -> bytes:  # noqa: ARG002 - the signature of SSLObject
+        return self.certificate
+
+
+class _End(asyncio.Transport):
+    """One end of a connection. `in_flight` has what this end has sent and when it is due; b"" ends the stream."""
+
+    def __init__(self, network: SimNetwork, process: SimProcess, link: Link, peer_certificate: bytes) -> None:
+        super().__init__({"ssl_object": _Handshake(peer_certificate)})
         self.process = process
-        self.peer_process = peer_process
-        self.up = True
-        self.lanes: dict[bool, float] = {False: 0.0, True: 0.0}
-        self.in_flight: list[Any] = []
-        self.stalled: list[tuple[bytes, bool]] = []
-        self.silent_since_s: float | None = None
+        self.link = link
+        self.other = self
+        self.in_flight: deque[tuple[float, bytes]] = deque()
+        self.closed = False
+        self._network = network
+
+    def write(self, data: Any) -> None:
+        if not self.closed:
+            self._network.carry(self, bytes(data))
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def is_closing(self) -> bool:
+        return self.closed
+
+    def close(self) -> None:
+        if not self.closed:
+            self._network.carry(self, b"")
+            self.lose()
+
+    def abort(self) -> None:
+        self.close()
+
+    def lose(self) -> None:
+        """Close this end without telling the other."""
+        if not self.closed:
+            self.closed = True
+            asyncio.get_running_loop().call_soon(
+                self.link.connection_lost, None, context=self.process.context
+            )
 
 
 class SimNetwork:
-    """The network between `hosts`. `cuts` holds the (from, to) pairs whose traffic is blocked."""
+    """The network between boards. `cuts` holds the (from, to) pairs whose traffic is blocked."""
 
     def __init__(self, loop: SimLoop, rng: random.Random) -> None:
         self._loop = loop
         self._rng = rng
-        self.hosts: dict[str, Host] = {}
         self.cuts: set[tuple[str, str]] = set()
         self.delay_s = (0.0002, 0.003)
         self.slow = 0.01
-        """The probability that a frame is delayed by up to 200 ms."""
+        """The probability that a write is delayed by up to 200 ms."""
         self.repeats = self.drops = 0.0
         self.sent: Callable[[str, str, bytes], None] = _ignore
-        """Called for every frame."""
-        self._links: dict[tuple[str, str], _Link] = {}
-        self._loop.call_later(0.1, self._poll)
+        """Called for every write, with the two boards."""
+        self.received: Callable[[str, Link], None] = _ignore
+        """Called when a link on a board has processed data."""
+        self._endpoints: dict[str, Endpoint] = {}
+        self._dialled: list[_End] = []
+        self._context = copy_context()  # of no process, so that data in flight outlives its sender
+        loop.connect = self._connect
 
-    # -- what nodes do ---------------------------------------------------------------------------
-
-    def send(self, process: SimProcess, peer: str, frame: bytes, *, bulk: bool) -> bool:
-        """Send a frame from `process` to `peer`. Returns False if no link between them is up."""
-        link = self._links.get((process.name, peer))
-        if link is None or link.process is not process or not link.up or process.dead:
-            return False
-        self.sent(process.name, peer, frame)
-        if (process.name, peer) in self.cuts:
-            link.stalled.append((frame, bulk))
-            return True
-        if self._rng.random() < self.drops:
-            return True
-        self._carry(link, frame, bulk=bulk)
-        if self._rng.random() < self.repeats:
-            self._deliver_later(link, frame, self._loop.time() + self._rng.random() * 2)
-        return True
+    def listen(self, endpoint: Endpoint) -> None:
+        """Put a process on the network until it dies. Its name is the host name of its board."""
+        self._endpoints[endpoint.process.name] = endpoint
 
     def rest_s(self) -> float:
-        """Return a random latency for one frame, in seconds."""
+        """Return a random latency for one write, in seconds."""
         low, high = self.delay_s
         return self._rng.uniform(low, high) + (
             self._rng.random() * 0.2 if self._rng.random() < self.slow else 0
         )
 
-    def _carry(self, link: _Link, frame: bytes, *, bulk: bool) -> None:
-        at = max(link.lanes[bulk], self._loop.time() + self.rest_s()) + len(frame) / BULK_BYTES_S
-        link.lanes[bulk] = at
-        self._deliver_later(link, frame, at)
+    # -- connecting ------------------------------------------------------------------------------
 
-    def _deliver_later(self, link: _Link, frame: bytes, at_s: float) -> None:
-        handle = self._loop.call_at(at_s, self._deliver, link, frame)
-        link.in_flight = [each for each in link.in_flight if each.when() > self._loop.time()]
-        link.in_flight.append(handle)
+    async def _connect(self, link: Any, board: str) -> asyncio.Transport:
+        """Connect `link` to a board. Like TCP, keep trying while nothing responds. Raises ConnectionRefusedError."""
+        own = self._endpoints[current_process().name]
+        if not isinstance(link, Link):
+            raise ConnectionRefusedError(f"{board} has only a peer port")
+        await asyncio.sleep(self.rest_s() + self.rest_s())
+        while (peer := self._responding(own.process.name, board)) is None:  # noqa: ASYNC110 - as TCP does
+            await asyncio.sleep(RETRY_S)
+        near = _End(self, own.process, link, peer.certificate())
+        accepted = peer.process.context.copy().run(peer.accept, f"{own.process.name}:{PORT + 1}")
+        far = _End(self, peer.process, accepted, own.certificate())
+        near.other, far.other = far, near
+        self._dialled = [*(end for end in self._dialled if not (end.closed or end.process.dead)), near]
+        self._loop.call_soon(accepted.connection_made, far, context=peer.process.context)
+        link.connection_made(near)
+        return near
 
-    def _deliver(self, link: _Link, frame: bytes) -> None:
-        host = self.hosts[link.peer_process.name]
-        if host.listening is link.peer_process:
-            self._in_process(link.peer_process, host.received, link.process.name, frame)
+    def _responding(self, source: str, board: str) -> Endpoint | None:
+        if (source, board) in self.cuts or (board, source) in self.cuts:
+            return None
+        peer = self._endpoints.get(board)
+        if peer is not None and not peer.process.dead:
+            return None if peer.process.stopped else peer
+        # The process is down. Sometimes its board refuses the connection, and otherwise nothing responds.
+        if self._rng.random() < 0.25:
+            raise ConnectionRefusedError(f"nothing listens on {board}")
+        return None
 
-    def _in_process(self, process: SimProcess, call: Callable[..., None], *arguments: Any) -> None:
-        self._loop.call_soon(call, *arguments, context=process.context)
+    # -- carrying --------------------------------------------------------------------------------
 
-    # -- what happens to links -------------------------------------------------------------------
+    def carry(self, end: _End, data: bytes) -> None:
+        """Send data to the other end. Each write holds whole frames, so a lost or repeated write splits none."""
+        self.sent(end.process.name, end.other.process.name, data)
+        if data and self._rng.random() < self.drops:
+            return
+        at_s = max(self._loop.time() + self.rest_s(), end.in_flight[-1][0] if end.in_flight else 0)
+        end.in_flight.append((at_s + len(data) / BYTES_S, data))
+        if len(end.in_flight) == 1:
+            self._loop.call_at(end.in_flight[0][0], self._deliver_next, end, context=self._context)
+        if data and self._rng.random() < self.repeats:
+            self._loop.call_later(self._rng.random() * 2, self._repeat, end, data, context=self._context)
+
+    def _is_cut(self, end: _End) -> bool:
+        return (end.process.name, end.other.process.name) in self.cuts
+
+    def _deliver_next(self, end: _End) -> None:
+        if self._is_cut(end):
+            if not end.process.dead:
+                self._loop.call_later(RETRY_S, self._deliver_next, end)
+            return
+        _, data = end.in_flight.popleft()
+        if end.other.process.dead and self._rng.random() < 0.3:  # the board responds with a reset
+            end.lose()
+        self._loop.call_soon(self._arrive, end.other, data, context=end.other.process.context)
+        if end.in_flight:
+            self._loop.call_at(end.in_flight[0][0], self._deliver_next, end)
+
+    def _repeat(self, end: _End, data: bytes) -> None:
+        if not self._is_cut(end):
+            self._loop.call_soon(self._arrive, end.other, data, context=end.other.process.context)
+
+    def _arrive(self, end: _End, data: bytes) -> None:
+        if not data:
+            end.lose()
+        elif not end.closed:
+            end.link.data_received(data)
+            self.received(end.process.name, end.link)
+
+    # -- faults ----------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """Remove all partitions, and stop dropping and duplicating frames."""
+        """Remove all partitions, and stop dropping and duplicating writes."""
         self.cuts.clear()
         self.repeats = self.drops = 0.0
 
-    def reset(self, names: Iterable[tuple[str, str]]) -> None:
-        """Break the given links."""
-        for name in names:
-            link = self._links.get(name)
-            if link is not None and link.up:
-                self._break(name, link)
-
-    def _break(self, name: tuple[str, str], link: _Link) -> None:
-        link.up = False
-        kept = self._rng.randint(0, len(link.in_flight))
-        for handle in sorted(link.in_flight, key=lambda each: each.when())[kept:]:
-            handle.cancel()
-        del self._links[name]
-        host = self.hosts[name[0]]
-        if host.listening is link.process:
-            self._in_process(link.process, host.broken, name[1])
-
-    def _poll(self) -> None:
-        """Update the connection state of every simulated link. Runs every tenth of a second."""
-        for name in [(a, b) for a in self.hosts for b in self.hosts if a != b]:
-            self._poll_link(name)
-        self._loop.call_later(0.1, self._poll)
-
-    def _poll_link(self, name: tuple[str, str]) -> None:
-        process, peer_process = self.hosts[name[0]].listening, self.hosts[name[1]].listening
-        link = self._links.get(name)
-        if link is not None and link.process is not process:
-            del self._links[name]
-            link = None
-        if process is None or process.stopped:
-            return
-        cut = name in self.cuts or name[::-1] in self.cuts
-        if link is None:
-            self._dial(name, process, peer_process, cut=cut)
-        elif cut or peer_process is not link.peer_process or link.peer_process.stopped:
-            self._check_timeout(name, link, peer_process, cut=cut)
-        else:
-            link.silent_since_s = None
-            stalled, link.stalled = link.stalled, []
-            for frame, bulk in stalled:
-                self._carry(link, frame, bulk=bulk)
-
-    def _dial(
-        self, name: tuple[str, str], process: SimProcess, peer_process: SimProcess | None, *, cut: bool
-    ) -> None:
-        host = self.hosts[name[0]]
-        if cut or self._rng.random() < 0.5:
-            return
-        if peer_process is None:
-            # The peer is down. Half of the time its machine refuses the connection, and otherwise nothing responds.
-            if self._rng.random() < 0.5:
-                self._in_process(process, host.gone, name[1])
-        elif not peer_process.stopped:
-            self._links[name] = _Link(process, peer_process)
-            self._in_process(process, host.connected, name[1])
-
-    def _check_timeout(
-        self, name: tuple[str, str], link: _Link, peer_process: SimProcess | None, *, cut: bool
-    ) -> None:
-        now_s = self._loop.time()
-        if link.silent_since_s is None:
-            link.silent_since_s = now_s
-        reset = peer_process is not link.peer_process and not cut and self._rng.random() < 0.3  # a TCP reset
-        if reset or now_s - link.silent_since_s > PATIENCE_S:
-            self._break(name, link)
+    def reset(self, pairs: Collection[tuple[str, str]]) -> None:
+        """Break the connections that the first board of each pair has opened to the second."""
+        for end in self._dialled:
+            if (end.process.name, end.other.process.name) in pairs and not end.closed:
+                # Keep the first write, whose delivery is scheduled already.
+                for _ in range(self._rng.randint(0, max(0, len(end.in_flight) - 1))):
+                    end.in_flight.pop()
+                end.close()
 
 
-def _ignore(_sender: str, _peer: str, _frame: bytes) -> None:
+@contextmanager
+def ordered_links() -> Iterator[None]:
+    """Hash links by their age within this block. A set of links otherwise has an order that no seed determines."""
+    numbers = count()
+
+    def number_of(link: Link) -> int:
+        number: int = vars(link).setdefault("number", next(numbers))
+        return number
+
+    with mock.patch.object(Link, "__hash__", number_of):
+        yield
+
+
+def _ignore(*_about: object) -> None:
     """The default observer, which does nothing."""

@@ -1,7 +1,9 @@
 """A complete simulated node, which can lose power, be paused, and have a faulty disk or a wrong clock.
 
-The node's disk is a `PowerCutDisk`, so the real journal and SQLite work on real files in memory. At a power cut, the
-seed decides which unsynced data survives (docs/design/testing.md). The node then restarts from the surviving files.
+The node joins its cluster through the real `ClusterNode`, so the product's own rules decide who may connect and who is
+a member. The node's disk is a `PowerCutDisk`, so the real journal and SQLite work on real files in memory. At a power
+cut, the seed decides which unsynced data survives (docs/design/testing.md). The node then restarts from the surviving
+files.
 """
 
 from __future__ import annotations
@@ -10,30 +12,32 @@ import random
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from shoal.base.clock import WallReading
-from shoal.cluster.codec import decode_message, encode_message
+from shoal.cluster.cluster_node import ClusterNode
+from shoal.cluster.member_starts import MEMBER_STARTS_FILE
 from shoal.config import Config
 from shoal.consensus.log_io import write_first_configuration
 from shoal.node.node import Node
-from shoal.peers.frames import Decoder, encode
+from shoal.peers.known_peers import BOOTS_FILE
+from shoal.peers.link import Link
 from shoal.raft.log import Member
-from shoal.raft.messages import Message
+from shoal.security.identity import load_identity
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.journal.journal import open_journal
 from shoal.storage.journal.segment import Identity
-from shoal.store.pipeline.forwarding import Forward, Refused
 from shoal.testing.clock import START_US
 from shoal.testing.faulty_files import DiskFaults, FaultyFiles
 from shoal.testing.power_cut import PowerCutDisk
 from shoal.testing.power_cut_images import build_image
 from shoal.testing.sim_loop import SimLoop, SimProcess
-from shoal.testing.sim_network import SimNetwork
+from shoal.testing.sim_network import PORT, Endpoint, SimNetwork
 from shoal.testing.sim_worker import SimWorker
 from shoal.testing.write_log import WriteLog
 
@@ -42,6 +46,8 @@ CUT_WITHIN = ("journal", "writer")
 
 The simulation can discard some of such a job's writes afterwards, because nothing reads them before the job ends.
 """
+_WRITTEN_DURABLY = (BOOTS_FILE, MEMBER_STARTS_FILE)
+"""Files that a node replaces atomically and syncs without using its `Files`. They survive every power cut."""
 
 
 class SimClock:
@@ -90,8 +96,9 @@ class _Kept(Node):
 
 
 class SimNode:
-    """One simulated node across all its restarts. The `node` attribute is set while the node is open.
+    """One simulated node across all its restarts. `node` and `cluster` are set while the node is open.
 
+    `board` is the host name, and `config.tls_dir` holds the keys. Two boards may have nodes of the same name.
     Each restart uses a new directory for all stores, including stores configured with their own `data_dir`.
     """
 
@@ -102,11 +109,17 @@ class SimNode:
         rng: random.Random,
         config: Config,
         *,
+        board: str,
         trace: Callable[[str], None],
     ) -> None:
-        if config.node_id is None:
-            raise ValueError("a simulated node needs a node_id")
+        if config.node_id is None or config.tls_dir is None:
+            raise ValueError("a simulated node needs a node_id and a tls_dir")
         self.name = config.node_id
+        self.board = board
+        self.address = f"{board}:{PORT}"
+        self.tls_dir = config.tls_dir
+        self.unplugged = False
+        """While this is set, `start` does nothing."""
         self.rng = rng
         self.clock = SimClock(loop, rng)
         self.usual = DiskFaults(sync_delay_ms=rng.choice((0.05, 1, 10, 40)))
@@ -114,17 +127,16 @@ class SimNode:
         """The disk faults being injected now. While the disk is healthy, they are `usual`: only a sync delay."""
         self.process: SimProcess | None = None
         self.node: Node | None = None
+        self.cluster: ClusterNode | None = None
         self.opening = False
         self.opened: Callable[[SimNode, Node], None] = _ignore
         """Called each time the node has opened."""
         self.restarts = 0
-        self.notices_breaks = rng.random() < 0.5
-        """Whether the Raft core is notified of broken connections. The core must also work without these notices."""
         self.failure: BaseException | None = None
         """The error that made the most recent process exit, if it failed rather than being stopped."""
         self._loop = loop
         self._network = network
-        self._config = config
+        self._config = msgspec.structs.replace(config, peer_listen=self.address, advertise_peer=self.address)
         self._trace = trace
         self._place = config.data_dir
         self._disk: PowerCutDisk | None = None
@@ -158,7 +170,9 @@ class SimNode:
 
     def start(self) -> None:
         """Start the process. `node` is set once the node is usable, and `failure` is set if it cannot start."""
-        process = self.process = SimProcess(self.name)
+        if self.unplugged:
+            return
+        process = self.process = SimProcess(self.board)
         self.opening, self.failure = True, None
         self._disk = PowerCutDisk(self._directory())
         self._workers = {}
@@ -168,6 +182,7 @@ class SimNode:
             workers=self._make_worker,
             entropy=self.rng.randbytes,
             vfs=self._disk.vfs_name,
+            serials=lambda: (self.board,),
         )
         self._loop.spawn(process, self._run(process, self._dependencies))
 
@@ -181,52 +196,39 @@ class SimNode:
         config = msgspec.structs.replace(self._config, data_dir=self._directory(), stores=tuple(stores))
         try:
             node = await _Kept.open(config, dependencies=dependencies)
+            cluster = await self._join(process, config, node)
         except Exception as error:  # noqa: BLE001 - reported to the simulation
             self._end_by_itself(process, error)
             return
-        node.driver.peers = _Wire(self._network, process)
-        node.sequencer.followers.refuse = node.driver.peers.send
-        self.node, self.opening = node, False
+        self.node, self.cluster, self.opening = node, cluster, False
         self.opened(self, node)
         node.failed.add_done_callback(lambda failed: self._end_by_itself(process, failed.exception()))
 
+    async def _join(self, process: SimProcess, config: Config, node: Node) -> ClusterNode:
+        """Start the node's part in the cluster, with the simulated network in the place of its listening socket."""
+        cluster = ClusterNode(config, node, load_identity(self.tls_dir), self.tls_dir)
+        transport = cluster.transport
+
+        async def listen(_address: str) -> tuple[str, int]:
+            self._network.listen(
+                Endpoint(process, lambda: transport.identity.certificate, partial(Link, transport))
+            )
+            return self.board, PORT
+
+        transport.listen = listen  # type: ignore[method-assign,assignment]
+        await cluster.start()
+        return cluster
+
+    @property
+    def must_reopen(self) -> bool:
+        """Whether the node has received a copy of the databases, which it installs when it is restarted."""
+        return self.cluster is not None and self.cluster.must_reopen.is_set()
+
     def _end_by_itself(self, process: SimProcess, error: BaseException | None) -> None:
         if process is self.process and not process.dead:
-            self._trace(f"{self.name} ends: {error!r}")
+            self._trace(f"{self.board} ends: {error!r}")
             self.failure = error
             self.opening = False
-
-    # -- network callbacks ----- --------------------------------------------------------------------
-
-    def connected(self, _peer: str) -> None:
-        """Tell the Raft driver the simulated round-trip time of the new link."""
-        if self.node is not None:
-            self.node.driver.response_time.trip_ms = 2_000 * self._network.rest_s()
-
-    def broken(self, peer: str) -> None:
-        """Tell this node that its link to `peer` broke, if `notices_breaks` is set."""
-        if self.node is not None and self.notices_breaks:
-            self.node.driver.unreachable(peer)
-            self.node.sequencer.connection_broke()
-
-    def gone(self, peer: str) -> None:
-        """Tell the Raft driver that the peer's process has exited."""
-        if self.node is not None:
-            self.node.driver.lost(peer)
-
-    def received(self, peer: str, frame: bytes) -> None:
-        """Decode a frame and dispatch its message."""
-        node = self.node
-        if node is None:
-            return
-        (value,) = Decoder().feed(frame)
-        message = decode_message(value)
-        if isinstance(message, Forward):
-            node.sequencer.followers.take(peer, message)
-        elif isinstance(message, Refused):
-            node.sequencer.receive_refusal(message)
-        elif isinstance(message, Message):
-            node.driver.receive(peer, message)
 
     # -- disk and threads --------------------------------------------------------------------------
 
@@ -255,7 +257,10 @@ class SimNode:
         old = self._directory()
         self.restarts += 1
         image = build_image(log, self._directory(), len(log.entries), self.rng.getrandbits(32))
-        self._trace(f"{self.name} loses power; {image.describe()}")
+        for name in _WRITTEN_DURABLY:
+            if (old / name).exists():
+                shutil.copy(old / name, self._directory() / name)
+        self._trace(f"{self.board} loses power; {image.describe()}")
         self.bury()
         shutil.rmtree(old)
 
@@ -274,9 +279,8 @@ class SimNode:
 
     async def stop(self) -> None:
         """Shut down gracefully: transfer leadership and close the node. Await this in the node's `SimProcess`."""
-        if self.node is not None:
-            await self.node.driver.resign(2.0)
-            await self.node.close()
+        if self.cluster is not None:
+            await self.cluster.close()
 
     def closed(self) -> None:
         """Finish a clean shutdown: end the simulated process, and move its files to the next run's directory."""
@@ -298,20 +302,9 @@ class SimNode:
             self._disk.files.close_all()
             self._disk.close()
         # Keep the dead process's objects alive. Otherwise their finalizers could run at any point of the simulation.
-        self._dead_processes.append((self.process, self._dependencies, self._workers))
-        self.process = self.node = self._disk = self._dependencies = None
+        self._dead_processes.append((self.process, self._dependencies, self._workers, self.cluster))
+        self.process = self.node = self.cluster = self._disk = self._dependencies = None
         self.opening = False
-
-
-class _Wire:
-    """Implements `shoal.consensus.ports.Peers` on the simulated network."""
-
-    def __init__(self, network: SimNetwork, process: SimProcess) -> None:
-        self._network = network
-        self._process = process
-
-    def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:
-        return self._network.send(self._process, node_id, encode(encode_message(value)), bulk=bulk)
 
 
 def _ignore(_host: SimNode, _node: Node) -> None:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import gc
 import hashlib
+import logging
 import random
 import shutil
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,16 +24,14 @@ from shoal.errors import DiskFull, ShoalError
 from shoal.model.machine.deleted_ids import Deletion
 from shoal.model.machine.machine import StoreState
 from shoal.node.node import Node
-from shoal.raft.log import Member
 from shoal.raft.messages import Entry
-from shoal.storage.journal.segment import Identity
 from shoal.storage.tables.deletions_db import DELETION_COLUMNS
 from shoal.store.common.ports import Proposed
 from shoal.testing.history import History, HistoryEvent
 from shoal.testing.history_checks import check
 from shoal.testing.power_cut import scratch_root
-from shoal.testing.sim_loop import SimLoop, Stuck, virtual_time
-from shoal.testing.sim_network import SimNetwork
+from shoal.testing.sim_loop import SimLoop, Stuck, current_process, virtual_time
+from shoal.testing.sim_network import SimNetwork, ordered_links
 from shoal.testing.sim_node import SimNode
 from shoal.types import EventFilter
 from tests.support.fixtures.nodes import small
@@ -44,17 +44,21 @@ from tests.support.simulation.node_sim_clients import (
     place_of,
 )
 from tests.support.simulation.node_sim_faults import Faults
+from tests.support.simulation.node_sim_members import Boards, MemberChecks, Operator, small_batches
 from tests.support.simulation.node_sim_mutants import applied
 
 RECOVERY_S = 20.0
 """How soon everything must work again after all faults are healed."""
-
+REPLACEMENT_S = 5.0
+"""How much longer the faults last for each node that is replaced."""
 
 EXPECTED = (
     *("power_cut", "many_lose_power", "restart", "partition", "cut_one_way", "reset", "stop_process"),
     *("slow_disk", "stall", "fill_disk", "step_clock", "transfer", "be_unruly"),
     *("append unknown", "append not-applied", "append again", "read applied", "read_all applied"),
     *("delete applied", "delivered", "acked", "lease expired", "pull failed", "ack failed"),
+    *("new name", "old name", "removed first", "removed last", "leader replaced", "later member leads"),
+    *("databases copied", "former member returns", "key renewed", "retired key returns"),
 )
 """The faults and outcomes that a run over several seeds must produce, or else the run has tested too little."""
 
@@ -64,22 +68,26 @@ class Simulation:
 
     def __init__(self, directory: Path, seed: int, *, seconds: float = 15.0) -> None:
         self.seed = seed
-        self.seconds = seconds
         rng = self.rng = random.Random(seed)
+        self._replacements = rng.choice((0, 2, 3, 4))
+        self.seconds = seconds + REPLACEMENT_S * self._replacements
+        self._batches = rng.choice((1, 4, 64)), rng.choice((500, 4_000, 1024 * 1024))
+        self._segment_bytes = rng.choice((8 * 1024, 64 * 1024, 256 * 1024))
         self.loop = SimLoop(self._fork())
         self.lines: list[str] = []
         self._hash = hashlib.sha256()
         self.network = SimNetwork(self.loop, self._fork())
         self.network.sent = self._hash_frame
         self.network.delay_s = rng.choice(((0.0001, 0.001), (0.0005, 0.02), (0.01, 0.05)))
-        names = [f"n{number}" for number in range(1, rng.choice((3, 3, 3, 5)) + 1)]
-        self.nodes = [
-            SimNode(self.loop, self.network, self._fork(), self._config(directory, name), trace=self.trace)
-            for name in names
-        ]
+        self.boards = Boards(directory, self._fork(), self._make_node)
+        self.nodes = self.boards.in_service
+        self._size = rng.choice((3, 3, 3, 5))
         self.client_network = ClientNetwork(self.loop, self._fork(), self.network, self.nodes)
         self.client_network.trace = self.trace
         self.faults = Faults(self.loop, self._fork(), self.network, self.nodes, self.trace)
+        self.operator = Operator(self.boards, self.client_network, self._fork())
+        self.members = MemberChecks(self.boards, self.client_network.violations)
+        self.network.received = self.members.check_link
         self.clients = [Client(self.client_network, f"c{number}") for number in range(1, 4)]
         self.consumers = Consumers(self.client_network, "all")
         self._leaders: dict[int, str] = {}
@@ -89,18 +97,33 @@ class Simulation:
     def _fork(self) -> random.Random:
         return random.Random(self.rng.getrandbits(64))
 
+    def _make_node(self, directory: Path, name: str) -> SimNode:
+        config = self._config(directory, name)
+        node = SimNode(self.loop, self.network, self._fork(), config, board=directory.name, trace=self.trace)
+        node.opened = self._watch
+        return node
+
     def _config(self, directory: Path, name: str) -> Config:
         storage = {
+            "segment_bytes": self._segment_bytes,
             "commit_interval_ms": self.rng.choice((100, 2_000, 3_600_000)),
             "commit_rows": self.rng.choice((10, 100, 5_000)),
             "reserve_bytes": 0,
         }
-        config = small(directory / name, **storage)
+        config = small(directory / "data", **storage)
         # For a quarter of the seeds, put the store's database outside the node's usual database directory.
-        own = directory / name / "elsewhere" if self.seed % 4 == 1 else None
+        own = directory / "elsewhere" if self.seed % 4 == 1 else None
         stores = tuple(msgspec.structs.replace(store, data_dir=own) for store in config.stores)
         return msgspec.structs.replace(
-            config, node_id=name, cluster_id="sim", mode="cluster", timeout_ms=2_000, stores=stores
+            config,
+            node_id=name,
+            cluster_id="sim",
+            mode="cluster",
+            timeout_ms=2_000,
+            stores=stores,
+            tls_dir=directory / "tls",
+            bootstrap_expect=0,
+            seeds=tuple(node.address for node in self.nodes),
         )
 
     # -- tracing ---------------------------------------------------------------------------------
@@ -126,7 +149,7 @@ class Simulation:
         gc.collect()
         gc.disable()
         try:
-            with virtual_time(self.loop):
+            with virtual_time(self.loop), ordered_links(), small_batches(*self._batches), self._logging():
                 self.loop.run_until_complete(self._main())
                 self._watching.cancel()
             problems = [*self.loop.errors, *self.client_network.violations]
@@ -138,27 +161,37 @@ class Simulation:
             self._bury()
             gc.enable()
 
+    @contextmanager
+    def _logging(self) -> Iterator[None]:
+        """Adds the nodes' warnings to the trace. They may contain paths, so they are not part of the digest."""
+        handler = logging.Handler(logging.WARNING)
+        handler.emit = lambda record: self.lines.append(  # type: ignore[method-assign]
+            f"{self.loop.time() - 1_000:9.4f} {current_process().name} logs: {record.getMessage()}"
+        )
+        logging.getLogger("shoal").addHandler(handler)
+        try:
+            yield
+        finally:
+            logging.getLogger("shoal").removeHandler(handler)
+
     def _bury(self) -> None:
-        for node in self.nodes:
+        for node in self.boards.all:
             if node.process is not None:
                 self.loop.kill(node.process)
                 node.bury()
         self.loop.close()
 
     async def _main(self) -> None:
-        members = [Member(node.name, self.rng.randbytes(16)) for node in self.nodes]
-        for node, member in zip(self.nodes, members, strict=True):
-            node.found(members, Identity("sim", node.name, member.incarnation))
-            self.network.hosts[node.name] = node
-            node.opened = self._watch
-            node.start()
+        self.boards.found(self._size)
         self._watching = self.loop.create_task(self._supervise())
         await self._eventually(self._make_subscription, 30)
         pause_s = self.rng.choice((0.05, 0.1, 0.3))
         clients = [self.loop.create_task(client.run(self._is_quiet, pause_s)) for client in self.clients]
         work = [self.loop.create_task(self.consumers.consume(n, self._is_over, 0.1)) for n in range(2)]
+        replacing = self.loop.create_task(self.operator.run(self._replacements))
         await self.faults.run(self.seconds, self.rng.choice((0.3, 1.0, 3.0)))
         await self.faults.heal()
+        await self._finish_replacements(replacing)
         healed_s = self.loop.time()
         client = Client(self.client_network, "last")
         for node in self.nodes:
@@ -173,6 +206,16 @@ class Simulation:
         await asyncio.gather(*work)
         await self._check_invariants()
 
+    async def _finish_replacements(self, replacing: asyncio.Task[None]) -> None:
+        """Waits for the operator, each of whose steps must succeed soon now that nothing is faulty."""
+
+        async def has_ended(step: str) -> bool:
+            return replacing.done() or self.operator.step != step
+
+        while not replacing.done():
+            await self._eventually(partial(has_ended, self.operator.step), RECOVERY_S)
+        replacing.result()
+
     def _is_quiet(self) -> bool:
         return self._quiet
 
@@ -182,7 +225,8 @@ class Simulation:
     async def _supervise(self) -> None:
         while True:
             await asyncio.sleep(0.1)
-            for node in self.nodes:
+            self.members.check_removals()
+            for node in self.boards.all:
                 if node.failure is not None and not isinstance(node.failure, DiskFull):
                     raise AssertionError(f"{node.name} exited unexpectedly") from node.failure
                 self.faults.restart_if_failed(node)
@@ -192,6 +236,7 @@ class Simulation:
         while not await attempt():
             if self._watching.done():
                 self._watching.result()
+            assert not self.client_network.violations, "\n".join(self.client_network.violations[:20])
             assert self.loop.time() < end_s, (
                 f"{attempt} did not succeed in {seconds} s; {self._describe_nodes()}"
             )
@@ -209,7 +254,8 @@ class Simulation:
 
     def _describe_nodes(self) -> str:
         report = [
-            f"{n.name}: {n.node.info() if n.node else 'opening' if n.opening else 'off'}" for n in self.nodes
+            f"{n.board}: {n.cluster.view() if n.cluster else 'opening' if n.opening else 'off'}"
+            for n in self.nodes
         ]
         return "; ".join(report)
 
@@ -222,12 +268,12 @@ class Simulation:
 
         def on_change() -> None:
             if driver.core.role == "leader":
-                known = self._leaders.setdefault(driver.term, host.name)
-                if known != host.name:
+                known = self._leaders.setdefault(driver.term, host.board)
+                if known != host.board:
                     self.client_network.violations.append(
-                        f"{known} and {host.name} lead in term {driver.term}"
+                        f"{known} and {host.board} lead in term {driver.term}"
                     )
-                self.trace(f"{host.name} leads in term {driver.term}")
+                self.trace(f"{host.board} leads in term {driver.term}")
             changed()
 
         def on_take(entries: Any) -> None:
@@ -250,11 +296,14 @@ class Simulation:
     def _committed(self, host: SimNode, index: int, term: int, entry: Entry) -> None:
         report = (term, entry.data)
         if self._entries.setdefault(index, report) != report:
-            self.client_network.violations.append(f"{host.name} applied another entry {index} of term {term}")
+            self.client_network.violations.append(
+                f"{host.board} applied another entry {index} of term {term}"
+            )
 
     # -- what must hold at the end -----------------------------------------------------------------
 
     async def _check_invariants(self) -> None:
+        await self._eventually(self._all_vote, RECOVERY_S)
         await self._eventually(self._all_have_applied, RECOVERY_S)
         final = [await self._everything(node) for node in self.nodes]
         tables = [await self._tables(node) for node in self.nodes]
@@ -272,6 +321,9 @@ class Simulation:
             if not self.consumers.had[event.position] and event.stream_id != DELETED
         ]
         assert not missing, f"never delivered: {missing}"
+
+    async def _all_vote(self) -> bool:
+        return self.members.voters() == sorted(node.name for node in self.nodes)
 
     async def _all_have_applied(self) -> bool:
         indexes = {node.node.sequencer.decider.applied_index if node.node else -1 for node in self.nodes}

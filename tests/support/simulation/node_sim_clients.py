@@ -171,7 +171,7 @@ class Client:
         own = wrote.get((process, stream), NO_STREAM)
         if page.version < own and not self._deletes(stream):
             self.client_network.violations.append(
-                f"{self.name} read {stream} on {host.name} at {page.version}, but wrote {own} there"
+                f"{self.name} read {stream} on {host.board} at {page.version}, but wrote {own} there"
             )
         if consistency == "linearizable":
             self._remember_version(stream, page.version)
@@ -211,13 +211,13 @@ class Client:
         client_network = self.client_network
         number = len(client_network.operations)
         operation = Operation(
-            number=number, client=self.name, node=host.name, invoked_us=client_network.now_us(), **facts
+            number=number, client=self.name, node=host.board, invoked_us=client_network.now_us(), **facts
         )
         client_network.operations.append(operation)
 
         def note(**changes: Any) -> None:
             client_network.operations[number] = msgspec.structs.replace(operation, **changes)
-            client_network.trace(f"{self.name} {host.name} {_shown(client_network.operations[number])}")
+            client_network.trace(f"{self.name} {host.board} {_shown(client_network.operations[number])}")
 
         try:
             response, process = await client_network.call_with_process(host, work)
@@ -335,7 +335,7 @@ class Consumers:
                 host = rng.choice(client_network.nodes)
                 continue
             client_network.trace(
-                f"{consumer} {host.name} pulled {[e.position for e in events]} in term {term}"
+                f"{consumer} {host.board} pulled {[e.position for e in events]} in term {term}"
             )
             self._check_invariants(events, term, begun_us)
             if events and (self.careful or rng.random() < 0.9):

@@ -35,6 +35,7 @@ class Faults:
         self._nodes = nodes
         self._trace = trace
         self._stalls = 0
+        self._restarting: set[SimNode] = set()
         self._pending: set[asyncio.Task[None]] = set()
         self._healed = asyncio.Event()
         self.tally: Counter[str] = Counter()
@@ -80,9 +81,11 @@ class Faults:
                 node.start()
 
     def restart_if_failed(self, node: SimNode) -> None:
-        """Restarts a process that has failed, as systemd does."""
+        """Restarts a process that has failed, as systemd does, or that must install a copy of the databases."""
         if node.failure is not None and node.process is not None:
             self._off(node, self._rng.random())
+        elif node.must_reopen and self._restart_gracefully(node):
+            self.tally["databases copied"] += 1
 
     # -- what may happen -------------------------------------------------------------------------
 
@@ -113,25 +116,29 @@ class Faults:
 
     def _many_lose_power(self) -> None:
         chosen = self._rng.sample(self._nodes, self._rng.randint(len(self._nodes) // 2 + 1, len(self._nodes)))
-        self._trace(f"{', '.join(node.name for node in chosen)} lose power")
+        self._trace(f"{', '.join(node.board for node in chosen)} lose power")
         for node in chosen:
             if node.process is not None:
                 self._off(node, self._rng.choice((0.2, 2, 8)))
 
     def _restart(self) -> None:
-        node = self._some()
+        self._restart_gracefully(self._some())
+
+    def _restart_gracefully(self, node: SimNode) -> bool:
         process = node.process
-        if process is None or node.node is None or process.stopped:
-            return
-        self._trace(f"{node.name} is restarted")
+        if process is None or node.node is None or process.stopped or node in self._restarting:
+            return False
+        self._trace(f"{node.board} is restarted")
+        self._restarting.add(node)
 
         async def restart() -> None:
             stopping = self._loop.spawn(process, node.stop())
             await asyncio.wait({stopping}, timeout=15)
+            self._restarting.remove(node)
             if node.process is not process:
                 return
             if not stopping.done():
-                self._trace(f"{node.name} does not end and is killed")
+                self._trace(f"{node.board} does not end and is killed")
                 self.tally["killed"] += 1
                 node.power_off()
             else:
@@ -142,6 +149,7 @@ class Faults:
         task = self._loop.create_task(restart())
         self._pending.add(task)
         task.add_done_callback(self._pending.discard)
+        return True
 
     def _cut(self, pairs: set[tuple[str, str]], most_s: float) -> None:
         self._trace(f"cut {sorted(pairs)}")
@@ -149,8 +157,8 @@ class Faults:
         self._after(most_s, lambda: self._network.cuts.difference_update(pairs))
 
     def _partition(self) -> None:
-        names = [node.name for node in self._nodes]
-        leading = [node.name for node in self._nodes if node.node is not None and node.node.driver.serves]
+        names = [node.board for node in self._nodes]
+        leading = [node.board for node in self._nodes if node.node is not None and node.node.driver.serves]
         side = set(self._rng.sample(names, self._rng.randint(1, len(names) - 1)))
         if leading and self._rng.random() < 0.5:
             side = {leading[0]}
@@ -158,11 +166,11 @@ class Faults:
         self._cut(pairs, self._rng.choice((1, 5, 8)))
 
     def _cut_one_way(self) -> None:
-        a, b = self._rng.sample([node.name for node in self._nodes], 2)
+        a, b = self._rng.sample([node.board for node in self._nodes], 2)
         self._cut({(a, b)}, self._rng.choice((1, 5)))
 
     def _reset(self) -> None:
-        names = [node.name for node in self._nodes]
+        names = [node.board for node in self._nodes]
         lines = [(a, b) for a in names for b in names if a != b]
         self._network.reset(self._rng.sample(lines, self._rng.randint(1, len(lines))))
 
@@ -171,14 +179,14 @@ class Faults:
         process = node.process
         if process is None or process.stopped:
             return
-        self._trace(f"{node.name} is stopped")
+        self._trace(f"{node.board} is stopped")
         self._loop.pause(process)
         self._after(self._rng.choice((0.5, 3, 8)), lambda: self._loop.resume(process))
 
     def _slow_disk(self) -> None:
         node = self._some()
         delay_ms = self._rng.choice((5, 50, 300))
-        self._trace(f"{node.name} has a disk that takes {delay_ms} ms")
+        self._trace(f"{node.board} has a disk that takes {delay_ms} ms")
         node.faults = DiskFaults(sync_delay_ms=delay_ms)
         self._after(8, lambda: setattr(node, "faults", node.usual))
 
@@ -186,12 +194,12 @@ class Faults:
         node = self._some()
         self._stalls += 1
         stall_ms = self._rng.choice((500, 2_000, 6_000))
-        self._trace(f"{node.name} has a disk that hangs for {stall_ms} ms")
+        self._trace(f"{node.board} has a disk that hangs for {stall_ms} ms")
         node.faults = DiskFaults(node.usual.sync_delay_ms, self._stalls, stall_ms)
 
     def _fill_disk(self) -> None:
         node = self._some()
-        self._trace(f"{node.name} has a full disk")
+        self._trace(f"{node.board} has a full disk")
         node.faults = DiskFaults(full=True)
         self._after(6, lambda: setattr(node, "faults", node.usual))
 
@@ -199,7 +207,7 @@ class Faults:
         node = self._some()
         node.clock.wall_us = self._rng.choice((0, -5, 1, 30)) * YEAR_US + self._rng.randint(-(10**9), 10**9)
         node.clock.quality = self._rng.choice(("ntp", "rtc", "unknown"))
-        self._trace(f"{node.name} has its clock off by {node.clock.wall_us / YEAR_US:.1f} years")
+        self._trace(f"{node.board} has its clock off by {node.clock.wall_us / YEAR_US:.1f} years")
 
     def _transfer(self) -> None:
         for host in self._nodes:
@@ -208,7 +216,7 @@ class Faults:
                     chosen = host.process.context.copy().run(host.node.driver.transfer, None)
                 except (ShoalError, ChangeRefused):
                     continue
-                self._trace(f"{host.name} transfers leadership to {chosen}")
+                self._trace(f"{host.board} transfers leadership to {chosen}")
 
     def _be_unruly(self) -> None:
         self._trace("the network repeats and drops")
