@@ -57,7 +57,8 @@ EXPECTED = (
     *("slow_disk", "stall", "fill_disk", "step_clock", "transfer", "be_unruly"),
     *("append unknown", "append not-applied", "append again", "read applied", "read_all applied"),
     *("delete applied", "delivered", "acked", "lease expired", "pull failed", "ack failed"),
-    *("new name", "old name", "removed first", "removed last", "leader replaced", "later member leads"),
+    *("new name", "old name", "added first", "removed first", "lost first", "leader replaced"),
+    *("later member leads", "member misses replacements"),
     *("databases copied", "former member returns", "key renewed", "retired key returns"),
 )
 """The faults and outcomes that a run over several seeds must produce, or else the run has tested too little."""

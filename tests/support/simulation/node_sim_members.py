@@ -110,44 +110,61 @@ class Operator:
 
     async def run(self, replacements: int) -> None:
         """Replaces that many nodes, one after the other."""
+        if replacements and self._rng.random() < 0.25:
+            await self._replace_around(self._rng.choice(self._nodes), replacements)
+            return
         for _ in range(replacements):
             await asyncio.sleep(self._rng.random() * 4)
-            await self._replace()
+            old = self._rng.choice((self._nodes[0], self._rng.choice(self._nodes), self._leader()))
+            order = self._rng.choice(("added first", "removed first", "lost first"))
+            same_name = order != "added first" and self._rng.random() < 0.6
+            await self._replace(old if old in self._nodes else self._nodes[0], order, same_name=same_name)
             if self._rng.random() < 0.3:
                 await self._renew_key(self._rng.choice(self._nodes))
 
-    async def _replace(self) -> None:
+    async def _replace_around(self, absent: SimNode, replacements: int) -> None:
+        """Replaces the others while one member is off. When it returns, it may know none of the members."""
+        await asyncio.sleep(self._rng.random() * 4)
+        self._clients.tally["member misses replacements"] += 1
+        _unplug(absent)
+        for _ in range(replacements):
+            old = next(node for node in self._nodes if node is not absent)
+            await self._replace(old, "added first", same_name=False)
+        self._plug_in(absent)
+
+    async def _replace(self, old: SimNode, order: str, *, same_name: bool) -> None:
         rng, tally = self._rng, self._clients.tally
-        old = rng.choice((self._nodes[0], rng.choice(self._nodes), self._leader() or self._nodes[0]))
-        same_name, removed_first = rng.random() < 0.5, rng.random() < 0.5
-        tally["old name" if same_name else "new name"] += 1
-        tally["removed first" if removed_first else "removed last"] += 1
+        tally.update((order, "old name" if same_name else "new name"))
         tally["leader replaced"] += old is self._leader()
-        if removed_first:
+        if order == "removed first":
             await self._remove(old)
-        self._nodes.remove(old)
-        old.faults = old.usual
-        if same_name or not removed_first or rng.random() < 0.5:
-            old.unplugged = True
-            old.power_off()
+        if order == "lost first" or same_name:
+            _unplug(old)
         new = self._boards.add(old.name, rng.choice((key_of(old), None))) if same_name else self._boards.add()
         new.start()
         if rng.random() < 0.7:
             await self._command(lambda members: members.transfer(self._nodes[-2].name))
-        tally["later member leads"] += self._leader() in self._boards.all[len(self._nodes) :]
+        tally["later member leads"] += self._leader() in self._boards.all[len(self._nodes) - 1 :]
         await self._until(
             f"add {new.board}",
             lambda members: _member(members, new) is not None,
             lambda members: members.add(new.name),
         )
         await self._until(f"{new.board} votes", lambda members: _votes(members, new))
-        if not (removed_first or same_name):
+        if order != "removed first" and not same_name:
             await self._remove(old)
-        if old.unplugged and rng.random() < 0.6:
+        self._nodes.remove(old)
+        old.faults = old.usual
+        if rng.random() < 0.4:
+            _unplug(old)
+        elif old.unplugged:
             tally["former member returns"] += 1
-            self._clients.trace(f"{old.board} returns")
-            old.unplugged = False
-            old.start()
+            self._plug_in(old)
+
+    def _plug_in(self, node: SimNode) -> None:
+        self._clients.trace(f"{node.board} returns")
+        node.unplugged = False
+        node.start()
 
     async def _remove(self, node: SimNode) -> None:
         await self._until(
@@ -219,6 +236,11 @@ class Operator:
             if command is not None:
                 await self._command(command)
             await asyncio.sleep(0.2)
+
+
+def _unplug(node: SimNode) -> None:
+    node.unplugged = True
+    node.power_off()
 
 
 def _committed(members: Membership) -> Configuration:

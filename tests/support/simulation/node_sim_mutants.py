@@ -8,6 +8,9 @@ from typing import Any
 
 import pytest
 
+from shoal.cluster import admission
+from shoal.cluster.admission import Admission
+from shoal.cluster.monitor import ClusterMonitor
 from shoal.consensus.driver import RaftDriver
 from shoal.errors import ShoalError
 from shoal.raft import replication
@@ -53,9 +56,19 @@ async def _at_once(_self: Sequencer, _index: int, _timeout_ms: int) -> None:
     """Returns without waiting for the index to be applied."""
 
 
-MUTANTS = ("no sync of the journal",)
+def _is_missing_in_own_log(self: ClusterMonitor) -> bool:
+    own, members = self._driver.own, self._members
+    return bool(members.configuration.members) and not members.is_member(own.node_id, own.incarnation)
+
+
+MUTANTS = (
+    "no sync of the journal",
+    "the own log decides who may connect",
+    "the own log proves a removal",
+    "anyone may connect",
+)
 """Deliberate bugs (mutants) that the simulation detects within very few random seeds."""
-SLOW = ("one is a quorum", "reads do not wait", "late is not applied")
+SLOW = ("one is a quorum", "reads do not wait", "late is not applied", "a retired key may connect")
 """Deliberate bugs (mutants) that the simulation needs about a dozen random seeds to detect."""
 RARE = ("answered before it is durable", "one cut off leads on and asks nobody")
 """Injected bugs that take many random seeds to detect. After changing the simulation, check that it finds them."""
@@ -81,6 +94,14 @@ def applied(name: str | None) -> Iterator[None]:
                 patch.setattr(RaftDriver, "read_index", _unconfirmed(RaftDriver.read_index))
             case "reads do not wait":
                 patch.setattr(Sequencer, "wait_applied", _at_once)
+            case "the own log decides who may connect":  # the rule of release 99698b2
+                patch.setattr(Admission, "hear", lambda _self, _seen: None)
+            case "the own log proves a removal":
+                patch.setattr(ClusterMonitor, "removed", property(_is_missing_in_own_log))
+            case "anyone may connect":
+                patch.setattr(Admission, "refusal", lambda _self, _seen: None)
+            case "a retired key may connect":
+                patch.setattr(admission, "is_retired", lambda _configuration, _key_hash: False)
             case _:
                 raise ValueError(name)
         yield
