@@ -8,6 +8,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from shoal_host.admin.cluster_client import ClusterClient
+from shoal_host.lab import replacement
 from shoal_host.lab.schedule import JETSTREAM_KINDS, KINDS
 from tests.support.fixtures.cli import run
 from tests.support.servers.nats import require_nats
@@ -15,6 +17,7 @@ from tests.support.simulation.seeds import FIRST_SEED
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(600)
 def test_three_nodes_keep_their_guarantees_under_every_fault(tmp_path: Path) -> None:
     """This run is shortened. The full check is `shoal lab --minutes 10`."""
     data_dir = tmp_path / "lab"
@@ -30,6 +33,7 @@ def test_three_nodes_keep_their_guarantees_under_every_fault(tmp_path: Path) -> 
     assert report["outcomes"]["pull: applied"] > 10
     assert report["outcomes"]["ack: applied"] > 10
     assert report["acked"] > 100
+    assert any(each["later_leader"] and not each["copied"] for each in report["replacements"])
     assert not [child for child in psutil.Process().children() if "shoal_host.lab.node" in child.cmdline()]
 
 
@@ -47,4 +51,48 @@ def test_nodes_on_jetstream_keep_their_guarantees_under_every_fault(tmp_path: Pa
     assert {row["fault"] for row in report["faults"]} == {"none", *JETSTREAM_KINDS}
     assert report["outcomes"]["ack: applied"] > 10
     assert report["acked"] > 100
+    assert report["replacements"]
     assert set(psutil.Process().children()) <= before
+
+
+def replace_nodes(data_dir: Path, minutes: str):
+    return run(
+        *(
+            "lab",
+            "--faults",
+            "replace",
+            "--minutes",
+            minutes,
+            "--seed",
+            str(FIRST_SEED + 2),
+            "--clients",
+            "3",
+        ),
+        *("--network", "proxies", "--data-dir", str(data_dir), "--json"),
+    )
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_all_founders_are_replaced_from_complete_and_from_compacted_journals(tmp_path: Path) -> None:
+    result = replace_nodes(tmp_path / "lab", "0.45")
+    assert result.exit_code == 0, result.output
+    replaced = json.loads(result.stdout)["replacements"]
+    assert [each["old"] for each in replaced[:3]] == ["n1", "n2", "n3"]
+    assert {each["copied"] for each in replaced if each["later_leader"]} == {False, True}
+
+
+@pytest.mark.soak
+def test_a_new_node_that_never_votes_fails_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    post = ClusterClient.post
+
+    def add_as_learner(client, url, what, body):
+        return post(client, url, what, body | {"role": "learner"} if what == "join" else body)
+
+    monkeypatch.setattr(ClusterClient, "post", add_as_learner)
+    monkeypatch.setattr(replacement, "STEP_S", 20.0)
+    result = replace_nodes(tmp_path / "lab", "0.1")
+    assert result.exit_code == 1, result.output
+    (violation,) = json.loads(result.stdout)["violations"]
+    assert "did not become a voter within 20 s" in violation
+    assert "as learner" in violation

@@ -8,7 +8,14 @@ from pathlib import Path
 import psutil
 import pytest
 
-from shoal_host.lab.recorder import FaultRecord, FinalEventRecord, OperationRecord, Recorder, RunRecord
+from shoal_host.lab.recorder import (
+    FaultRecord,
+    FinalEventRecord,
+    OperationRecord,
+    Recorder,
+    ReplacementRecord,
+    RunRecord,
+)
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.histories import append, read_all, stored
 
@@ -19,7 +26,7 @@ A = ("a", 0, 1)
 def history(tmp_path):
     """Returns a function that writes a `shoal lab` history file from operations and the store's final events."""
 
-    def write(operations, final):
+    def write(operations, final, others=()):
         with Recorder(tmp_path / "h") as recorder:
             recorder.add(RunRecord(7, 1, 10, (), "proxies"))
             recorder.add(FaultRecord("none", "", ("none",), 0, 1000, 1000))
@@ -27,6 +34,8 @@ def history(tmp_path):
                 recorder.add(OperationRecord(operation))
             for event in final:
                 recorder.add(FinalEventRecord(event))
+            for line in others:
+                recorder.add(line)
         return str(tmp_path / "h")
 
     return write
@@ -37,6 +46,20 @@ def test_a_clean_history_is_reported_as_clean(history) -> None:
     assert result.exit_code == 0
     assert "no violations" in result.stdout
     assert "seed 7, 1 nodes" in result.stdout
+    assert "no node was replaced" in result.stdout
+
+
+def test_the_report_says_under_which_conditions_nodes_were_replaced(history) -> None:
+    replaced = [
+        ReplacementRecord("n1", "n4", copied=False, later_leader=False),
+        ReplacementRecord("n2", "n2", copied=False, later_leader=True),
+        ReplacementRecord("n3", "n6", copied=True, later_leader=True),
+    ]
+    result = run("lab", "--check", history([append(1, 0, 10, A)], stored(A), replaced))
+    assert (
+        "3 nodes replaced: 1 under the old name, 2 from the whole log, 1 from a copy of the databases, "
+        "2 under a leader that joined later"
+    ) in result.stdout
 
 
 def test_violations_are_reported_with_exit_code_1(history) -> None:
@@ -57,6 +80,7 @@ def test_violations_are_reported_with_exit_code_1(history) -> None:
     [
         (("--nodes", "1", "--faults", "cut"), "cut is a fault between nodes, use --nodes 3"),
         (("--jetstream", "--network", "namespaces"), "--jetstream works only with --network proxies"),
+        (("--nodes", "1", "--faults", "replace"), "use --nodes 3"),
         (("--faults", "fire"), "'fire' is not one of kill, pause"),
         (("--nodes", "1", "--minutes", "0.1"), "4 kinds of faults need at least"),
         (("--check", "nowhere"), "does not exist"),

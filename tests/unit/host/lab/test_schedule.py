@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
+from itertools import pairwise, product
+from typing import get_args
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import ConfigError
-from shoal_host.lab.schedule import JETSTREAM_KINDS, KINDS, NETWORK_KINDS, Fault, choose_kinds, make_schedule
+from shoal_host.lab.schedule import (
+    JETSTREAM_KINDS,
+    KINDS,
+    NETWORK_KINDS,
+    Fault,
+    Successor,
+    choose_kinds,
+    make_schedule,
+)
 
 
 @given(st.integers(0, 2**32), st.integers(1, 9), st.floats(30, 900), st.booleans())
 def test_every_kind_is_scheduled_and_nothing_overlaps(seed, nodes, seconds, jetstream) -> None:
     kinds = choose_kinds((), nodes, jetstream=jetstream)
     seconds += 6 * jetstream
-    episodes = make_schedule(seed, nodes, seconds, kinds)
-    assert episodes == make_schedule(seed, nodes, seconds, kinds)
+    episodes = make_schedule(seed, nodes, seconds, kinds, jetstream=jetstream)
+    assert episodes == make_schedule(seed, nodes, seconds, kinds, jetstream=jetstream)
     faults = [fault for episode in episodes for fault in episode.faults]
     assert {fault.kind for fault in faults} == set(kinds)
     assert all(fault.target is None or 0 <= fault.target < nodes for fault in faults)
@@ -36,6 +45,23 @@ def test_two_at_once_are_different_faults_of_different_nodes(seed) -> None:
         assert one.kind != other.kind
         assert None not in {one.target, other.target}
         assert one.target != other.target
+
+
+def replacements(nodes: int, *, jetstream: bool = False) -> list[tuple[Fault, ...]]:
+    kinds = choose_kinds((), nodes, jetstream=jetstream)
+    episodes = make_schedule(1, nodes, 7_200, kinds, jetstream=jetstream)
+    return [each.faults for each in episodes if any(fault.kind == "replace" for fault in each.faults)]
+
+
+def test_nodes_are_replaced_by_default_in_every_way_and_without_a_second_fault() -> None:
+    ways = {(fault.successor, fault.removed_first, fault.target) for (fault,) in replacements(3)}
+    assert ways == set(product(get_args(Successor), (False, True), (0, None)))
+    assert {fault.successor for (fault,) in replacements(3, jetstream=True)} == {"new name", "old name"}
+
+
+@pytest.mark.parametrize("nodes", [2, 9])
+def test_a_member_is_removed_first_if_the_cluster_can_neither_lose_nor_gain_one(nodes) -> None:
+    assert {fault.removed_first for (fault,) in replacements(nodes)} == {True}
 
 
 def test_seeds_differ() -> None:
@@ -61,7 +87,7 @@ def test_a_failover_is_demanded_only_while_a_single_nats_server_is_faulty() -> N
 
 
 def test_one_node_has_no_network() -> None:
-    assert set(choose_kinds((), 1)) == set(KINDS) - NETWORK_KINDS
+    assert set(choose_kinds((), 1)) == set(KINDS) - NETWORK_KINDS - {"replace"}
     assert choose_kinds((), 3) == KINDS
     assert choose_kinds(("pause", "kill"), 1) == ("kill", "pause")
 
@@ -76,7 +102,7 @@ def test_unknown_or_inapplicable_faults_are_refused(wanted, nodes, advice) -> No
 
 
 def test_a_run_too_short_for_its_faults_is_refused() -> None:
-    with pytest.raises(ConfigError, match="7 kinds of faults need at least 0"):
+    with pytest.raises(ConfigError, match="8 kinds of faults need at least 0"):
         make_schedule(1, 3, 20, KINDS)
     assert make_schedule(1, 3, 0.39 * 60, KINDS)
 
@@ -85,6 +111,7 @@ def test_a_run_too_short_for_its_faults_is_refused() -> None:
     ("fault", "shown"),
     [
         (Fault("kill", 0), "kill"),
+        (Fault("replace", 0, successor="old name", removed_first=True), "replace (old name, removed first)"),
         (Fault("one-way", 0, outwards=True), "one-way (outgoing traffic is lost)"),
         (Fault("one-way", 0), "one-way (incoming traffic is lost)"),
         (Fault("delay", 0, amount_ms=60), "delay (60 ms each way)"),
