@@ -21,6 +21,7 @@ from shoal.http.protocol import problems
 from shoal.http.protocol.auth import Authenticator
 from shoal.http.protocol.connections import Connections, Handler
 from shoal.http.tls import load_certificate
+from shoal.security.served_files import ServedFiles
 from shoal.security.tokens import TokenFile
 from shoal.system.listening import bind_address
 from shoal_device.paths import BoardPaths
@@ -112,9 +113,9 @@ class RepairPort:
     def _certificate(self, settings: config.Config) -> ssl.SSLContext | None:
         http, keys = settings.http, settings.tls_dir or self._paths.keys
         if http.tls == "cluster":
-            return load_certificate(keys / "cert.pem", keys / "key.pem")
+            return load_certificate(*ServedFiles(keys / "cert.pem", keys / "key.pem", keys).choose())
         if http.tls_cert is not None and http.tls_key is not None:
-            return load_certificate(http.tls_cert, http.tls_key)
+            return load_certificate(*ServedFiles(http.tls_cert, http.tls_key, keys).choose())
         return None
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:

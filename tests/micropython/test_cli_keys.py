@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from shoal_host.cards.https import make_https_ca
+from shoal.security.authority import create_authority
+from shoal.security.https import make_https_ca
 from shoal_host.mp.addresses import cluster_urls
 from shoal_mp.device import Device
 from tests.support.fixtures.cli import run
@@ -126,7 +127,7 @@ def test_a_device_gets_no_address_of_a_witness_and_none_that_is_less_safe():
 
 
 def test_mistakes_leave_no_device():
-    assert run("ca", "init", "--cluster-id", "home").exit_code == 0
+    create_authority(Path("shoal-ca"), "home")  # as in earlier releases, without an authority for HTTPS
     for arguments, stdin, message in [
         ("barn --device-url https://board.invalid --ca-file shoal-ca/ca.pem", None, "ECDSA or RSA"),
         ("", None, "either the NAME"),

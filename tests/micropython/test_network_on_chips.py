@@ -10,7 +10,7 @@ from itertools import pairwise
 
 import pytest
 
-from shoal_host.cards.https import issue_https, make_https_ca
+from shoal.security.https import issue_https, make_https_ca
 from tests.support.fakes.fake_chip import WIFI, install, start
 from tests.support.fakes.scripted_device_node import KEY, mac, scripted_node
 from tests.support.fixtures.micropython import needs_micropython

@@ -26,11 +26,16 @@ def nothing_blocks_the_loop() -> None:
 
 
 @pytest.fixture(scope="session")
-def browser():
+def browser_program() -> str:
     program = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
     assert program, "these tests need Chromium (Debian: apt install chromium)"
+    return program
+
+
+@pytest.fixture(scope="session")
+def browser(browser_program):
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=program)
+        yield playwright.chromium.launch(executable_path=browser_program)
 
 
 @pytest.fixture

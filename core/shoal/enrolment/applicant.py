@@ -42,6 +42,8 @@ from shoal.security.certificates import (
     check_issued,
     cluster_of,
     fingerprint,
+    hosts_of,
+    https_roots,
     is_host_name,
     key_hash_of,
     make_request,
@@ -49,6 +51,7 @@ from shoal.security.certificates import (
     subject_of,
     verify_statement,
 )
+from shoal.security.https import check_https, make_https_key, public_key_of
 from shoal.security.identity import (
     CERTIFICATE_FILE,
     ENROLMENT,
@@ -91,13 +94,15 @@ async def enrol(
     """
     text = read_token(token)
     request = await asyncio.to_thread(_request, directory, node_id, renew=renew)
+    https_key = make_https_key()
     problems: list[str] = []
     refusal: EnrolmentRefused | None = None
     for address in addresses:
         try:
             async with asyncio.timeout(timeout_s):
-                ca_pem, certificate = await _ask(address, text, request)
-            _check_given(certificate, ca_pem, request)
+                ca_pem, given = await _ask(address, text, request, public_key_of(https_key))
+            _check_given(given.certificate, ca_pem, request)
+            https_pem = _for_browsers(given, ca_pem, https_key)
         except EnrolmentRefused as error:
             refusal = refusal if error.reason == RETRYABLE else error
             problems.append(f"{address}: {error}")
@@ -105,8 +110,8 @@ async def enrol(
             advice = await http_port_advice(address) if isinstance(error, ssl.SSLError | FrameError) else ""
             problems.append(advice or f"{address}: {str(error) or 'no response in time'}")
         else:
-            await asyncio.to_thread(write_identity, directory, ca_pem, certificate)
-            return subject_of(certificate)
+            await asyncio.to_thread(write_identity, directory, ca_pem, given.certificate, https_pem)
+            return subject_of(given.certificate)
     if refusal is not None:
         raise EnrolmentRefused("; ".join(problems), reason=refusal.reason)
     raise Unreachable("this node could not be enrolled; " + ("; ".join(problems) or "no address was given"))
@@ -183,8 +188,8 @@ def _named(certificate: Path) -> str | None:
     return None
 
 
-async def _ask(address: str, text: TokenText, request: _Request) -> tuple[bytes, bytes]:
-    """Enrol with one server, and return the CA certificates and the certificate issued to this node.
+async def _ask(address: str, text: TokenText, request: _Request, https_key: bytes) -> tuple[bytes, Enrolled]:
+    """Enrol with one server, and return all CA certificates and what was issued to this node.
 
     Raises EnrolmentRefused, OSError, ValueError.
     """
@@ -196,13 +201,14 @@ async def _ask(address: str, text: TokenText, request: _Request) -> tuple[bytes,
             raise FrameError("the server does not speak the enrolment protocol")
         offer: Offer = await receive(reader, Offer)
         _check_offer(offer, text.fingerprint, tls.getpeercert(binary_form=True))
-        send(writer, Join(text.secret, request.node_id, request.pem))
+        send(writer, Join(text.secret, request.node_id, request.pem, https_key))
         response = await receive(reader, Enrolled | Denied)
     finally:
         writer.transport.abort()
     if isinstance(response, Denied):
         raise EnrolmentRefused(_printable(response.detail), reason=_printable(response.reason))
-    return offer.ca_pem, response.certificate
+    for_https = https_roots(response.https_ca_pem) if response.https_ca_pem else ()
+    return b"".join((offer.ca_pem, *for_https)), response
 
 
 def _check_offer(offer: Offer, pinned: bytes, tls_certificate: bytes) -> None:
@@ -224,6 +230,25 @@ def _check_given(certificate: bytes, ca_pem: bytes, request: _Request) -> None:
     check_issued(certificate, ca_pem)
     if subject_of(certificate) != Subject(cluster_of(ca_pem), request.node_id, request.key_hash):
         raise CertificateError("the server issued a certificate for another node or key")
+
+
+def _for_browsers(given: Enrolled, ca_pem: bytes, https_key: bytes) -> bytes:
+    """Return the certificate for browsers followed by its key, or b"" if none was issued. Raises CertificateError."""
+    if not given.https_certificate:
+        if https_roots(ca_pem):
+            _log.warning(
+                "the enrolling server issued no certificate for browsers: update it, give it https-ca-key.pem, and "
+                "then run `shoal ca enrol --renew` here"
+            )
+        return b""
+    check_https(given.https_certificate, ca_pem, https_key)
+    if left_out := set(hosts_of(given.certificate)) - set(hosts_of(given.https_certificate)):
+        _log.warning(
+            "HTTPS clients cannot use the name %s, because a join token is not valid for public names; to add it: "
+            "shoal ca issue --host",
+            ", ".join(sorted(left_out)),
+        )
+    return given.https_certificate + https_key
 
 
 def _read_token_file(path: Path) -> str:

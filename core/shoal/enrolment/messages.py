@@ -4,6 +4,8 @@
     applicant  Join       the token's secret and a signing request
     signer     Enrolled   the certificate, or Denied with a reason
 
+The fields for HTTPS come last and have defaults, so releases without them ignore them or leave them out.
+
 Each message is one frame of a few KiB. The applicant sends nothing until it has verified that the offer comes
 from the authority in its token. The signer signs nothing until it has verified that the secret belongs to a
 valid token.
@@ -43,17 +45,24 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
 
 
 class Join(msgspec.Struct, frozen=True, array_like=True, tag="join"):
-    """A joining node's request for a certificate. `request` is its certificate signing request, in PEM."""
+    """A joining node's request for a certificate.
+
+    `request` is its certificate signing request, and `https_key` the public key of its certificate for browsers, both
+    in PEM.
+    """
 
     secret: bytes
     node_id: str
     request: bytes
+    https_key: bytes = b""
 
 
 class Enrolled(msgspec.Struct, frozen=True, array_like=True, tag="enrolled"):
-    """The certificate (PEM)."""
+    """The certificate and, if there is an HTTPS authority, the certificate for browsers and its authorities (PEM)."""
 
     certificate: bytes
+    https_certificate: bytes = b""
+    https_ca_pem: bytes = b""
 
 
 class Denied(msgspec.Struct, frozen=True, array_like=True, tag="denied"):

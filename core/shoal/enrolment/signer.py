@@ -6,7 +6,9 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
@@ -27,8 +29,17 @@ from shoal.enrolment.messages import (
 )
 from shoal.errors import ConfigError, EnrolmentRefused
 from shoal.peers.frames import FrameError
-from shoal.security.authority import CA_KEY_FILE, Authorities, load_authority
-from shoal.security.certificates import CertificateError, request_key_hash, sign, sign_statement
+from shoal.security.authority import CA_KEY_FILE, HTTPS_CA_KEY_FILE, Authorities, load_authority
+from shoal.security.certificates import (
+    CertificateError,
+    https_roots,
+    request_hosts,
+    request_key_hash,
+    roots,
+    sign,
+    sign_statement,
+)
+from shoal.security.https import sign_https
 
 AGE_S: Final = 60
 """The interval, in seconds, at which the remaining lifetime of each join token is counted down."""
@@ -38,6 +49,7 @@ FAILED_PER_HOST_MAX: Final = 5
 """After this many failures, a host is refused for the rest of the minute."""
 HOSTS_MAX: Final = 1024
 _BUFFER_BYTES: Final = 16 * 1024
+_LOCAL_DOMAINS: Final = (".local", ".localhost", ".localdomain", ".lan", ".home", ".home.arpa", ".internal")
 
 _log: Final = logging.getLogger("shoal.enrolment")
 
@@ -127,7 +139,7 @@ class Enroller:
             authorities = await asyncio.to_thread(load_authority, self._directory)
             send(writer, self._offer(authorities))
             join = await receive(reader, Join)
-            token, certificate = await self._enrol(authorities, join)
+            token, enrolled = await self._enrol(authorities, join)
         except EnrolmentRefused as error:
             _log.warning("enrolment of %s failed: %s", host, error)
             send(writer, Denied(error.reason, str(error)))
@@ -136,7 +148,7 @@ class Enroller:
             _log.warning("enrolment is unavailable: %s", error)
             send(writer, Denied(RETRYABLE, "this node cannot enrol others now; see its log"))
             return False
-        send(writer, Enrolled(certificate))
+        send(writer, enrolled)
         _log.info(
             "%s was enrolled as %s with join token %s; next: shoal cluster add %s",
             host,
@@ -147,10 +159,12 @@ class Enroller:
         return True
 
     def _offer(self, authorities: Authorities) -> Offer:
-        voucher = sign_statement(authorities.signing, offered(self._key_hash(), authorities.ca_pem))
-        return Offer(ENROLMENT_VERSION, authorities.ca_pem, voucher)
+        # Earlier releases cannot read every HTTPS authority, so those follow in `Enrolled`.
+        ca_pem = b"".join(roots(authorities.ca_pem))
+        voucher = sign_statement(authorities.signing, offered(self._key_hash(), ca_pem))
+        return Offer(ENROLMENT_VERSION, ca_pem, voucher)
 
-    async def _enrol(self, authorities: Authorities, join: Join) -> tuple[JoinToken, bytes]:
+    async def _enrol(self, authorities: Authorities, join: Join) -> tuple[JoinToken, Enrolled]:
         """Check the token first, then the request, and issue a certificate. Raises EnrolmentRefused, ConfigError."""
         wall_us = self._wall_us()
         token = await asyncio.to_thread(self._tokens.find, join.secret, wall_us)
@@ -158,18 +172,20 @@ class Enroller:
             key_hash = await asyncio.to_thread(request_key_hash, join.request)
             if token.node_id != join.node_id and self._taken(join.node_id, key_hash):
                 raise EnrolmentRefused(_TAKEN.format(join.node_id), reason="taken")
-            return await asyncio.to_thread(partial(self._sign, authorities, join, key_hash, wall_us))
+            return await asyncio.to_thread(partial(self._sign, authorities, join, token, key_hash, wall_us))
         except CertificateError as error:
             raise EnrolmentRefused(
                 f"the signing request cannot be used: {error}", reason="malformed"
             ) from error
 
     def _sign(
-        self, authorities: Authorities, join: Join, key_hash: bytes, wall_us: int | None
-    ) -> tuple[JoinToken, bytes]:
+        self, authorities: Authorities, join: Join, token: JoinToken, key_hash: bytes, wall_us: int | None
+    ) -> tuple[JoinToken, Enrolled]:
         """Sign the certificate, then durably mark the token as used. A failure to sign leaves the token unused."""
         certificate = sign(authorities.signing, join.request, authorities.cluster_id, join.node_id)
-        return self._tokens.redeem(join.secret, join.node_id, key_hash, wall_us), certificate
+        https_ca_pem = b"".join(https_roots(authorities.ca_pem))
+        enrolled = Enrolled(certificate, _sign_for_browsers(authorities, join, token), https_ca_pem)
+        return self._tokens.redeem(join.secret, join.node_id, key_hash, wall_us), enrolled
 
     # -- time ------------------------------------------------------------------------------------
 
@@ -185,6 +201,31 @@ class Enroller:
                 _log.warning("all join tokens are refused because their file cannot be updated: %s", error)
             self._failed.clear()
             await self._sleep(AGE_S)
+
+
+def _sign_for_browsers(authorities: Authorities, join: Join, token: JoinToken) -> bytes:
+    """Return the applicant's certificate for browsers, or b"" if it gets none. Raises CertificateError."""
+    if not https_roots(authorities.ca_pem):
+        return b""
+    if authorities.https is None or not join.https_key:
+        why = f"{HTTPS_CA_KEY_FILE} is missing here" if join.https_key else "it runs an earlier release"
+        _log.warning(
+            "%s gets no certificate for browsers, because %s; correct that, then: shoal ca enrol --renew",
+            join.node_id,
+            why,
+        )
+        return b""
+    # A browser trusts this authority for every site, so a join token must not yield a certificate for a public name.
+    hosts = [host for host in request_hosts(join.request) if host == token.node_id or _is_local(host)]
+    return sign_https(authorities.https, join.https_key, join.node_id, ("localhost", *hosts))
+
+
+def _is_local(host: str) -> bool:
+    """Return whether `host` is an address, or a name that public DNS does not have."""
+    with suppress(ValueError):
+        ip_address(host)
+        return True
+    return "." not in host or host.lower().endswith(_LOCAL_DOMAINS)
 
 
 _TAKEN: Final = (

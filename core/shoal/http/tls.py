@@ -9,6 +9,7 @@ from typing import NoReturn
 
 from shoal.errors import ConfigError
 from shoal.security.key_watch import KeyWatch, file_signature
+from shoal.security.served_files import ServedFiles
 from shoal.system.text_files import read_text
 
 
@@ -48,8 +49,9 @@ def _encoding_error(*files: Path) -> str:
     return ""
 
 
-def _load_with_pem(certificate: Path, key: Path) -> tuple[ssl.SSLContext, bytes]:
+def _load_with_pem(files: ServedFiles) -> tuple[ssl.SSLContext, bytes]:
     """Return the result of `load_certificate` and the certificate's PEM, which a TLS context does not expose."""
+    certificate, key = files.choose()
     context = load_certificate(certificate, key)
     try:
         return context, certificate.read_bytes()
@@ -64,8 +66,8 @@ class ServedCertificate:
     ConfigError.
     """
 
-    def __init__(self, certificate: Path, key: Path) -> None:
-        files, load = (certificate, key), partial(_load_with_pem, certificate, key)
+    def __init__(self, served: ServedFiles) -> None:
+        files, load = served.candidates, partial(_load_with_pem, served)
         before = file_signature(files)
         self._current, self.pem = load()
         self.context = self._current

@@ -9,21 +9,46 @@ not trust:
     switch   the new one signs, the old one is still trusted: every node gets a new certificate
     finish   the old one is no longer trusted
 
+An authority for HTTPS has the files `https-ca.pem` and `https-ca-key.pem`. Once its certificate is also in `ca.pem`,
+it signs for the nodes' browsers and is rotated in the same steps. Until then only cards use it.
+
 Every call blocks.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
 from shoal.errors import ConfigError
-from shoal.security.certificates import Authority, CertificateError, cluster_of, make_ca, root_of_key, roots
-from shoal.security.identity import CA_FILE
+from shoal.security.certificates import (
+    Authority,
+    CertificateError,
+    cluster_of,
+    hosts_of,
+    https_roots,
+    make_ca,
+    root_of_key,
+    roots,
+)
+from shoal.security.https import (
+    earlier_releases_can_read,
+    https_authority,
+    is_trusted,
+    make_https_ca,
+    public_key_of,
+    sign_https,
+)
+from shoal.security.identity import CA_FILE, CERTIFICATE_FILE, issue
+from shoal.security.served_files import HTTPS_FILE
 from shoal.system.durable import move_durably, write_durably
 
 CA_KEY_FILE: Final = "ca-key.pem"
 NEXT_CA_KEY_FILE: Final = "next-ca-key.pem"
+HTTPS_CA_FILE: Final = "https-ca.pem"
+HTTPS_CA_KEY_FILE: Final = "https-ca-key.pem"
+NEXT_HTTPS_CA_KEY_FILE: Final = "next-https-ca-key.pem"
 
 Step = Literal["begin", "switch", "finish"]
 
@@ -32,12 +57,13 @@ class Authorities(NamedTuple):
     """The contents of a certificate authority (CA) directory.
 
     `signing` is the CA that signs new certificates, and `ca_pem` holds all trusted CA certificates. `next_step` is the
-    next step of a CA rotation.
+    next step of a CA rotation. `https` signs for browsers; it is None unless `ca_pem` has it and its key is there.
     """
 
     signing: Authority
     ca_pem: bytes
     next_step: Step
+    https: Authority | None = None
 
     @property
     def cluster_id(self) -> str:
@@ -58,6 +84,32 @@ def create_authority(directory: Path, cluster_id: str) -> Authorities:
     return load_authority(directory)
 
 
+def own_https_authority(directory: Path, cluster_id: str) -> Authority:
+    """Load the HTTPS authority in `directory`, or create it. Raises OSError, CertificateError."""
+    if not (directory / HTTPS_CA_FILE).exists():
+        made = make_https_ca(cluster_id)
+        write_durably(directory / HTTPS_CA_KEY_FILE, made.key)
+        write_durably(directory / HTTPS_CA_FILE, made.certificate, mode=0o644)
+    return https_authority(
+        (directory / HTTPS_CA_FILE).read_bytes(), (directory / HTTPS_CA_KEY_FILE).read_bytes()
+    )
+
+
+def add_https_authority(directory: Path) -> Authorities:
+    """Add an HTTPS authority to `ca.pem` unless it has one; the cards' is reused. Raises ConfigError, OSError."""
+    found = load_authority(directory)
+    if https_roots(found.ca_pem):
+        return found
+    try:
+        https = own_https_authority(directory, found.cluster_id)
+    except (FileNotFoundError, CertificateError) as error:
+        raise ConfigError(
+            "--ca-dir", f"the HTTPS authority in {directory} cannot be used: {error}"
+        ) from error
+    write_durably(directory / CA_FILE, b"".join((*roots(found.ca_pem), https.certificate)), mode=0o644)
+    return load_authority(directory)
+
+
 def load_authority(directory: Path) -> Authorities:
     """Load the authority in `directory`. Raises ConfigError with advice for the operator."""
     try:
@@ -65,6 +117,9 @@ def load_authority(directory: Path) -> Authorities:
         key = (directory / CA_KEY_FILE).read_bytes()
         cluster_of(ca_pem)
         signing = Authority(root_of_key(ca_pem, key), key)
+        https_key = directory / HTTPS_CA_KEY_FILE
+        signs_https = https_roots(ca_pem) and https_key.exists()
+        https = https_authority(ca_pem, https_key.read_bytes()) if signs_https else None
     except FileNotFoundError as error:
         advice = (
             f"{directory} has no signing key: run `shoal ca init`, or pass an existing authority's directory"
@@ -72,14 +127,61 @@ def load_authority(directory: Path) -> Authorities:
         raise ConfigError("--ca-dir", advice) from error
     except (OSError, ValueError) as error:
         raise ConfigError("--ca-dir", f"the authority in {directory} cannot be used: {error}") from error
-    return Authorities(signing, ca_pem, _next_step(directory, ca_pem))
+    return Authorities(signing, ca_pem, _next_step(directory, ca_pem), https)
+
+
+def issue_node(
+    authorities: Authorities,
+    node_id: str,
+    directory: Path,
+    *,
+    renew: bool = False,
+    hosts: Sequence[str] = (),
+    browsers: bool = False,
+) -> None:
+    """Write or renew all certificates of a node (see `issue`). Raises ConfigError, OSError, CertificateError.
+
+    If there is an HTTPS authority, a new node gets a certificate for browsers. An existing node gets its first one only
+    with `browsers`, because its clients may not know that authority yet.
+    """
+    ca_pem, https = authorities.ca_pem, None
+    is_new = not (directory / CERTIFICATE_FILE).exists()
+    if https_roots(ca_pem) and (browsers or is_new or (directory / HTTPS_FILE).exists()):
+        https = authorities.https
+        if https is None:
+            raise ConfigError(
+                "--ca-dir",
+                f"{HTTPS_CA_KEY_FILE} is missing: copy it from the authority's directory or its backup, or replace the "
+                "authority with `shoal ca rotate begin`",
+            )
+    elif not earlier_releases_can_read(ca_pem):
+        ca_pem = b"".join(roots(ca_pem))
+    issue(authorities.signing, node_id, directory, ca_pem=ca_pem, renew=renew, hosts=hosts, https=https)
+    _renew_card(authorities, node_id, directory)
+
+
+def _renew_card(authorities: Authorities, node_id: str, directory: Path) -> None:
+    """Renew the HTTPS certificate that provisioning put on a card, so that the card follows a rotation."""
+    file = directory / "https-cert.pem"
+    if (
+        authorities.https is None
+        or not file.exists()
+        or not is_trusted(file.read_bytes(), authorities.ca_pem)
+    ):
+        return
+    hosts = (*hosts_of(file.read_bytes()), *hosts_of((directory / CERTIFICATE_FILE).read_bytes()))
+    public_key = public_key_of((directory / "https-key.pem").read_bytes())
+    write_durably(directory / HTTPS_CA_FILE, b"".join(https_roots(authorities.ca_pem)), mode=0o644)
+    write_durably(file, sign_https(authorities.https, public_key, node_id, hosts))
 
 
 def copy_authority(source: Path, target: Path) -> None:
-    """Copy the authority and its signing key to a node's directory. Raises ConfigError, OSError."""
+    """Copy the authority and its signing keys to a node's directory. Raises ConfigError, OSError."""
     found = load_authority(source)
     write_durably(target / CA_FILE, found.ca_pem, mode=0o644)
     write_durably(target / CA_KEY_FILE, found.signing.key)
+    if found.https is not None:
+        write_durably(target / HTTPS_CA_KEY_FILE, found.https.key)
 
 
 def rotate(directory: Path, step: Step) -> Authorities:
@@ -90,15 +192,31 @@ def rotate(directory: Path, step: Step) -> Authorities:
     found = load_authority(directory)
     if step != found.next_step:
         raise ConfigError("STEP", f"the next step of the rotation in {directory} is {found.next_step!r}")
+    # In each step, the write that `_next_step` looks at comes last.
+    for_https = https_roots(found.ca_pem)
     if step == "begin":
         made = make_ca(found.cluster_id)
         write_durably(directory / NEXT_CA_KEY_FILE, made.key)
-        write_durably(directory / CA_FILE, found.signing.certificate + made.certificate, mode=0o644)
+        if for_https:
+            https = make_https_ca(found.cluster_id)
+            write_durably(directory / NEXT_HTTPS_CA_KEY_FILE, https.key)
+            # The new one comes first, because some browsers import only the first certificate of a file.
+            for_https = (https.certificate, *for_https)
+        _trust(directory, (found.signing.certificate, made.certificate), for_https)
     elif step == "switch":
+        if (directory / NEXT_HTTPS_CA_KEY_FILE).exists():
+            move_durably(directory / NEXT_HTTPS_CA_KEY_FILE, directory / HTTPS_CA_KEY_FILE)
         move_durably(directory / NEXT_CA_KEY_FILE, directory / CA_KEY_FILE)
     else:
-        write_durably(directory / CA_FILE, found.signing.certificate, mode=0o644)
+        kept = for_https[:1] if found.https is None else (found.https.certificate,)
+        _trust(directory, (found.signing.certificate,), kept)
     return load_authority(directory)
+
+
+def _trust(directory: Path, for_peers: Sequence[bytes], for_https: Sequence[bytes]) -> None:
+    if for_https:
+        write_durably(directory / HTTPS_CA_FILE, b"".join(for_https), mode=0o644)
+    write_durably(directory / CA_FILE, b"".join((*for_peers, *for_https)), mode=0o644)
 
 
 def _next_step(directory: Path, ca_pem: bytes) -> Step:

@@ -3,7 +3,8 @@
 A node's certificate has `shoal://CLUSTER/NODE` as its only URI. Boards have no reliable clock, so validity periods are
 not checked: every certificate is valid from 2020 with no expiry (RFC 5280, 4.1.2.5), and membership decides who is
 trusted. Keys are Ed25519. While the authority is being replaced, `ca_pem` holds the old and the new authority's
-certificates, concatenated. This module does no I/O, and its randomness comes from the cryptography library.
+certificates, concatenated. It may also hold HTTPS authorities (`shoal.security.https`), which never count as the
+cluster's. This module does no I/O, and its randomness comes from the cryptography library.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ _ID: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 _URI: Final = re.compile(f"shoal://({_ID})/({_ID})")
 _HOST: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}")
 ROOTS_MAX: Final = 4
+HTTPS_PREFIX: Final = "shoal HTTPS "
+"""How the common name of an HTTPS authority begins. The cluster's authority has no common name."""
 HOSTS_MAX: Final = 32
 """The maximum number of names and addresses in a certificate."""
 _STATEMENT: Final = b"shoal statement\0"
@@ -140,6 +143,11 @@ def hosts_of(certificate: bytes) -> tuple[str, ...]:
     return _hosts(_certificate(certificate))
 
 
+def request_hosts(request: bytes) -> tuple[str, ...]:
+    """The host names and addresses that a signing request asks for. Raises CertificateError."""
+    return _hosts(_request(request))
+
+
 def request_key_hash(request: bytes) -> bytes:
     """SHA-256 of the public key of a signing request. Raises CertificateError."""
     return _key_hash(_request(request).public_key())
@@ -159,8 +167,13 @@ def cluster_of(ca_pem: bytes) -> str:
 
 
 def roots(ca_pem: bytes) -> tuple[bytes, ...]:
-    """Split `ca_pem` into the certificates (PEM) of the individual authorities. Raises CertificateError."""
+    """The certificates (PEM) of the authorities in `ca_pem` that sign for peers. Raises CertificateError."""
     return tuple(root.public_bytes(Encoding.PEM) for root in _roots(ca_pem))
+
+
+def https_roots(ca_pem: bytes) -> tuple[bytes, ...]:
+    """The certificates (PEM) of the HTTPS authorities in `ca_pem`. Raises CertificateError."""
+    return tuple(root.public_bytes(Encoding.PEM) for root in _all_roots(ca_pem) if _is_for_https(root))
 
 
 def root_of_key(ca_pem: bytes, key_pem: bytes) -> bytes:
@@ -178,9 +191,14 @@ def fingerprint(certificate: bytes) -> bytes:
 
 
 def check_issued(certificate: bytes, ca_pem: bytes) -> None:
-    """Raise CertificateError unless an authority in `ca_pem` directly signed `certificate` (DER or PEM)."""
+    """Raise CertificateError unless an authority for peers in `ca_pem` directly signed `certificate` (DER or PEM)."""
+    check_signed_by(certificate, roots(ca_pem))
+
+
+def check_signed_by(certificate: bytes, issuers: Iterable[bytes]) -> None:
+    """Raise CertificateError unless one of `issuers` directly signed `certificate`."""
     found, reason = _certificate(certificate), "there is none"
-    for root in _roots(ca_pem):
+    for root in map(_certificate, issuers):
         try:
             found.verify_directly_issued_by(root)
         except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm) as error:
@@ -205,6 +223,18 @@ def verify_statement(root: bytes, statement: bytes, signature: bytes) -> None:
 
 
 def _roots(ca_pem: bytes) -> list[x509.Certificate]:
+    found = [root for root in _all_roots(ca_pem) if not _is_for_https(root)]
+    if not found:
+        raise CertificateError("found only an authority for HTTPS: use the cluster's ca.pem")
+    return found
+
+
+def _is_for_https(root: x509.Certificate) -> bool:
+    names = root.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return any(str(name.value).startswith(HTTPS_PREFIX) for name in names)
+
+
+def _all_roots(ca_pem: bytes) -> list[x509.Certificate]:
     try:
         found = x509.load_pem_x509_certificates(ca_pem)
     except ValueError as error:

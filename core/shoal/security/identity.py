@@ -1,7 +1,7 @@
 """A node's key and certificate on disk (`key.pem`, `cert.pem`, `ca.pem`), and the TLS contexts built from them.
 
-Connections use mutual TLS 1.3 and trust only the authorities in `ca.pem`. Host names and validity periods are not
-checked, because boards change address and have no reliable clock.
+Connections use mutual TLS 1.3 and trust only the cluster's own authorities in `ca.pem`, never one for HTTPS. Host names
+and validity periods are not checked, because boards change address and have no reliable clock.
 
 A new key is kept in `next-key.pem` until its certificate is in `cert.pem`. After a power cut, one of the two key files
 therefore always matches the certificate.
@@ -25,9 +25,12 @@ from shoal.security.certificates import (
     key_hash_of,
     make_key,
     make_request,
+    roots,
     sign,
     subject_of,
 )
+from shoal.security.https import is_trusted, issue_https
+from shoal.security.served_files import HTTPS_FILE
 from shoal.system.durable import move_durably, write_durably
 from shoal.system.ownership import remedy
 
@@ -118,9 +121,17 @@ def joining_context() -> ssl.SSLContext:
     return context
 
 
-def write_identity(directory: Path, ca_pem: bytes, certificate: bytes) -> None:
-    """Durably store the certificate issued for an existing key. Blocks. Raises OSError."""
+def write_identity(directory: Path, ca_pem: bytes, certificate: bytes, https_pem: bytes = b"") -> None:
+    """Durably store the certificate issued for an existing key. Blocks. Raises OSError.
+
+    `https_pem` is the certificate for browsers with its key. Without it, an earlier one stays if `ca_pem` verifies it.
+    """
+    https = directory / HTTPS_FILE
+    if not https_pem and https.exists() and not is_trusted(https.read_bytes(), ca_pem):
+        https.unlink()
     write_durably(directory / CA_FILE, ca_pem, mode=0o644)
+    if https_pem:
+        write_durably(https, https_pem)
     write_durably(directory / CERTIFICATE_FILE, certificate, mode=0o644)
     _promote_next_key(directory)
 
@@ -149,12 +160,14 @@ def issue(
     ca_pem: bytes | None = None,
     renew: bool = False,
     hosts: Sequence[str] = (),
+    https: Authority | None = None,
 ) -> None:
     """Create a node's key and certificate with a local authority, to provision a board before its first start.
 
     - `ca_pem` holds the authorities to trust, if there are several.
     - The certificate covers `hosts`, the defaults from `own_hosts`, and the names in any existing certificate.
     - An existing key is kept unless `renew` is set.
+    - With the HTTPS authority `https`, the node also gets a certificate for browsers, with the same names.
 
     Blocks. Raises OSError, CertificateError.
     """
@@ -163,7 +176,8 @@ def issue(
     all_hosts = (*own_hosts(node_id), *known, *hosts)
     request = make_request(node_id, node_key(directory, renew=renew), all_hosts)
     certificate = sign(authority, request, cluster_of(authority.certificate), node_id)
-    write_identity(directory, ca_pem or authority.certificate, certificate)
+    https_pem = b"" if https is None else b"".join(issue_https(https, node_id, all_hosts))
+    write_identity(directory, ca_pem or authority.certificate, certificate, https_pem)
 
 
 def own_hosts(node_id: str) -> tuple[str, ...]:
@@ -189,7 +203,7 @@ def _context(directory: Path, ca_pem: bytes, accepts: bool) -> ssl.SSLContext:  
     # enrolment protocol.
     context.verify_mode = ssl.CERT_OPTIONAL if accepts else ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags(NO_CHECK_TIME)
-    context.load_verify_locations(cadata=ca_pem.decode("ascii"))
+    context.load_verify_locations(cadata=b"".join(roots(ca_pem)).decode("ascii"))
     if accepts:
         context.num_tickets = 0  # sessions are never resumed
     context.load_cert_chain(directory / CERTIFICATE_FILE, directory / KEY_FILE)

@@ -38,6 +38,7 @@ from shoal.node.node import Dependencies, Node
 from shoal.node.shared_clock import boot_id, keep_time, read_time
 from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WARM_UP_S
+from shoal.security.served_files import ServedFiles
 from shoal.security.token_record import mark_standalone
 from shoal.security.tokens import TokenFile
 from shoal.server.log_lines import configure_logging
@@ -129,7 +130,8 @@ class Shoald:
         http = config.http
         served = None
         if http.tls_cert is not None and http.tls_key is not None:
-            served = await asyncio.to_thread(ServedCertificate, http.tls_cert, http.tls_key)
+            files = ServedFiles(http.tls_cert, http.tls_key, config.tls_dir)
+            served = await asyncio.to_thread(ServedCertificate, files)
             self._diagnostics.certificates["https"] = lambda: served.pem
         tls = None if served is None else served.context
         others = PEER_CONNECTIONS if config.mode == "cluster" else 0

@@ -14,15 +14,16 @@ from typing import Final
 from shoal.cluster.bootstrap_messages import BOOTSTRAP_FILE
 from shoal.errors import ConfigError
 from shoal.security import identity
-from shoal.security.authority import Authorities
+from shoal.security.authority import Authorities, issue_node
 from shoal.security.certificates import subject_of
+from shoal.security.served_files import HTTPS_FILE
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.journal.journal import open_journal
 from shoal.storage.journal.segment import Identity
 from shoal.storage.recovery import Lock
 
 _DATA: Final = ("journal", "db")
-_KEYS: Final = (identity.CERTIFICATE_FILE, identity.KEY_FILE, identity.NEXT_KEY_FILE)
+_KEYS: Final = (identity.CERTIFICATE_FILE, identity.KEY_FILE, identity.NEXT_KEY_FILE, HTTPS_FILE)
 
 
 def rename_card(authorities: Authorities, node_id: str, tls_dir: Path, data_dir: Path) -> Path | None:
@@ -43,7 +44,7 @@ def rename_card(authorities: Authorities, node_id: str, tls_dir: Path, data_dir:
         (data_dir / BOOTSTRAP_FILE).unlink(missing_ok=True)
     for name in _KEYS:
         (tls_dir / name).unlink(missing_ok=True)
-    identity.issue(authorities.signing, node_id, tls_dir, ca_pem=authorities.ca_pem)
+    issue_node(authorities, node_id, tls_dir)
     return aside
 
 

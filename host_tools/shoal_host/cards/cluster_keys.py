@@ -10,12 +10,12 @@ import msgspec
 
 from shoal.errors import ConfigError
 from shoal.firmware.provisioning import KeyFile
-from shoal.security.authority import create_authority, load_authority
-from shoal.security.certificates import Authority, cluster_of, make_key, make_request, sign
+from shoal.security.authority import HTTPS_CA_FILE, create_authority, load_authority, own_https_authority
+from shoal.security.certificates import cluster_of, make_key, make_request, roots, sign
+from shoal.security.https import issue_https
 from shoal.security.tokens import Token, make_token
 from shoal.system.durable import locked, write_durably
 from shoal.system.ownership import make_directories
-from shoal_host.cards.https import issue_https, make_https_ca
 from shoal_host.cards.settings_file import as_config_error, read_small_file
 from shoal_host.cards.sudo import give_to_caller
 
@@ -41,7 +41,7 @@ class ClusterKeys:
         self.directory = directory
         self.token_file = directory / "admin-token"
         self.secret_file = directory / "discovery-secret"
-        self.https_ca_file = directory / "https-ca.pem"
+        self.https_ca_file = directory / HTTPS_CA_FILE
         self._ca_file = directory / "ca.pem"
         self._inventory_file = directory / "cards.json"
         with as_config_error(str(self._ca_file)):
@@ -84,22 +84,17 @@ class ClusterKeys:
         authorities, key = load_authority(self.directory), make_key()
         certificate = sign(authorities.signing, make_request(node_id, key), self.cluster_id, node_id)
         return {
-            "ca.pem": authorities.ca_pem.decode(),
+            "ca.pem": b"".join(roots(authorities.ca_pem)).decode(),  # the HTTPS authority has its own file
             "cert.pem": certificate.decode(),
             "key.pem": key.decode(),
         }
 
     def https(self, node_id: str, hosts: Sequence[str]) -> dict[KeyFile, str]:
         """A new key and certificate for HTTPS."""
-        key_file = self.directory / "https-ca-key.pem"
-        if not self.https_ca_file.exists():
-            made = make_https_ca(self.cluster_id)
-            write_durably(key_file, made.key)
-            write_durably(self.https_ca_file, made.certificate, mode=0o644)
-        authority = Authority(self.https_ca_file.read_bytes(), key_file.read_bytes())
+        authority = own_https_authority(self.directory, self.cluster_id)
         certificate, key = issue_https(authority, node_id, hosts)
         return {
-            "https-ca.pem": authority.certificate.decode(),
+            "https-ca.pem": self.https_ca_file.read_text(),
             "https-cert.pem": certificate.decode(),
             "https-key.pem": key.decode(),
         }

@@ -84,8 +84,9 @@ def _certificate(ca_file: Path) -> str:
     usable = [each for each in found if isinstance(each.public_key(), EllipticCurvePublicKey | RSAPublicKey)]
     if not usable:
         raise Failure(
-            f"MicroPython cannot use the kind of key in {ca_file}: give the node an ECDSA or RSA certificate "
-            "in http.tls_cert, and pass its CA certificate with --ca-file",
+            f"MicroPython cannot use the kind of key in {ca_file}: renew the node's certificate with "
+            "`shoal ca issue --browsers`, or set an ECDSA or RSA certificate in http.tls_cert, and pass its CA "
+            "certificate with --ca-file",
             USAGE,
         )
     if len(usable) > 1:

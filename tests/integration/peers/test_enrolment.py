@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from shoal.enrolment import applicant
 from shoal.enrolment import signer as enroller_module
 from shoal.enrolment.applicant import enrol, enrol_at_first_start
 from shoal.enrolment.join_tokens import JoinTokens, TokenText, read_token, write_token
@@ -26,7 +27,16 @@ from shoal.enrolment.messages import (
 from shoal.enrolment.signer import AGE_S
 from shoal.errors import ConfigError, EnrolmentRefused, Unreachable
 from shoal.peers.frames import ControlMessage, encode, pack
-from shoal.security.certificates import CertificateError, make_ca, make_key, make_request, subject_of
+from shoal.security.authority import add_https_authority
+from shoal.security.certificates import (
+    CertificateError,
+    hosts_of,
+    make_ca,
+    make_key,
+    make_request,
+    subject_of,
+)
+from shoal.security.https import is_trusted, make_https_key
 from shoal.security.identity import CERTIFICATE_FILE, KEY_FILE, joining_context, load_identity, node_key
 from tests.support.fixtures.enrolment import Asker, EnrolmentServer, enrolment_server, make_token
 from tests.support.fixtures.peers import PeerNetwork
@@ -50,6 +60,68 @@ async def refusal(
         await enrol([issuer.address], token, directory, node_id)
     assert not (directory / CERTIFICATE_FILE).exists()
     return caught.value
+
+
+# -- certificates for browsers --------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("named", "certified"), [("", False), ("board.example.org", True)])
+async def test_a_public_name_is_certified_for_browsers_only_if_the_token_names_it(
+    issuer: EnrolmentServer, tmp_path: Path, caplog: pytest.LogCaptureFixture, *, named: str, certified: bool
+) -> None:
+    await asyncio.to_thread(add_https_authority, issuer.directory)
+    await enrol([issuer.address], await token_of(issuer, named), tmp_path / "new", "board.example.org")
+    https = (tmp_path / "new" / "https.pem").read_bytes()
+    assert is_trusted(https, (tmp_path / "new" / "ca.pem").read_bytes())
+    assert {"localhost", "127.0.0.1", "board.example.org.local"} < set(hosts_of(https))
+    assert ("board.example.org" in hosts_of(https)) == certified
+    assert ("board.example.org" in "".join(m for m in caplog.messages if "cannot use" in m)) != certified
+
+
+async def test_a_missing_https_key_is_reported_and_a_later_renewal_helps(
+    issuer: EnrolmentServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    await asyncio.to_thread(add_https_authority, issuer.directory)
+    key = (issuer.directory / "https-ca-key.pem").rename(tmp_path / "aside")
+    await enrol([issuer.address], await token_of(issuer), tmp_path / "new", "board")
+    assert "https-ca-key.pem is missing" in caplog.text
+    assert not (tmp_path / "new" / "https.pem").exists()
+    key.rename(issuer.directory / "https-ca-key.pem")
+    await enrol([issuer.address], await token_of(issuer), tmp_path / "new", renew=True)
+    assert (tmp_path / "new" / "https.pem").exists()
+
+
+async def test_a_certificate_for_browsers_goes_when_its_authority_goes(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
+    before = (issuer.directory / "ca.pem").read_bytes()
+    await asyncio.to_thread(add_https_authority, issuer.directory)
+    await enrol([issuer.address], await token_of(issuer), tmp_path / "new", "board")
+    (issuer.directory / "ca.pem").write_bytes(before)
+    await enrol([issuer.address], await token_of(issuer), tmp_path / "new", renew=True)
+    assert not (tmp_path / "new" / "https.pem").exists()
+
+
+async def test_an_unusable_https_key_is_refused_and_leaves_the_token_valid(
+    issuer: EnrolmentServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await asyncio.to_thread(add_https_authority, issuer.directory)
+    token = await token_of(issuer)
+    with monkeypatch.context() as patch:
+        patch.setattr(applicant, "public_key_of", lambda _key: b"noise")
+        assert (await refusal(issuer, token, tmp_path / "one")).reason == "malformed"
+    await enrol([issuer.address], token, tmp_path / "two", "board")
+
+
+async def test_a_certificate_for_another_https_key_is_not_stored(
+    issuer: EnrolmentServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await asyncio.to_thread(add_https_authority, issuer.directory)
+    other = applicant.public_key_of(make_https_key())
+    monkeypatch.setattr(applicant, "public_key_of", lambda _key: other)
+    with pytest.raises(Unreachable, match="for another key"):
+        await enrol([issuer.address], await token_of(issuer), tmp_path / "new", "board")
+    assert not (tmp_path / "new" / "https.pem").exists()
 
 
 # -- accepted requests ----------------------------------------------------------------------------

@@ -140,10 +140,12 @@ def _settings(path: str | None, rows: list[Check]) -> tuple[Config | None, TlsId
 def _https(settings: Config) -> list[Check]:
     """If an HTTPS certificate is configured, check that it can be loaded as at node startup. This call blocks."""
     from shoal.http.tls import load_certificate
+    from shoal.security.served_files import ServedFiles
 
     certificate, key = settings.http.tls_cert, settings.http.tls_key
     if certificate is None or key is None:
         return []
+    certificate, key = ServedFiles(certificate, key, settings.tls_dir).choose()
     try:
         load_certificate(certificate, key)
     except ConfigError as error:

@@ -22,12 +22,16 @@ from shoal.enrolment.join_tokens import (
     TokenText,
     write_token,
 )
+from shoal.enrolment.signer import can_enrol
 from shoal.errors import ConfigError, Unreachable
 from shoal.security.authority import (
+    HTTPS_CA_FILE,
     Authorities,
     Step,
+    add_https_authority,
     copy_authority,
     create_authority,
+    issue_node,
     load_authority,
 )
 from shoal.security.authority import (
@@ -36,23 +40,31 @@ from shoal.security.authority import (
 from shoal.security.certificates import (
     CertificateError,
     fingerprint,
+    https_roots,
     make_key,
     make_request,
     roots,
     subject_of,
 )
-from shoal.security.identity import CERTIFICATE_FILE, TlsIdentity, load_identity
-from shoal.security.identity import issue as issue_certificate
+from shoal.security.https import earlier_releases_can_read
+from shoal.security.identity import CA_FILE, CERTIFICATE_FILE, TlsIdentity, load_identity
+from shoal.security.served_files import HTTPS_FILE
 from shoal.system.text_files import read_text
 from shoal_host.arguments.options import DIRECTORY, ca_dir_option, examples, former_command, json_option
 from shoal_host.terminal.exits import UNAVAILABLE, Failure
 from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
 
 _NEXT_STEPS: Final[dict[Step, str]] = {
-    "begin": "copy {ca_dir}/ca.pem to every node's directory; once all have it: shoal ca rotate switch",
+    "begin": "copy {ca_dir}/ca.pem to every node's directory and to every HTTPS client; "
+    "once all have it: shoal ca rotate switch",
     "switch": "give every node a new certificate: shoal ca issue NODE_ID --to DIR (with --enrols for a node that "
     "enrols others); once all have one: shoal ca rotate finish",
-    "finish": "copy {ca_dir}/ca.pem to every node's directory; the old authority is no longer trusted",
+    "finish": "copy {ca_dir}/ca.pem to every node's directory and to every HTTPS client; "
+    "the old authority is no longer trusted",
+}
+_BROWSER_STEPS: Final[dict[Step, str]] = {
+    "begin": "browsers need the new authority too, which is the first certificate in {ca_dir}/https-ca.pem",
+    "finish": "remove the old authority from browsers; `shoal ca show` has the fingerprint of the one to keep",
 }
 
 
@@ -68,7 +80,8 @@ def ca() -> None:
     """Create and renew the keys of a cluster: its authority, its nodes' certificates, and join tokens.
 
     The certificate authority (ca.pem and ca-key.pem) decides which nodes belong together. Keep its directory
-    safe: whoever has ca-key.pem can make a certificate for any node.
+    safe: whoever has ca-key.pem can make a certificate for any node. A second authority (https-ca.pem and
+    https-ca-key.pem) signs HTTPS certificates that browsers accept. ca.pem holds the certificates of both.
 
     Each node needs a directory with ca.pem, cert.pem and key.pem (shoald's --tls-dir). Either write it before
     the node starts (`issue`), or let the node make its own key and request a certificate with a join token
@@ -97,12 +110,14 @@ def init(*, cluster_id: str | None, data_dir: Path | None, ca_dir: Path, as_json
 
     cluster_id = _one_name("--cluster-id", cluster_id, data_dir and owner_of(data_dir).cluster_id)
     with _as_config_error("--cluster-id"):
-        made = create_authority(ca_dir, cluster_id)
+        create_authority(ca_dir, cluster_id)
+    made = add_https_authority(ca_dir)
     if as_json:
         print_json(_authority_fields(ca_dir, made))
         return
     click.echo(f"made the authority of cluster {cluster_id} in {ca_dir}")
-    note("keep ca-key.pem secret, and back it up; next: shoal ca issue, or shoal ca join-tokens create")
+    note(f"for HTTPS, clients need {ca_dir / CA_FILE}, and browsers need {ca_dir / HTTPS_CA_FILE}")
+    note("keep that directory secret, and back it up; next: shoal ca issue, or shoal ca join-tokens create")
 
 
 @ca.command(
@@ -129,7 +144,15 @@ def init(*, cluster_id: str | None, data_dir: Path | None, ca_dir: Path, as_json
     help="Name or address in the node's HTTPS URLs; may be repeated. NODE_ID and localhost are always included.",
 )
 @click.option("--new-key", is_flag=True, help="Replace the existing key too.")
-@click.option("--enrols", is_flag=True, help="Include ca-key.pem, so that this node can accept join tokens.")
+@click.option(
+    "--enrols", is_flag=True, help="Include the authority's keys, so that this node can accept join tokens."
+)
+@click.option(
+    "--browsers",
+    is_flag=True,
+    help="Add an HTTPS certificate that browsers accept, if the authority or the node is from an earlier release. "
+    "The node's clients then need the new ca.pem.",
+)
 @ca_dir_option
 @json_option
 def issue(
@@ -140,6 +163,7 @@ def issue(
     hosts: tuple[str, ...],
     new_key: bool,
     enrols: bool,
+    browsers: bool,
     ca_dir: Path,
     as_json: bool,
 ) -> None:
@@ -162,16 +186,27 @@ def issue(
                 raise CertificateError(
                     f"{directory} belongs to node {there.node_id!r} of {there.cluster_id!r}: pass another directory"
                 )
-        issue_certificate(
-            authorities.signing, node_id, directory, ca_pem=authorities.ca_pem, renew=new_key, hosts=hosts
-        )
-        if enrols:
+        if browsers:
+            authorities = add_https_authority(ca_dir)
+        issue_node(authorities, node_id, directory, renew=new_key, hosts=hosts, browsers=browsers)
+        if enrols or (browsers and can_enrol(directory)):
             copy_authority(ca_dir, directory)
         made = load_identity(directory)
+    if browsers:
+        note(
+            f"clients of this node need the new {ca_dir / CA_FILE} from now on: give it to them, and restart those "
+            f"that are running. Browsers need {ca_dir / HTTPS_CA_FILE}"
+        )
+    if not earlier_releases_can_read(made.ca_pem):
+        note("nodes of earlier releases do not start with this ca.pem: update a node before it gets the file")
     if as_json:
         print_json(_identity_fields(made, directory))
     else:
         click.echo(f"{directory} holds the keys of node {node_id} of cluster {made.cluster_id}")
+        if not (directory / HTTPS_FILE).exists():
+            note("browsers do not accept this node's certificate; for one that they accept, add --browsers")
+        elif not browsers:
+            note(f"for HTTPS, clients need {ca_dir / CA_FILE}, and browsers need {ca_dir / HTTPS_CA_FILE}")
         note(
             f"the node's key has the fingerprint {made.key_hash.hex()[:12]}. "
             "On the node: shoald --mode cluster --tls-dir DIR"
@@ -247,8 +282,12 @@ def show(*, ca_dir: Path, as_json: bool) -> None:
         print_json(fields)
         return
     click.echo(f"cluster {fields['cluster_id']}, next step of a rotation: {fields['next_step']}")
-    rows = [(each["fingerprint"], "yes" if each["signs"] else "no") for each in fields["authorities"]]
-    print_table(("trusted authority (SHA-256)", "signs"), rows)
+    rows = [
+        (each["fingerprint"], "yes" if each["signs"] else "no", use)
+        for use, field in (("nodes", "authorities"), ("HTTPS", "https_authorities"))
+        for each in fields[field]
+    ]
+    print_table(("trusted authority (SHA-256)", "signs", "for"), rows)
 
 
 @ca.command(epilog=examples("shoal ca rotate begin"))
@@ -260,13 +299,17 @@ def rotate(step: Step, *, ca_dir: Path, as_json: bool) -> None:
 
     After `begin`, the old and the new authority are both trusted. After `switch`, the new one signs
     certificates. After `finish`, the old one is no longer trusted. Each step says what to copy to the nodes
-    before the next.
+    before the next. If ca.pem has an HTTPS authority, that is replaced too.
     """
     now = rotate_authority(ca_dir, step)
     if as_json:
         print_json(_authority_fields(ca_dir, now))
     else:
         click.echo(f"step {step} is done; {_NEXT_STEPS[step].format(ca_dir=ca_dir)}")
+        if step != "switch" and https_roots(now.ca_pem):
+            note(_BROWSER_STEPS[step].format(ca_dir=ca_dir))
+        if step == "begin" and not earlier_releases_can_read(now.ca_pem):
+            note("nodes of earlier releases do not start with this ca.pem: update them first")
 
 
 @ca.command(epilog=examples("shoal ca serve --listen 0.0.0.0:4591"))
@@ -356,6 +399,8 @@ def enrol(
         print_json(_identity_fields(made, directory))
     else:
         click.echo(f"{directory} is node {made.node_id} of cluster {made.cluster_id}")
+        if (directory / HTTPS_FILE).exists():
+            note(f"for HTTPS, clients of this node need a ca.pem that is as new as {directory / CA_FILE}")
         note(f"next: shoald --mode cluster --bootstrap-expect 0 --tls-dir {directory}")
         note(f"then: shoal cluster add {made.node_id}")
 
@@ -369,14 +414,17 @@ def _token(file: BinaryIO) -> str:
 
 
 def _authority_fields(ca_dir: Path, authorities: Authorities) -> dict[str, Any]:
+    signing = {each.certificate for each in (authorities.signing, authorities.https) if each is not None}
 
-    signs = fingerprint(authorities.signing.certificate)
-    trusted = [fingerprint(root) for root in roots(authorities.ca_pem)]
+    def listed(trusted: tuple[bytes, ...]) -> list[dict[str, Any]]:
+        return [{"fingerprint": fingerprint(root).hex(), "signs": root in signing} for root in trusted]
+
     return {
         "cluster_id": authorities.cluster_id,
         "ca_dir": str(ca_dir),
         "next_step": authorities.next_step,
-        "authorities": [{"fingerprint": each.hex(), "signs": each == signs} for each in trusted],
+        "authorities": listed(roots(authorities.ca_pem)),
+        "https_authorities": listed(https_roots(authorities.ca_pem)),
     }
 
 
@@ -386,6 +434,7 @@ def _identity_fields(identity: TlsIdentity, directory: Path) -> dict[str, Any]:
         "node_id": identity.node_id,
         "key_hash": identity.key_hash.hex(),
         "directory": str(directory),
+        "browsers": (directory / HTTPS_FILE).exists(),
     }
 
 
