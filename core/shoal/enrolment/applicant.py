@@ -37,6 +37,7 @@ from shoal.peers.addresses import ADDRESSES_MAX, interface_addresses
 from shoal.peers.frames import FrameError
 from shoal.peers.wrong_port import http_port_advice
 from shoal.security.certificates import (
+    HOSTS_MAX,
     CertificateError,
     Subject,
     check_issued,
@@ -51,7 +52,7 @@ from shoal.security.certificates import (
     subject_of,
     verify_statement,
 )
-from shoal.security.https import check_https, make_https_key, public_key_of
+from shoal.security.https import check_https, make_https_key, public_key_of, without_key
 from shoal.security.identity import (
     CERTIFICATE_FILE,
     ENROLMENT,
@@ -60,6 +61,7 @@ from shoal.security.identity import (
     own_hosts,
     write_identity,
 )
+from shoal.security.served_files import HTTPS_FILE
 from shoal.system.text_files import read_text
 
 RETRY_S: Final = 5.0
@@ -68,11 +70,13 @@ _log: Final = logging.getLogger("shoal.enrolment")
 
 
 class _Request(NamedTuple):
-    """A node's request for a certificate."""
+    """A node's request for a certificate. For a renewal, it also has the names and the HTTPS certificate so far."""
 
     node_id: str
     key_hash: bytes
     pem: bytes
+    hosts_before: tuple[str, ...] = ()
+    https_before: bytes = b""
 
 
 async def enrol(
@@ -87,7 +91,7 @@ async def enrol(
     """Obtain this node's certificate, trying `addresses` in order, and store it in `directory`.
 
     The node id defaults to one derived from the node's key. If `renew` is true, the node gets a new key and replaces
-    its certificate. A retry after any failure uses the same key, so the token remains valid.
+    its certificate, keeping the host names. A retry after any failure uses the same key, so the token remains valid.
 
     Raises ConfigError if the token is malformed or the directory already has a certificate, EnrolmentRefused if the
     cluster refuses, Unreachable if no authenticated node of the cluster responds, and OSError.
@@ -102,7 +106,7 @@ async def enrol(
             async with asyncio.timeout(timeout_s):
                 ca_pem, given = await _ask(address, text, request, public_key_of(https_key))
             _check_given(given.certificate, ca_pem, request)
-            https_pem = _for_browsers(given, ca_pem, https_key)
+            https_pem = _for_browsers(given, ca_pem, https_key, request)
         except EnrolmentRefused as error:
             refusal = refusal if error.reason == RETRYABLE else error
             problems.append(f"{address}: {error}")
@@ -170,9 +174,22 @@ def _request(directory: Path, node_id: str | None, *, renew: bool) -> _Request:
         key_pem = node_key(directory, renew=renew)
         key_hash = key_hash_of(key_pem)
         name = node_id or f"board-{key_hash.hex()[:12]}"
-        return _Request(name, key_hash, make_request(name, key_pem, _hosts(name)))
+        before, https_before = _certified(directory, name)
+        # Addresses come last in `before`, so the limit drops those that DHCP once gave the board.
+        hosts = tuple(dict.fromkeys((*_hosts(name), *before)))[:HOSTS_MAX]
+        return _Request(name, key_hash, make_request(name, key_pem, hosts), before, https_before)
     except CertificateError as error:
         raise ConfigError("tls_dir", f"{directory}: {error}") from error
+
+
+def _certified(directory: Path, node_id: str) -> tuple[tuple[str, ...], bytes]:
+    """Return the names in the present certificate of `node_id`, and its certificate for browsers or b""."""
+    certificate, https = directory / CERTIFICATE_FILE, b""
+    if not certificate.exists() or _named(certificate) != node_id:
+        return (), b""
+    with suppress(FileNotFoundError, ValueError):  # a renewal also replaces a damaged file
+        https = without_key((directory / HTTPS_FILE).read_bytes())
+    return hosts_of(certificate.read_bytes()), https
 
 
 def _hosts(node_id: str) -> tuple[str, ...]:
@@ -201,7 +218,7 @@ async def _ask(address: str, text: TokenText, request: _Request, https_key: byte
             raise FrameError("the server does not speak the enrolment protocol")
         offer: Offer = await receive(reader, Offer)
         _check_offer(offer, text.fingerprint, tls.getpeercert(binary_form=True))
-        send(writer, Join(text.secret, request.node_id, request.pem, https_key))
+        send(writer, Join(text.secret, request.node_id, request.pem, https_key, request.https_before))
         response = await receive(reader, Enrolled | Denied)
     finally:
         writer.transport.abort()
@@ -232,8 +249,8 @@ def _check_given(certificate: bytes, ca_pem: bytes, request: _Request) -> None:
         raise CertificateError("the server issued a certificate for another node or key")
 
 
-def _for_browsers(given: Enrolled, ca_pem: bytes, https_key: bytes) -> bytes:
-    """Return the certificate for browsers followed by its key, or b"" if none was issued. Raises CertificateError."""
+def _for_browsers(given: Enrolled, ca_pem: bytes, https_key: bytes, request: _Request) -> bytes:
+    """Return the certificate for browsers and its key, or b"" if there is none to use. Raises CertificateError."""
     if not given.https_certificate:
         if https_roots(ca_pem):
             _log.warning(
@@ -242,7 +259,15 @@ def _for_browsers(given: Enrolled, ca_pem: bytes, https_key: bytes) -> bytes:
             )
         return b""
     check_https(given.https_certificate, ca_pem, https_key)
-    if left_out := set(hosts_of(given.certificate)) - set(hosts_of(given.https_certificate)):
+    left_out = set(hosts_of(given.certificate)) - set(hosts_of(given.https_certificate))
+    if not request.https_before and (in_use := left_out.intersection(request.hosts_before)):
+        _log.warning(
+            "this node gets no certificate for browsers, because it would lack the name %s, which clients may use; "
+            "for one with that name: shoal ca issue --browsers",
+            ", ".join(sorted(in_use)),
+        )
+        return b""
+    if left_out:
         _log.warning(
             "HTTPS clients cannot use the name %s, because a join token is not valid for public names; to add it: "
             "shoal ca issue --host",

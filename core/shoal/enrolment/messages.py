@@ -47,14 +47,15 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
 class Join(msgspec.Struct, frozen=True, array_like=True, tag="join"):
     """A joining node's request for a certificate.
 
-    `request` is its certificate signing request, and `https_key` the public key of its certificate for browsers, both
-    in PEM.
+    `request` is its certificate signing request, `https_key` the public key of its certificate for browsers, and
+    `https_before` the certificate for browsers that it has so far, all in PEM.
     """
 
     secret: bytes
     node_id: str
     request: bytes
     https_key: bytes = b""
+    https_before: bytes = b""
 
 
 class Enrolled(msgspec.Struct, frozen=True, array_like=True, tag="enrolled"):

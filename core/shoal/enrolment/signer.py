@@ -32,6 +32,7 @@ from shoal.peers.frames import FrameError
 from shoal.security.authority import CA_KEY_FILE, HTTPS_CA_KEY_FILE, Authorities, load_authority
 from shoal.security.certificates import (
     CertificateError,
+    hosts_of,
     https_roots,
     request_hosts,
     request_key_hash,
@@ -39,7 +40,7 @@ from shoal.security.certificates import (
     sign,
     sign_statement,
 )
-from shoal.security.https import sign_https
+from shoal.security.https import is_trusted, sign_https
 
 AGE_S: Final = 60
 """The interval, in seconds, at which the remaining lifetime of each join token is counted down."""
@@ -215,8 +216,11 @@ def _sign_for_browsers(authorities: Authorities, join: Join, token: JoinToken) -
             why,
         )
         return b""
-    # A browser trusts this authority for every site, so a join token must not yield a certificate for a public name.
-    hosts = [host for host in request_hosts(join.request) if host == token.node_id or _is_local(host)]
+    # A browser trusts this authority for every site, so a join token yields a public name only if the operator has
+    # approved it: in the token, or in an earlier certificate.
+    before = hosts_of(join.https_before) if is_trusted(join.https_before, authorities.ca_pem) else ()
+    approved = {token.node_id, *before}
+    hosts = [host for host in request_hosts(join.request) if host in approved or _is_local(host)]
     return sign_https(authorities.https, join.https_key, join.node_id, ("localhost", *hosts))
 
 

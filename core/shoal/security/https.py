@@ -95,6 +95,11 @@ def issue_https(authority: Authority, node_id: str, hosts: Iterable[str]) -> tup
     return sign_https(authority, public_key_of(key), node_id, hosts), key
 
 
+def without_key(https_pem: bytes) -> bytes:
+    """Return only the certificate from the content of `https.pem`. Raises ValueError."""
+    return x509.load_pem_x509_certificate(https_pem).public_bytes(Encoding.PEM)
+
+
 def is_trusted(certificate: bytes, ca_pem: bytes) -> bool:
     """Return whether an HTTPS authority in `ca_pem` signed `certificate`."""
     with suppress(CertificateError):

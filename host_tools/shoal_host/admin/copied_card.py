@@ -7,6 +7,7 @@ state, and the cluster could lose events. Other files, such as access tokens, st
 from __future__ import annotations
 
 import shutil
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -15,7 +16,7 @@ from shoal.cluster.bootstrap_messages import BOOTSTRAP_FILE
 from shoal.errors import ConfigError
 from shoal.security import identity
 from shoal.security.authority import Authorities, issue_node
-from shoal.security.certificates import subject_of
+from shoal.security.certificates import general_name, subject_of
 from shoal.security.served_files import HTTPS_FILE
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.journal.journal import open_journal
@@ -26,7 +27,9 @@ _DATA: Final = ("journal", "db")
 _KEYS: Final = (identity.CERTIFICATE_FILE, identity.KEY_FILE, identity.NEXT_KEY_FILE, HTTPS_FILE)
 
 
-def rename_card(authorities: Authorities, node_id: str, tls_dir: Path, data_dir: Path) -> Path | None:
+def rename_card(
+    authorities: Authorities, node_id: str, tls_dir: Path, data_dir: Path, hosts: Sequence[str] = ()
+) -> Path | None:
     """Give a stopped node a new identity, and move its data aside.
 
     Returns the directory that the data was moved to, or None if the node's log was empty. The call is safe to repeat
@@ -37,6 +40,8 @@ def rename_card(authorities: Authorities, node_id: str, tls_dir: Path, data_dir:
         raise ConfigError(
             "NODE_ID", f"{tls_dir} already belongs to {node_id}: give the copied card another name"
         )
+    for host in hosts:
+        general_name(host)  # refuse an invalid name before anything is moved
     if not data_dir.is_dir():
         raise ConfigError("--data-dir", f"{data_dir} is not a directory: specify the card's data directory")
     with closing(Lock(data_dir)):
@@ -44,7 +49,7 @@ def rename_card(authorities: Authorities, node_id: str, tls_dir: Path, data_dir:
         (data_dir / BOOTSTRAP_FILE).unlink(missing_ok=True)
     for name in _KEYS:
         (tls_dir / name).unlink(missing_ok=True)
-    issue_node(authorities, node_id, tls_dir)
+    issue_node(authorities, node_id, tls_dir, hosts=hosts)
     return aside
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +28,7 @@ from shoal.enrolment.messages import (
 from shoal.enrolment.signer import AGE_S
 from shoal.errors import ConfigError, EnrolmentRefused, Unreachable
 from shoal.peers.frames import ControlMessage, encode, pack
-from shoal.security.authority import add_https_authority
+from shoal.security.authority import add_https_authority, issue_node, load_authority
 from shoal.security.certificates import (
     CertificateError,
     hosts_of,
@@ -76,6 +77,24 @@ async def test_a_public_name_is_certified_for_browsers_only_if_the_token_names_i
     assert {"localhost", "127.0.0.1", "board.example.org.local"} < set(hosts_of(https))
     assert ("board.example.org" in hosts_of(https)) == certified
     assert ("board.example.org" in "".join(m for m in caplog.messages if "cannot use" in m)) != certified
+
+
+@pytest.mark.parametrize("had_https", [False, True])
+async def test_a_renewal_keeps_the_names_that_the_operator_gave(
+    issuer: EnrolmentServer, tmp_path: Path, caplog: pytest.LogCaptureFixture, *, had_https: bool
+) -> None:
+    board, hosts = tmp_path / "board", ["board.example.org", "192.0.2.7"]
+    authorities = await asyncio.to_thread(
+        add_https_authority if had_https else load_authority, issuer.directory
+    )
+    await asyncio.to_thread(partial(issue_node, authorities, "board", board, hosts=hosts))
+    await asyncio.to_thread(add_https_authority, issuer.directory)
+    served = board / ("https.pem" if had_https else CERTIFICATE_FILE)
+    before = served.read_bytes()
+    await enrol([issuer.address], await token_of(issuer), board, renew=True)
+    assert served.read_bytes() != before
+    assert set(hosts) < set(hosts_of(served.read_bytes()))
+    assert (board / "https.pem").exists() == had_https != ("issue --browsers" in caplog.text)
 
 
 async def test_a_missing_https_key_is_reported_and_a_later_renewal_helps(

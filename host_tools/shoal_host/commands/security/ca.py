@@ -66,6 +66,13 @@ _BROWSER_STEPS: Final[dict[Step, str]] = {
     "begin": "browsers need the new authority too, which is the first certificate in {ca_dir}/https-ca.pem",
     "finish": "remove the old authority from browsers; `shoal ca show` has the fingerprint of the one to keep",
 }
+_host_option: Final = click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="NAME",
+    help="Name or address in the node's HTTPS URLs; may be repeated. NODE_ID and localhost are always included.",
+)
 
 
 class _EnrolmentFailed(Failure):
@@ -83,7 +90,7 @@ def ca() -> None:
     safe: whoever has ca-key.pem can make a certificate for any node. A second authority (https-ca.pem and
     https-ca-key.pem) signs HTTPS certificates that browsers accept. ca.pem holds the certificates of both.
 
-    Each node needs a directory with ca.pem, cert.pem and key.pem (shoald's --tls-dir). Either write it before
+    Each node needs a directory with ca.pem, cert.pem, key.pem and https.pem (shoald's --tls-dir). Either write it before
     the node starts (`issue`), or let the node make its own key and request a certificate with a join token
     (`join-tokens`, `serve`, `enrol`).
 
@@ -108,7 +115,8 @@ def init(*, cluster_id: str | None, data_dir: Path | None, ca_dir: Path, as_json
     """
     from shoal_host.admin.data_owner import owner_of
 
-    cluster_id = _one_name("--cluster-id", cluster_id, data_dir and owner_of(data_dir).cluster_id)
+    stored = None if data_dir is None else owner_of(data_dir).cluster_id
+    cluster_id = _one_name("--cluster-id", cluster_id, stored)
     with _as_config_error("--cluster-id"):
         create_authority(ca_dir, cluster_id)
     made = add_https_authority(ca_dir)
@@ -136,13 +144,7 @@ def init(*, cluster_id: str | None, data_dir: Path | None, ca_dir: Path, as_json
     required=True,
     help="The node's directory for its certificate and key; created if missing.",
 )
-@click.option(
-    "--host",
-    "hosts",
-    multiple=True,
-    metavar="NAME",
-    help="Name or address in the node's HTTPS URLs; may be repeated. NODE_ID and localhost are always included.",
-)
+@_host_option
 @click.option("--new-key", is_flag=True, help="Replace the existing key too.")
 @click.option(
     "--enrols", is_flag=True, help="Include the authority's keys, so that this node can accept join tokens."
@@ -176,7 +178,8 @@ def issue(
     takes effect only after shoald restarts.
     """
     authorities = load_authority(ca_dir)
-    node_id = _one_name("NODE_ID", node_id, data_dir and _node_in(data_dir, authorities.cluster_id))
+    stored = None if data_dir is None else _node_in(data_dir, authorities.cluster_id)
+    node_id = _one_name("NODE_ID", node_id, stored)
     _check_node_id(node_id)
     with _as_config_error("--to"):
         certificate = directory / CERTIFICATE_FILE
@@ -245,9 +248,12 @@ def _node_in(data_dir: Path, cluster_id: str) -> str:
 @click.argument("node_id", metavar="NODE_ID")
 @click.option("--to", "directory", type=DIRECTORY, required=True, help="The card's key directory.")
 @click.option("--data-dir", type=DIRECTORY, required=True, help="The card's data directory.")
+@_host_option
 @ca_dir_option
 @json_option
-def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_json: bool) -> None:
+def rename(
+    node_id: str, *, directory: Path, data_dir: Path, hosts: tuple[str, ...], ca_dir: Path, as_json: bool
+) -> None:
     """Give a copied card its own identity, NODE_ID.
 
     Boards that run copies of the same card share one identity, so only one of them can join a cluster. Before running
@@ -259,7 +265,7 @@ def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_js
     authorities = load_authority(ca_dir)
     _check_node_id(node_id)
     with _as_config_error("--to"):
-        aside = rename_card(authorities, node_id, directory, data_dir)
+        aside = rename_card(authorities, node_id, directory, data_dir, hosts)
         made = load_identity(directory)
     if as_json:
         print_json(_identity_fields(made, directory) | {"data_moved_to": aside and str(aside)})
@@ -269,6 +275,11 @@ def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_js
     )
     if aside is not None:
         note(f"the data copied from the original card is in {aside}: remove it when you no longer need it")
+    if not hosts:
+        note(
+            f"HTTPS clients can reach the node only by its name; to add its address: shoal ca issue {node_id} "
+            f"--to {directory} --ca-dir {ca_dir} --host ADDRESS"
+        )
     note(f"start the node; if the cluster is already running, also run: shoal cluster add {node_id}")
 
 

@@ -19,7 +19,7 @@ from shoal.security.identity import load_identity
 from shoal.security.served_files import ServedFiles
 from shoal_host.cards.cluster_keys import ClusterKeys
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.https import accepted_as_peer, handshake, peer_signed_by, strict_client
+from tests.support.handshakes import accepted_as_peer, handshake, peer_signed_by, strict_client
 
 CA, ONE = Path("shoal-ca"), Path("one")
 
@@ -91,8 +91,10 @@ def test_a_renamed_card_serves_only_its_own_name() -> None:
     ca("init --cluster-id reef")
     ca("issue board-1 --to one")
     Path("data").mkdir()
-    ca("rename board-2 --to one --data-dir data")
-    assert suits_browsers(ONE, trusted(), "board-2")
+    ca("rename board-2 --to one --data-dir data --host *.lan", code=2)
+    assert load_identity(ONE).node_id == "board-1"
+    ca("rename board-2 --to one --data-dir data --host 192.0.2.8")
+    assert all(suits_browsers(ONE, trusted(), host) for host in ("board-2", "192.0.2.8"))
     with pytest.raises(ssl.SSLCertVerificationError, match="mismatch"):
         suits_browsers(ONE, trusted(), "board-1")
 

@@ -16,9 +16,10 @@ from shoal.security.https import is_trusted
 from shoal.security.identity import load_identity
 from tests.support import ROOT
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.https import accepted_as_peer, peer_signed_by
+from tests.support.handshakes import accepted_as_peer, peer_signed_by
 from tests.support.processes.shoald import free_port, shoald_command
 from tests.support.released.build import NoHistory, build, environ_of
+from tests.support.released.data import released_commits
 
 pytestmark = pytest.mark.slow
 
@@ -31,13 +32,22 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+def built(commit: str) -> Path:
+    try:
+        return build(commit)
+    except NoHistory as reason:
+        pytest.skip(str(reason))
+
+
+@pytest.fixture(params=released_commits())
+def release(request: pytest.FixtureRequest) -> Path:
+    return built(request.param)
+
+
 @pytest.fixture
 def last() -> Path:
     """The last release whose `shoal ca` had no HTTPS authority."""
-    try:
-        return build("99698b2")
-    except NoHistory as reason:
-        pytest.skip(str(reason))
+    return built("99698b2")
 
 
 def python(release: Path | None, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -81,7 +91,7 @@ def test_a_node_of_a_release_uses_new_keys_and_takes_no_peer_from_the_https_auth
     Path("rightful.pem").write_bytes((TWO / "cert.pem").read_bytes() + (TWO / "key.pem").read_bytes())
     peer_signed_by(TWO, CA / "https-ca.pem", CA / "https-ca-key.pem", Path("wrong.pem"))
     script = (
-        "from pathlib import Path; from tests.support.fixtures.https import accepted_as_peer\n"
+        "from pathlib import Path; from tests.support.handshakes import accepted_as_peer\n"
         "print([len(accepted_as_peer(Path('one'), file)) for file in ('rightful.pem', 'wrong.pem')])"
     )
     assert python(release, "-c", script).stdout.strip() == "[3, 0]"
