@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,7 @@ from shoal.security import key_watch
 from shoal.security.authority import load_authority
 from shoal.security.certificates import hosts_of
 from shoal.security.identity import issue
+from tests.support.fixtures.cli import run
 from tests.support.fixtures.enrolment import make_authority
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.fixtures.tokens import add
@@ -56,6 +58,32 @@ async def test_one_setting_serves_https_with_the_keys_of_the_cluster(tmp_path: P
         for url in (node.url, node.url.replace("127.0.0.1", "localhost")):
             async with shoal.connect(url, token=token, ca_file=tls_dir / "ca.pem") as store:
                 await store.streams.append("s", shoal.ANY_VERSION, [shoal.NewEvent("t", 1)])
+
+
+@pytest.mark.parametrize("init", ["--cluster-id reef", "--data-dir data"])
+async def test_the_advice_for_a_certificate_of_another_node_leads_to_a_cluster_with_the_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, init: str
+) -> None:
+    async def follow(commands: str) -> None:
+        for command in commands.split(" && "):
+            assert (await asyncio.to_thread(run, *command.split()[1:])).exit_code == 0
+
+    monkeypatch.chdir(tmp_path)
+    async with running_node(tmp_path / "data", {}) as node, shoal.connect(node.url) as store:
+        await store.streams.append("s", shoal.ANY_VERSION, [shoal.NewEvent("t", 1)])
+    await follow(f"shoal ca init {init} && shoal ca issue board-1 --to tls")
+    settings = {"mode": "cluster", "peer_listen": "127.0.0.1:0", "discovery.methods": "none"}
+    with pytest.raises(ConfigError, match="holds the data of node") as refused:
+        async with running_node(tmp_path / "data", settings | {"tls_dir": "tls"}):
+            pass
+    advice = re.search(r"run `(.*)`.* --tls-dir (\S+)", str(refused.value))
+    assert advice is not None
+    await follow(advice[1].replace("ADDRESS", "192.0.2.7"))
+    async with (
+        running_node(tmp_path / "data", settings | {"tls_dir": advice[2]}) as node,
+        shoal.connect(node.url) as store,
+    ):
+        assert [event.data for event in await store.streams.read("s", 0, 9)] == [1]
 
 
 async def test_a_renewed_certificate_is_reloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
