@@ -90,8 +90,8 @@ def ca() -> None:
     safe: whoever has ca-key.pem can make a certificate for any node. A second authority (https-ca.pem and
     https-ca-key.pem) signs HTTPS certificates that browsers accept. ca.pem holds the certificates of both.
 
-    Each node needs a directory with ca.pem, cert.pem, key.pem and https.pem (shoald's --tls-dir). Either write it before
-    the node starts (`issue`), or let the node make its own key and request a certificate with a join token
+    Each node needs a directory with ca.pem, cert.pem, key.pem and https.pem (shoald's --tls-dir). Either write it
+    before the node starts (`issue`), or let the node make its own key and request a certificate with a join token
     (`join-tokens`, `serve`, `enrol`).
 
     Certificates do not expire, because boards may not know the time. To shut a board out, use `shoal cluster
