@@ -1,15 +1,21 @@
-"""Tests that creating a connector is refused below feature level 3, with an error that says how to upgrade."""
+"""Tests that connectors are refused below feature level 3, and that those of a release are started again."""
 
 from __future__ import annotations
 
+import asyncio
+
 import aiohttp
+import msgspec
 import pytest
 
 import shoal
+from shoal.connectors import running_connector
 from shoal.connectors.definitions import InputDefinition
 from shoal.errors import InvalidRequest
+from shoal.model.machine.feature_levels import CONNECTORS
 from tests.released.test_alarms_of_releases import level_2, released_node  # noqa: F401 - a fixture
 from tests.support.fixtures.http_node import HttpNode, running_node
+from tests.support.released import data as kept
 from tests.support.released.cluster import cluster, replace_release
 
 
@@ -36,3 +42,14 @@ async def test_a_follower_names_the_remedy_while_the_release_leads(level_2, tmp_
         node = HttpNode(members[0].url, session)
         refused = await node.call("PUT", "/v1/outputs/central", {"url": "mqtt://127.0.0.1:1"})
         assert "update every node, then run `shoal cluster confirm`" in refused.json["detail"]
+
+
+@pytest.mark.parametrize("commit", kept.commits_from(CONNECTORS), scope="session")
+async def test_the_input_of_a_release_starts_with_its_secret(commit, tmp_path, monkeypatch):
+    started = asyncio.Queue()
+    monkeypatch.setattr(
+        running_connector.RunningConnector, "start", lambda self: started.put_nowait(self.definition)
+    )
+    recorded = await asyncio.to_thread(kept.read, commit, "input.json")
+    async with running_node(await asyncio.to_thread(kept.unpack, commit, kept.INPUT, tmp_path / "board")):
+        assert await asyncio.wait_for(started.get(), 30) == msgspec.convert(recorded, InputDefinition)

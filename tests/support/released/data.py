@@ -18,6 +18,7 @@ BOARD = "board"
 LOG = "log"
 BACKUP = "backup.xz"
 ARCHIVE = "archive"
+INPUT = "input"
 EXPORTS = "exports"
 
 LEVELS = {"d7668b9": 1, "b6116b1": 2, "99698b2": 3}

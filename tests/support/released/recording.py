@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import lzma
+import socket
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -55,6 +56,7 @@ def keep(commit: str, release: Path | None) -> None:
     kept.write(commit, kept.OFFERS, _printed("surface", environ))
     with TemporaryDirectory(prefix="shoal-released-") as folder:
         asyncio.run(_keep_node(commit, environ, Path(folder)))
+        asyncio.run(_keep_input(commit, environ, Path(folder)))
         asyncio.run(_keep_log(commit, environ, Path(folder)))
 
 
@@ -104,6 +106,30 @@ async def _kill_under_load(node: Shoald, session: aiohttp.ClientSession) -> None
     await acknowledged.wait()
     await node.kill9()
     await asyncio.gather(*writers)
+
+
+async def _keep_input(commit: str, environ: Mapping[str, str], folder: Path) -> None:
+    """Records an input in a data directory of its own, because every node that opens it tries to connect."""
+    node = Shoald(folder / "input", environ=environ)
+    async with aiohttp.ClientSession() as session:
+        with socket.socket() as refusing:
+            refusing.bind(("127.0.0.1", 0))
+            definition = {
+                "url": f"mqtt://ada:secret@127.0.0.1:{refusing.getsockname()[1]}",
+                "topics": ["home/#"],
+                "exclude": ["home/debug/#"],
+                "time_field": "time",
+                "time_zone": "UTC",
+                "max_message_bytes": 1_000,
+            }
+            try:
+                await node.start()
+                await Writer(session, node.url).call("PUT", "inputs/home", definition)
+                assert await node.stop() == 0
+            finally:
+                await node.close()
+    kept.pack(folder / "input", commit, kept.INPUT)
+    kept.write(commit, "input.json", definition)
 
 
 async def _keep_log(commit: str, environ: Mapping[str, str], folder: Path) -> None:
