@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, Literal, NamedTuple, Protocol
@@ -12,12 +11,14 @@ from msgspec.structs import asdict
 
 from shoal.base.clock import Clock
 from shoal.connectors.definitions import Kind
+from shoal.connectors.masking import Mask
 from shoal.connectors.views import Counts, Status
 from shoal.store.local import LocalStore
 from shoal.types import timestamp
 
 RATE_WINDOW_S: Final = 60
 ERROR_CHARACTERS: Final = 500
+_SEARCHED_CHARACTERS: Final = 8_000
 
 _log = logging.getLogger("shoal.connectors")
 
@@ -51,12 +52,10 @@ class Connector(Protocol):
 class Activity:
     """Records the successes and failures of one connector, and logs each failure once."""
 
-    def __init__(self, label: str, clock: Clock, secret: str = "") -> None:
+    def __init__(self, label: str, clock: Clock, secret: str = "", user: str = "") -> None:
         self.label = label
         self._clock = clock
-        # A short password matches only as a whole word, so that it does not garble other words.
-        pattern = re.escape(secret) if len(secret) > 5 else rf"(?<!\w){re.escape(secret)}(?!\w)"
-        self._secret = re.compile(pattern) if secret else None
+        self._mask = Mask(secret, user)
         self._started_s = clock.monotonic_ms() // 1_000
         self._per_second: deque[list[int]] = deque(maxlen=RATE_WINDOW_S)
         self._transferred = 0
@@ -84,10 +83,13 @@ class Activity:
         self.state, self.error, self._error_us = "failing", reason, self._clock.wall().epoch_us
 
     def safe(self, text: str) -> str:
-        """Return `text` as one short line, with the connector's secret masked in case a server echoed it."""
-        if self._secret is not None:
-            text = self._secret.sub("***", text)
-        return "".join(each if each.isprintable() else " " for each in text[:ERROR_CHARACTERS])
+        """Return `text` as one short line, with the connector's secret masked in case a server echoed it.
+
+        All text from a remote system must pass through this method, uncut, before it is shown, logged or stored.
+        """
+        # The first cut limits the work. The text is cut to its final length only when the secret is masked.
+        text = _shortened(self._mask.apply(_shortened(text, _SEARCHED_CHARACTERS)), ERROR_CHARACTERS)
+        return "".join(each if each.isprintable() else " " for each in text)
 
     def status(self, counts: Counts) -> Status:
         """Build the connector's status from `counts` and its recorded activity. The rate is a one-minute average."""
@@ -116,6 +118,12 @@ class Activity:
         if kind == "input":
             return values | {"skipped_total": status.skipped}
         return values | {"parked": status.parked} | ({} if status.lag is None else {"lag": status.lag})
+
+
+def _shortened(text: str, limit: int) -> str:
+    """Remove the middle of a long message, because its end says what to do."""
+    tail = limit // 3
+    return text if len(text) <= limit else f"{text[: limit - tail - 1]}…{text[-tail:]}"
 
 
 class ConnectorContext(NamedTuple):

@@ -187,9 +187,9 @@ class StoreConnectors:
 
         server, store = server_of(definition.url, stored.kind), self._store
         label = f"{stored.kind} {stored.name}" + ("" if store.name == "main" else f" of store {store.name}")
-        # A long user name is probably a token, so mask it in logs.
-        token = server.user if len(server.user) >= 12 else ""
-        activity = Activity(label, self._clock, server.password or token)
+        # Without a password, the user is a token. Only in PostgreSQL is it the name of a role, which errors must show.
+        token = "" if definition.url.startswith("postgres") else server.user
+        activity = Activity(label, self._clock, server.password or token, server.user)
         save = partial(self._save_progress, key, stored)
         context = ConnectorContext(
             stored.name, stored.id, store, self._clock, activity, bytes(stored.saved), save

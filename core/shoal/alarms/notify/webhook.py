@@ -45,9 +45,10 @@ async def post(
         **request.headers,
     }
     body, timeout = msgspec.json.encode(request.body), aiohttp.ClientTimeout(total=attempt.left_s())
+    jar = aiohttp.DummyCookieJar()  # A real jar would log the text of a malformed cookie.
     try:
         async with (
-            aiohttp.ClientSession(timeout=timeout, auto_decompress=False) as session,
+            aiohttp.ClientSession(timeout=timeout, auto_decompress=False, cookie_jar=jar) as session,
             session.post(
                 request.url, data=body, headers=headers, ssl=tls or True, allow_redirects=False
             ) as response,

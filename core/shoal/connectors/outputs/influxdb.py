@@ -77,7 +77,12 @@ class Influxdb:
     async def connect(self) -> str:
         """Check the credentials and the database name by sending an empty write. Return the database's URL."""
         tls = await asyncio.to_thread(verifying_context) if self._url.scheme == "https" else True
-        self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls), headers=self._headers)
+        # A real cookie jar would log the text of a malformed cookie.
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=tls),
+            headers=self._headers,
+            cookie_jar=aiohttp.DummyCookieJar(),
+        )
         status, message = await self._post(_compress(()))
         # InfluxDB 2 may reject the empty write with the message "requires points", which counts as success.
         if status != HTTPStatus.NO_CONTENT and "requires points" not in message:
@@ -154,7 +159,7 @@ def failure_of(status: int, message: str) -> Outage | Refused | WrongSetup:
     `Refused` causes the connector to park the events. It is therefore returned only if InfluxDB clearly rejected their
     size or content.
     """
-    reason = f"InfluxDB responded with {status}" + (f": {escape_controls(message[:300])}" if message else "")
+    reason = f"InfluxDB responded with {status}" + (f": {escape_controls(message)}" if message else "")
     # Some releases of InfluxDB 2 report a partial write with the status 500.
     if status in {413, 422} or (status in {400, 500} and _POINT_ERRORS.search(message)):
         return Refused(reason)

@@ -57,7 +57,10 @@ class OtherShoal:
         """Send an empty batch, and return the target store's history id, which changes when a backup is restored."""
         tls = await asyncio.to_thread(self._tls) if self._url.startswith("https:") else True
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=tls), auto_decompress=False, timeout=aiohttp.ClientTimeout()
+            connector=aiohttp.TCPConnector(ssl=tls),
+            auto_decompress=False,
+            timeout=aiohttp.ClientTimeout(),
+            cookie_jar=aiohttp.DummyCookieJar(),  # A real jar would log the text of a malformed cookie.
         )
         try:
             _, history = await self._post([])
@@ -124,7 +127,10 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
     `Refused` makes the output park events, so it is returned only if the error is about the batch's content.
     """
     error = error_of(status, body)
-    detail = error.detail if from_shoal else f"a server or proxy responded with {status}"
+    # Without a code, the detail quotes a cut of the body, which may end inside a secret.
+    detail = (
+        error.detail if from_shoal and b'"code"' in body else f"a server or proxy responded with {status}"
+    )
     if isinstance(error, Unauthorized | Forbidden):
         return WrongSetup(
             f"the target refused the token ({detail}): set the output again with a token that may append"

@@ -224,7 +224,7 @@ def failure_of(error: Mapping[str, Any]) -> Outage | Refused | WrongSetup:
 
     `Refused` makes the output park events, so it is returned only if their content is known to be the cause.
     """
-    state, message = error["sqlstate"], f"PostgreSQL: {escape_controls(error['message'][:300])}"
+    state, message = error["sqlstate"], f"PostgreSQL: {escape_controls(error['message'])}"
     if remedy := _REMEDIES.get(state):
         return WrongSetup(f"{message}; {remedy}")
     if state == "42P01" and not error.get("internal_query"):

@@ -1,6 +1,7 @@
 """The interface between an output and its target, which is the system that receives the events.
 
-The messages of the exceptions are logged and shown to users, so they must not contain secrets.
+The messages of the exceptions are logged and shown to users. They may quote the external system, but must not cut its
+text, because `Activity.safe` masks the secret first and shortens the message afterwards.
 """
 
 from __future__ import annotations
