@@ -30,7 +30,7 @@ FILE_BYTES: Final = 64 * 10**9
 """The default limit for the size of a file after decompression."""
 SUFFIXES: Final[dict[str, Compression | None]] = {".jsonl": None, ".jsonl.zst": "zstd", ".jsonl.lz4": "lz4"}
 
-_MAGIC: Final[dict[bytes, Compression]] = {b"\x28\xb5\x2f\xfd": "zstd", b"\x04\x22\x4d\x18": "lz4"}
+COMPRESSION_MAGIC: Final[dict[bytes, Compression]] = {b"\x28\xb5\x2f\xfd": "zstd", b"\x04\x22\x4d\x18": "lz4"}
 _PIECE_BYTES: Final = 256 * 1024
 _CHECK: Final = b',"check":"%08x"}'
 _LINE: Final = b"%b" + _CHECK + b"\n"
@@ -198,8 +198,8 @@ class Reader:
         """Yield the lines after decompression, and keep `line` up to date."""
         start = file.read(4)
         pieces: Iterator[bytes] = chain([start], iter(partial(file.read, _PIECE_BYTES), b""))
-        if start in _MAGIC:
-            pieces = archive.decompress_stream(pieces, _MAGIC[start])
+        if start in COMPRESSION_MAGIC:
+            pieces = archive.decompress_stream(pieces, COMPRESSION_MAGIC[start])
         held = bytearray()
         try:
             for piece in pieces:

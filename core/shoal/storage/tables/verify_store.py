@@ -95,11 +95,9 @@ class StoreVerifier:
 
     def verify(self, *, structure: bool) -> None:
         """Run all checks. If `structure` is set, also run SQLite's integrity check, which is one long read."""
-        found = self._found
-        found.stores += 1
         if structure:
-            check_structure(self._connection, self._where, found, len(STORE_MIGRATIONS))
-        parts = (
+            check_structure(self._connection, self._where, self._found, len(STORE_MIGRATIONS))
+        self._run(
             self._meta,
             self._streams,
             self._deletions,
@@ -113,6 +111,14 @@ class StoreVerifier:
             self._subscriptions,
             self._parked,
         )
+
+    def verify_all_but_events(self) -> None:
+        """Check streams, snapshots and subscriptions. The event table needs only the last event of each stream."""
+        self._run(self._streams, self._deletions, self._snapshots, self._subscriptions, self._parked)
+
+    def _run(self, *parts: Callable[[], None]) -> None:
+        found = self._found
+        found.stores += 1
         for part in parts:
             try:
                 part()

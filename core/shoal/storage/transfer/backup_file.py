@@ -36,9 +36,15 @@ Many proxies refuse a request line of more than 8 KB.
 """
 _LEAD: Final = struct.Struct("<8sI")
 _LENGTH: Final = struct.Struct("<I")
+_LAST_FORMAT: Final = 255
+"""A higher format number can only be the result of damage."""
 _PIECE_BYTES: Final = 1024 * 1024
 
 T = TypeVar("T")
+
+
+class LaterFormat(StorageError):
+    """A backup that only a later release can read."""
 
 
 class BackupHead(msgspec.Struct, frozen=True, array_like=True):
@@ -153,6 +159,13 @@ def _framed(content: bytes) -> bytes:
     return _LENGTH.pack(len(content)) + content
 
 
+def begins_like_backup(start: bytes) -> bool:
+    """Whether a file that begins with `start` is a backup, even one that is damaged or cut off in its first bytes."""
+    known = _LEAD.pack(MAGIC, FORMAT)
+    wrong = sum(one != other for one, other in zip(start, known, strict=False))
+    return bool(start) and (start.startswith(MAGIC) or wrong <= (2 if len(start) >= len(known) else 0))
+
+
 class BackupFile:
     """A backup file that the constructor has read in full and verified.
 
@@ -169,7 +182,6 @@ class BackupFile:
                 "and pass that file"
             )
         with path.open("rb") as file:
-            self._require_known(file.read(_LEAD.size))
             self.digest = self._verified(file, progress)
             file.seek(_LEAD.size)
             self.head = self._decoded(file, BackupHead)
@@ -177,6 +189,8 @@ class BackupFile:
             while length := self._length(file):
                 file.seek(length, os.SEEK_CUR)
             self.foot = self._decoded(file, Foot)
+            if file.tell() != self._size - DIGEST_BYTES:
+                raise self._damaged()
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the chunks that the file contains, in order."""
@@ -191,26 +205,28 @@ class BackupFile:
         name = self.path.name[:NAME_CHARACTERS]
         return Since(self.head.history, self.digest, name, self.foot.index, self.foot.stores)
 
-    def _require_known(self, lead: bytes) -> None:
-        if len(lead) < _LEAD.size or not lead.startswith(MAGIC):
-            raise InvalidRequest(f"{self.path} is not a backup made by `shoal backup`", pointer="FILE")
-        _, version = _LEAD.unpack(lead)
-        if version != FORMAT:
-            raise StorageError(
-                f"{self.path} is a backup of format {version}, and this release of shoal reads format {FORMAT}: "
-                "install the release that made it, or a later one"
-            )
-
     def _verified(self, file: BinaryIO, progress: Callable[[int], None]) -> bytes:
-        """Check that the digest at the end of the file matches the preceding bytes, and return the digest."""
-        file.seek(0)
+        """Check the file's format, and that the digest at its end matches the preceding bytes. Return the digest."""
+        lead, known = file.read(_LEAD.size), _LEAD.pack(MAGIC, FORMAT)
+        if not begins_like_backup(lead):
+            raise InvalidRequest(f"{self.path} is not a backup made by `shoal backup`", pointer="FILE")
+        # The digest is computed over the expected lead. That tells a damaged format number from a later format.
         digest = TrailingDigest()
+        digest.update(known)
+        progress(len(lead))
         while piece := file.read(_PIECE_BYTES):
             digest.update(piece)
             progress(len(piece))
-        if not digest.matches:
-            raise self._damaged()
-        return digest.value
+        if digest.matches and lead == known:
+            return digest.value
+        if not digest.matches and len(lead) == _LEAD.size and lead.startswith(MAGIC):
+            _, version = _LEAD.unpack(lead)
+            if FORMAT < version <= _LAST_FORMAT:
+                raise LaterFormat(
+                    f"{self.path} is a backup of format {version}, and this release of shoal reads format {FORMAT}: "
+                    "install the release that made it, or a later one"
+                )
+        raise self._damaged()
 
     def _decoded(self, file: BinaryIO, kind: type[T]) -> T:
         try:

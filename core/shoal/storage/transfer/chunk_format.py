@@ -186,7 +186,8 @@ class ChunkReader:
 def refused(why: str) -> TransferRefused:
     """Return the error for a transfer that was refused and can be requested again."""
     return TransferRefused(
-        f"the Raft snapshot was refused: {why}; request it again from the cursor (the local data is unchanged)"
+        f"the Raft snapshot was refused: {why}; request it again from the cursor (the local data is unchanged)",
+        reason=why,
     )
 
 

@@ -36,7 +36,8 @@ from shoal.storage.transfer.chunk_format import (
     refused,
     whole_digest,
 )
-from shoal.storage.transfer.incoming_generation import COMMIT_BYTES, IncomingGeneration
+from shoal.storage.transfer.incoming_database import IncomingStore
+from shoal.storage.transfer.incoming_generation import COMMIT_BYTES, IncomingGeneration, StoreKey
 from shoal.storage.transfer.install import Install, complete, write_intent
 
 
@@ -58,12 +59,13 @@ class Importer:
         *,
         vfs: str | None = None,
         replaces: str | None = None,
+        generation_class: type[IncomingGeneration] = IncomingGeneration,
     ) -> None:
         self._files = files
         self._layout = layout
         self._identity = identity
         with self._converting_errors():
-            self._incoming = IncomingGeneration(
+            self._incoming = generation_class(
                 files, layout, replaces or current_generation(files, layout), vfs=vfs
             )
         self._reader = ChunkReader()
@@ -252,6 +254,13 @@ class Importer:
             self._incoming.make_durable()
         self.close()
         return state
+
+    @contextmanager
+    def inspecting(self) -> Iterator[dict[StoreKey, IncomingStore]]:
+        """Yield the stores of a complete transfer, before `seal`. Raises TransferRefused and DiskFull."""
+        self._require_complete()
+        with self._converting_errors():
+            yield self._incoming.stores
 
     def _require_complete(self) -> TransferState:
         if self._state is None or not self._complete:

@@ -28,6 +28,8 @@ StoreKey = tuple[str, int]
 class IncomingGeneration:
     """The database files being built from a Raft snapshot. Events committed to SQLite survive a crash."""
 
+    store_class: type[IncomingStore] = IncomingStore
+
     def __init__(self, files: Files, layout: DataLayout, replaces: str, *, vfs: str | None) -> None:
         self._files = files
         self._layout = layout
@@ -47,7 +49,7 @@ class IncomingGeneration:
         try:
             self._catalog = self._open_catalog(0)
             for key in self._catalog.stores():
-                self.stores[key] = IncomingStore(self.path_of(key), (), vfs=self._vfs)
+                self.stores[key] = self.store_class(self.path_of(key), (), vfs=self._vfs)
         except (apsw.Error, StorageError) as error:
             if is_disk_full(error):
                 raise
@@ -93,7 +95,7 @@ class IncomingGeneration:
                 raise refused(f"{name!r} is not a valid store name")
             path = self.path_of(key)
             self._files.mkdir(path.parent)
-            found = IncomingStore(path, STORE_MIGRATIONS[:schema], vfs=self._vfs)
+            found = self.store_class(path, STORE_MIGRATIONS[:schema], vfs=self._vfs)
             self.stores[key] = found
             found.make_durable()
             # List the store in the catalogue last, so that every listed file exists and is readable.

@@ -1,4 +1,4 @@
-"""`shoal verify`: checks that the stored data of a node is intact, or that an exported file is unchanged."""
+"""`shoal verify`: checks that the stored data of a node is intact, or that a backup or an export is."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 
 from shoal_host.arguments.options import data_dir_option, examples, json_option
 from shoal_host.local.data_dir import require_node_data
-from shoal_host.terminal.exits import DAMAGED, exiting_with, one_line
+from shoal_host.terminal.exits import DAMAGED, USAGE, Failure, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_result
 from shoal_host.terminal.progress import ProgressBar
 
@@ -19,10 +19,11 @@ from shoal_host.terminal.progress import ProgressBar
     epilog=examples(
         "shoal verify",
         "shoal verify --data-dir ./shoal-data --json",
+        "shoal verify monday.shoal tuesday.shoal",
         "shoal verify freezer.jsonl --key freezer.key.pub",
     )
 )
-@click.argument("file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", nargs=-1, type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option(
     "--key",
     metavar="PUBLIC_KEY",
@@ -30,8 +31,8 @@ from shoal_host.terminal.progress import ProgressBar
 )
 @data_dir_option
 @json_option
-def verify(file: Path | None, *, key: str | None, data_dir: Path, as_json: bool) -> None:
-    """Check the files of a node on this machine, while its shoald is stopped, or check an exported FILE.
+def verify(file: tuple[Path, ...], *, key: str | None, data_dir: Path, as_json: bool) -> None:
+    """Check the files of a node on this machine, while its shoald is stopped, or check a backup or an export.
 
     The exit code is 0 if the data is intact, and 7 if it is damaged. Each finding says where the damage is.
 
@@ -39,11 +40,19 @@ def verify(file: Path | None, *, key: str | None, data_dir: Path, as_json: bool)
     "snapshots", "problems", "notes", "subscriptions"}. `pending` counts entries that are safe in the journal and
     reach the database at the next start.
 
-    With FILE and --key it checks the signature, which finds any changed, missing or added byte. Without --key it checks
-    only the checksums of a .jsonl file, which find accidental damage. With --json it prints {"ok", "file", "signed"}.
+    For backups, pass the files as you would to `shoal restore`. If the first is an increment, the files that it
+    continues are taken from its directory. No event is written to disk; the other tables need space in the temporary
+    directory (TMPDIR). With --json it prints {"ok", "file", "signed", "kind", "files", "stores", "streams", "events",
+    "snapshots", "subscriptions", "problems"}.
+
+    With an exported FILE and --key it checks the signature, which finds any changed, missing or added byte. Without
+    --key it checks only the checksums of a .jsonl export or archive file, which find accidental damage. With --json it
+    prints {"ok", "file", "signed", "kind"?}.
+
+    The exit code is 2 for a file of another kind, and for backups that are incomplete or in the wrong order.
     """
-    if file is not None:
-        _verify_file(file, key, as_json=as_json)
+    if file:
+        _verify_files(file, key, as_json=as_json)
         return
     if key is not None:
         raise click.UsageError("--key checks the signature of an exported file: name the FILE too")
@@ -74,22 +83,42 @@ def verify(file: Path | None, *, key: str | None, data_dir: Path, as_json: bool)
                 click.echo(one_line(_advice(data_dir)))
 
 
-def _verify_file(path: Path, key: str | None, *, as_json: bool) -> None:
-    from shoal.export_file import Reader
-    from shoal_host.event_files.signatures import check_signature
+def _verify_files(paths: tuple[Path, ...], key: str | None, *, as_json: bool) -> None:
+    from shoal_host.commands.data.verify_backups import report_on_backups
+    from shoal_host.event_files.kinds import BACKUP, EVENTS, kind_of
+    from shoal_host.event_files.signatures import check_signature, signature_path
 
-    if key is not None:
+    path, kinds = paths[0], {each: kind_of(each) for each in paths}
+    if key is not None and len(paths) == 1 and (kinds[path] != BACKUP or signature_path(path).exists()):
         check_signature(path, key)
-        verdict = "the signature is valid, and the file is unchanged"
+        verdict = f"{path}: the signature is valid, and the file is unchanged"
+        print_result({"ok": True, "file": str(path), "signed": True}, verdict, as_json=as_json)
+        return
+    if key is not None:
+        raise Failure("--key checks one signed export, and backups are not signed: leave out --key", USAGE)
+    for each, kind in kinds.items():
+        if kind == EVENTS and len(paths) > 1:
+            raise Failure(f"{each} is {kind}: check it by itself", USAGE)
+        if kind not in {BACKUP, EVENTS}:
+            raise Failure(f"{each} is {kind}", USAGE)
+    if kinds[path] == BACKUP:
+        report_on_backups(paths, as_json=as_json)
     else:
-        with path.open("rb") as file, ProgressBar("verifying events") as work:
-            for _ in Reader(file, sys.maxsize):
-                work.advance(1)
-        verdict = (
-            "the file is complete and matches its checksums. No signature was checked: pass --key for that"
-        )
+        _verify_events(path, as_json=as_json)
+
+
+def _verify_events(path: Path, *, as_json: bool) -> None:
+    from shoal.export_file import Reader
+
+    with path.open("rb") as file, ProgressBar("verifying events") as work:
+        reader = Reader(file, sys.maxsize)
+        for _ in reader:
+            work.advance(1)
+    kind = reader.header.kind
     print_result(
-        {"ok": True, "file": str(path), "signed": key is not None}, f"{path}: {verdict}", as_json=as_json
+        {"ok": True, "file": str(path), "signed": False, "kind": kind},
+        f"{path}: the {kind} file is complete and matches its checksums. No signature was checked: pass --key for that",
+        as_json=as_json,
     )
 
 
