@@ -71,6 +71,11 @@ class Membership:
         self._hello_received = asyncio.Event()
         self.discovered: dict[str, PeerSeen] = {}
         self._discovered_ms: dict[str, int] = {}
+        self._namesakes: dict[str, tuple[PeerSeen, int]] = {}
+        """The nodes that have a member's id but another data directory, with the time of their last hello.
+
+        They are kept apart from `discovered`, so that they cannot hide what the member itself has reported.
+        """
         self._former_members: set[str] = set()
         self._warned_key = b""
         self.advertised = Advertised((), "")
@@ -129,6 +134,10 @@ class Membership:
         if is_retired(self.newest, seen.key_hash) and self._has_valid_key(node_id):
             self._warn_of(seen)
             return False
+        if self._is_namesake(seen):
+            self._namesakes[node_id] = (seen, self._now_ms())
+            self._hello_received.set()
+            return True
         before = self.discovered.get(node_id)
         if before is None and len(self.discovered) >= CANDIDATES_MAX:
             return False
@@ -138,6 +147,10 @@ class Membership:
         self._discovered_ms[node_id] = self._now_ms()
         self._hello_received.set()
         return True
+
+    def _is_namesake(self, seen: PeerSeen) -> bool:
+        named = {m.incarnation for m in self.admission.members() if m.node_id == seen.hello.node_id}
+        return bool(named) and seen.hello.incarnation not in named and not self.admission.is_guest(seen)
 
     def _has_valid_key(self, node_id: str) -> bool:
         """Return whether `node_id` is a member, or else is a discovered node whose key is not retired.
@@ -169,7 +182,8 @@ class Membership:
         # hello message, so live nodes appear silent too.
         if known:
             now_ms = self._now_ms()
-            non_members = {s.hello.node_id for s in self.non_members() if not self.alive(s.hello.node_id)}
+            others = (seen.hello.node_id for seen in self._not_members(self.discovered.values()))
+            non_members = {node_id for node_id in others if not self.alive(node_id)}
             gone |= {
                 node_id
                 for node_id in non_members
@@ -179,6 +193,11 @@ class Membership:
             self.discovered.pop(node_id, None)
             self._discovered_ms.pop(node_id, None)
         self._former_members = known
+        self._namesakes = {
+            node_id: (seen, at_ms)
+            for node_id, (seen, at_ms) in self._namesakes.items()
+            if at_ms >= self._now_ms() - SILENT_MS and self._is_namesake(seen)
+        }
 
     def _is_guest(self, node_id: str) -> bool:
         return node_id in self.discovered and self.admission.is_guest(self.discovered[node_id])
@@ -230,12 +249,18 @@ class Membership:
 
     def non_members(self) -> list[PeerSeen]:
         """Return the discovered nodes that are not members, including former members with a new data directory."""
+        return sorted(self._not_members(self._candidates()), key=lambda seen: seen.hello.node_id)
+
+    def _not_members(self, nodes: Iterable[PeerSeen]) -> list[PeerSeen]:
         known = {(member.node_id, member.incarnation) for member in self.admission.members()}
-        return [
-            seen
-            for name, seen in sorted(self.discovered.items())
-            if (name, seen.hello.incarnation) not in known
-        ]
+        return [seen for seen in nodes if (seen.hello.node_id, seen.hello.incarnation) not in known]
+
+    def _candidates(self) -> list[PeerSeen]:
+        """Return one discovered node for each id. A namesake comes before the member, which needs no adding."""
+        namesakes = {
+            node_id: seen for node_id, (seen, _) in self._namesakes.items() if self._is_namesake(seen)
+        }
+        return list((self.discovered | namesakes).values())
 
     def reachable_voters(self) -> int:
         """How many voters are reachable, including this node."""
@@ -279,6 +304,12 @@ class Membership:
             return f"{member.node_id} still lacks {lacks} entries: promote it when it has caught up"
         if not self.alive(member.node_id):
             return f"{member.node_id} cannot be reached: promote it when it runs again"
+        # A few entries can be many megabytes. A node that has the entry which added it has all earlier ones.
+        core = self._driver.core
+        if core.followers()[member.node_id][0] < core.log.configuration_index:
+            return (
+                f"{member.node_id} lacks the latest change of the members: promote it when it has caught up"
+            )
         return ""
 
     def feature_levels(self) -> dict[str, int]:
@@ -340,8 +371,9 @@ class Membership:
             raise AlreadyExists(f"{node_id} is in the cluster already, as its leader", node_id=node_id)
         seen = await self._discover(node_id, address)
         hello = seen.hello
-        is_here = self.is_member(hello.node_id, hello.incarnation) and self.alive(hello.node_id)
-        if not (hello.empty or is_here):
+        # A member's latest hello may still be the one with which it joined, while it was empty.
+        is_addable = hello.empty and not self.is_member(hello.node_id, hello.incarnation)
+        if not (is_addable or self.alive(hello.node_id)):
             seen = await self._rediscover(seen)
             hello = seen.hello
         member = self.find(hello.node_id)
@@ -402,16 +434,19 @@ class Membership:
     async def _rediscover(self, seen: PeerSeen) -> PeerSeen:
         """Wait for a new hello message from a node, in case its data was erased after `seen` was recorded."""
         node_id = seen.hello.node_id
+        self._namesakes.pop(node_id, None)
         self.discovered.pop(node_id, None)
         try:
             return await self._discover(node_id, next(iter(seen.addresses_to_try), None))
         except NotFound:
-            return self.discovered.setdefault(node_id, seen)
+            self.on_hello(seen)
+            return seen
 
     def _find_discovered(self, node_id: str | None, address: str | None) -> PeerSeen | None:
         if node_id is not None:
-            return self.discovered.get(node_id)
-        return next((s for s in self.discovered.values() if address in {s.address, *s.hello.addresses}), None)
+            return next((seen for seen in self._candidates() if seen.hello.node_id == node_id), None)
+        nodes = (*self._candidates(), *self.discovered.values())
+        return next((seen for seen in nodes if address in {seen.address, *seen.hello.addresses}), None)
 
     async def remove(self, node_id: str) -> None:
         """Remove a member, which may be the leader or unreachable.

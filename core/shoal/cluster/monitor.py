@@ -161,8 +161,8 @@ class ClusterMonitor:
     def _report_split_brain(self) -> None:
         """Report a possible split brain if two or more non-members hold this cluster's data."""
         others = (s for s in self._members.non_members() if s.key_hash not in self._removed_keys)
-        seen = (s.hello for s in others if not s.hello.empty)
-        outside = frozenset(hello.node_id for hello in seen if hello.node_id != self._members.own_id)
+        found = {s.hello.node_id: s for s in others if not s.hello.empty}
+        outside = frozenset(found) - {self._members.own_id}
         inside = self._driver.leader is not None and self._knows_members()
         split = outside if inside and len(outside) >= _TWO else frozenset()
         if split - self._split:
@@ -172,7 +172,8 @@ class ClusterMonitor:
                 "split brain possible: %s hold this cluster's data but are not members of it. If they run as a second "
                 "cluster, the two clusters will diverge. Stop these nodes, and keep their data, which may hold events "
                 "that this cluster lacks",
-                nodes,
+                # A former member may have the name of a present one, so the address tells them apart.
+                ", ".join(f"{name} at {found[name].announced_addresses[0]}" for name in sorted(split)),
             )
         self._split = split
 
@@ -240,7 +241,8 @@ class ClusterMonitor:
     def _is_current(self) -> bool:
         """Whether this node has caught up at least once since it started."""
         missing = self._driver.core.known_commit - self._applied()
-        self._was_current = self._was_current or missing <= CAUGHT_UP_ENTRIES
+        if not self._was_current:
+            self._was_current = missing <= CAUGHT_UP_ENTRIES and not self._members.admission.is_outdated
         return self._was_current
 
     def _why_not_joined(self) -> str:

@@ -7,6 +7,7 @@ thread. A standalone node uses the same code, as a group of one voter.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -51,6 +52,8 @@ RETRY_FULL_S = 1.0
 SAMPLES: Final = 64
 FACTOR: Final = 10
 FIRST_MS: Final = 1_000
+
+_log: Final = logging.getLogger("shoal.cluster")
 
 
 class RaftDriver:
@@ -283,6 +286,7 @@ class RaftDriver:
             self.transfer(None)
         except (NoLeader, ChangeRefused):
             return False
+        _log.warning("this node gives up the leadership, because its disk is full")
         self._next_full_transfer_ms = now_ms + FULL_TRANSFER_INTERVAL_MS
         return True
 
@@ -475,7 +479,16 @@ class RaftDriver:
         # heartbeats never reaches its deadline.
         self.core.set_preferred_timeout(self.response_time.election_timeout_ms)
         if self.core.deadline_ms() <= now_ms:
+            served = self.core.serves
             self.core.handle_deadline(now_ms)
+            if served and not self.core.serves:
+                _log.warning(
+                    "this node gives up the leadership, because %s for %d ms",
+                    "its disk has not finished a write"
+                    if self.core.stalled(now_ms)
+                    else "no quorum has responded",
+                    self.core.timeout_ms,
+                )
         self._process_ready()
 
     def _fail(self, error: BaseException) -> None:

@@ -8,7 +8,7 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import partial
+from contextlib import suppress
 from typing import Final
 
 from shoal.base.address import join_address
@@ -45,6 +45,7 @@ class Acceptor:
         self._unproven: dict[Link, str] = {}
         self._recent: Counter[str] = Counter()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._handshakes: dict[asyncio.Task[None], socket.socket] = {}
         self._sockets: list[socket.socket] = []
 
     async def listen(self, address: str) -> tuple[str, int]:
@@ -77,7 +78,15 @@ class Acceptor:
             asyncio.get_running_loop().remove_reader(listening)
             listening.close()
         self._sockets.clear()
-        await cancel_and_wait(*self._tasks)
+        # Make the handshakes fail instead of cancelling them. After a cancellation it is unknown whether asyncio has
+        # taken over the socket, and closing it then would break the next connection that gets its descriptor.
+        handshakes = dict(self._handshakes)
+        for connection in handshakes.values():
+            with suppress(OSError):  # the connection has already ended
+                connection.shutdown(socket.SHUT_RDWR)
+        await cancel_and_wait(*(self._tasks - handshakes.keys()))
+        if handshakes:
+            await asyncio.wait(handshakes)
 
     def _accept(self, listening: socket.socket) -> None:
         """Accept a connection. This is a plain callback, because a cancelled task could leak the accepted socket."""
@@ -99,7 +108,8 @@ class Acceptor:
         link = self._make_link(join_address(host, port))
         self._unproven[link] = host
         handshake = self._spawn(self._handshake(connection, link))
-        handshake.add_done_callback(partial(_close_if_cancelled, connection))
+        self._handshakes[handshake] = connection
+        handshake.add_done_callback(self._handshakes.pop)
 
     async def _pause(self, listening: socket.socket) -> None:
         await self._sleep(PAUSE_S)
@@ -121,9 +131,3 @@ class Acceptor:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
-
-
-def _close_if_cancelled(connection: socket.socket, handshake: asyncio.Task[None]) -> None:
-    """Close the socket if its handshake task was cancelled. A task cancelled before it starts cannot clean up."""
-    if handshake.cancelled():
-        connection.close()

@@ -141,7 +141,7 @@ class PeerTransport:
         wanted = {
             node_id: tuple(where) for node_id, where in peers.items() if node_id != self.identity.node_id
         }
-        for node_id in self._diallers.keys() - wanted.keys():
+        for node_id in sorted(self._diallers.keys() - wanted.keys()):
             leaving = asyncio.ensure_future(self._diallers.pop(node_id).close())
             self._leaving.add(leaving)
             leaving.add_done_callback(self._leaving.discard)

@@ -183,3 +183,29 @@ def test_a_copied_card_is_named_with_what_to_do() -> None:
     what, remedy = conflict.split(". ")
     assert findings(view(conflict=conflict)) == [("warning", what, remedy)]
     assert ("error", what, remedy) in findings(view(members=[], conflict=conflict, leader=None))
+
+
+REMOVED = {"role": "follower", "leader": None, "removed": True, "status": "move its data directory aside"}
+WITHOUT_N3 = [member("n1", "leader"), member("n2")]
+
+
+def test_a_node_is_to_be_wiped_if_a_leader_with_a_quorum_confirms_its_removal() -> None:
+    assert "wipe n3" in str(findings(view(members=WITHOUT_N3), view("n3", **REMOVED)))
+
+
+@pytest.mark.parametrize(
+    "others",
+    [
+        [view()],
+        [view(members=[*WITHOUT_N3, member("n3", alive=False)])],
+        [view(members=WITHOUT_N3, term=2)],
+        [view(members=[member("n1", "leader"), member("n2", alive=False)])],
+        [view("n2", members=WITHOUT_N3, leader=None, met=[{"id": "n3", "addresses": [], "empty": False}])],
+        [],
+    ],
+    ids=["a member", "an unreachable member", "an old leader", "no quorum", "no leader", "nobody else"],
+)
+def test_without_that_proof_nothing_advises_giving_up_its_data(others: list[dict[str, Any]]) -> None:
+    text = str(findings(*others, view("n3", **REMOVED)))
+    assert "Keep its data" in text
+    assert not any(word in text for word in ("wipe", "aside", "removed"))

@@ -1,0 +1,134 @@
+"""Nodes that catch up in a cluster whose members have changed, and changes that would lose the quorum."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+
+import pytest
+
+from tests.support.fixtures.cluster import in_process_cluster, until, voters
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def cluster(tmp_path, monkeypatch):
+    async with in_process_cluster(tmp_path, monkeypatch) as made:
+        yield made
+
+
+async def fill(leader):
+    """Append a history that takes several messages to send."""
+    for _ in range(20):
+        events = [{"event_type": "measured", "data": "x" * 20_000}] * 10
+        assert (await leader.http.call("POST", "/v1/streams/history", events)).status == 201
+
+
+async def add(cluster, node_id):
+    leader = await cluster.leader()
+    await cluster.start(node_id)
+    await leader.change("join", address=cluster.peer_address(node_id))
+    await until(lambda: leader.node.members.find(node_id).voter)
+    assert cluster.up[node_id].node.members.find(node_id), "it was promoted before it had the history"
+    await cluster.ready(node_id)
+
+
+async def retire(cluster, node_id):
+    await (await cluster.leader()).change("leave", node_id=node_id)
+    await cluster.stop(node_id)
+
+
+async def test_a_new_node_follows_a_leader_that_joined_later(cluster, caplog):
+    await fill(await cluster.grow(1))
+    await add(cluster, "n2")
+    await cluster.restore_leader("n2")
+    await add(cluster, "n3")
+    await until(lambda: voters(cluster.up["n3"]) == 3)
+    assert "removed" not in caplog.text
+    assert "split brain" not in caplog.text
+
+
+async def test_a_new_node_follows_a_leader_that_was_added_again_with_its_old_key(cluster):
+    leader = await cluster.grow(2)
+    await retire(cluster, "n2")
+    await cluster.wipe("n2")
+    await fill(leader)
+    await add(cluster, "n2")
+    await cluster.restore_leader("n2")
+    await retire(cluster, "n1")
+    await add(cluster, "n3")
+    last = await cluster.up["n3"].http.call("GET", "/v1/streams/history?from=199")
+    assert [event["version"] for event in last.json["events"]] == [199]
+
+
+async def test_a_member_that_was_off_while_all_others_were_replaced_catches_up(cluster, caplog):
+    await cluster.grow()
+    await cluster.stop("n3")
+    await add(cluster, "n4")
+    await add(cluster, "n5")
+    await cluster.restore_leader("n4")
+    await retire(cluster, "n1")
+    await retire(cluster, "n2")
+    caplog.clear()
+    back = await cluster.start("n3")
+    await until(lambda: back.node.members.find("n5") and not back.node.members.find("n2"))
+    await cluster.ready("n3")
+    assert "was removed" not in caplog.text
+
+
+async def test_a_copy_from_when_the_founder_was_alone_stops_acknowledging(cluster):
+    await cluster.grow(1)
+    await cluster.stop("n1")
+    await asyncio.to_thread(shutil.copytree, cluster.directory / "n1", cluster.directory / "copy")
+    await cluster.start("n1")
+    await add(cluster, "n2")
+    await add(cluster, "n3")
+    await cluster.stop("n1")
+    await cluster.wipe("n1")
+    (cluster.directory / "copy").rename(cluster.directory / "n1")
+    copy = await cluster.start("n1")
+    await until(lambda: copy.node._driver.leader is None and "only voter" in str(copy.node.why_unavailable()))
+    assert (await copy.http.append("s", 1)).status == 503
+
+    # Follow the advice.
+    await cluster.stop("n1")
+    await cluster.wipe("n1")
+    await add(cluster, "n1")
+
+
+async def test_a_member_is_not_removed_if_the_rest_would_have_no_quorum(cluster):
+    leader = await cluster.grow()
+    await cluster.stop("n3")
+    await until(lambda: not leader.node.members.alive("n3"))
+    refused = await leader.http.call("POST", "/v1/cluster/leave", {"node_id": "n2"})
+    assert refused.status == 400
+    assert "shoal cluster remove n3" in refused.json["detail"]
+    await leader.change("leave", node_id="n3")
+    await leader.change("leave", node_id="n2")
+    assert (await leader.http.append("s", 1)).status == 201
+
+
+async def test_a_learner_that_is_down_is_not_promoted(cluster):
+    leader = await cluster.grow(1)
+    await cluster.start("n2")
+    await leader.change("join", address=cluster.peer_address("n2"), role="learner")
+    await cluster.ready("n2")
+    await cluster.stop("n2")
+    await until(lambda: not leader.node.members.alive("n2"))
+    refused = await leader.http.call("POST", "/v1/cluster/promote", {"node_id": "n2"})
+    assert "n2 cannot be reached" in refused.json["detail"]
+    assert (await leader.http.append("s", 1)).status == 201
+
+
+async def test_a_former_card_with_a_members_name_does_not_hide_that_member(cluster):
+    leader = await cluster.grow()
+    await cluster.stop("n3")
+    (cluster.directory / "n3").rename(cluster.directory / "former")
+    await add(cluster, "n3")
+    await asyncio.to_thread(shutil.copytree, cluster.directory / "tls/n3", cluster.directory / "tls/former")
+    former = await cluster.start("former")
+    await until(lambda: former.node.monitor.removed and leader.node.members.non_members())
+    assert leader.node.node.feature_level.status().waits_for == []
+    assert leader.node.members.margin == 1
+    assert not cluster.up["n3"].node.monitor.removed
