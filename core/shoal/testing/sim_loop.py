@@ -158,7 +158,7 @@ class SimLoop(asyncio.BaseEventLoop):
             future.set_exception(error)
         return future
 
-    async def create_connection(
+    async def create_connection(  # type: ignore[override]  # less precise about arguments than typeshed
         self, protocol_factory: Any, host: Any = None, _port: Any = None, **_options: Any
     ) -> Any:
         """Open a connection on the simulated network. Raises OSError."""

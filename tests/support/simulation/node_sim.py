@@ -214,7 +214,7 @@ class Simulation:
             return replacing.done() or self.operator.step != step
 
         while not replacing.done():
-            await self._eventually(partial(has_ended, self.operator.step), RECOVERY_S)
+            await self._eventually(partial(has_ended, self.operator.step), RECOVERY_S, self.operator.step)
         replacing.result()
 
     def _is_quiet(self) -> bool:
@@ -232,14 +232,16 @@ class Simulation:
                     raise AssertionError(f"{node.name} exited unexpectedly") from node.failure
                 self.faults.restart_if_failed(node)
 
-    async def _eventually(self, attempt: Callable[[], Awaitable[bool]], seconds: float) -> None:
+    async def _eventually(
+        self, attempt: Callable[[], Awaitable[bool]], seconds: float, what: str = ""
+    ) -> None:
         end_s = self.loop.time() + seconds
         while not await attempt():
             if self._watching.done():
                 self._watching.result()
             assert not self.client_network.violations, "\n".join(self.client_network.violations[:20])
             assert self.loop.time() < end_s, (
-                f"{attempt} did not succeed in {seconds} s; {self._describe_nodes()}"
+                f"{what or attempt} did not succeed in {seconds} s; {self._describe_nodes()}"
             )
             await asyncio.sleep(0.1)
 
