@@ -8,10 +8,10 @@ request is never forwarded again.
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 import ssl
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from typing import Any, Final, Protocol, cast
 from weakref import WeakSet
 
@@ -20,13 +20,13 @@ from aiohttp import web
 from aiohttp.http import StreamWriter
 from yarl import URL
 
-from shoal.errors import NoLeader, OutcomeUnknown, ShuttingDown, TooBusy
+from shoal.errors import NoLeader, OutcomeUnknown, ShuttingDown
 from shoal.http.protocol import cancellation
 from shoal.http.protocol.auth import ACCESS, EVERYTHING, encode_access
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.context import CLIENT, HISTORY, Call
 from shoal.http.protocol.negotiation import SSE
-from shoal.http.protocol.pacing import LARGE_BYTES
+from shoal.http.protocol.pacing import LARGE_BYTES, disconnect
 from shoal.http.protocol.routing import request_target
 
 CONNECT_S: Final = 3.0
@@ -36,8 +36,8 @@ GRACE_S: Final = 0.5
 A leader that is asked to transfer leadership steps down before it responds.
 """
 STALLED_AFTER_S: Final = 1.0
-MAX_STALLED: Final = 16
-"""The limit on forwarded responses whose clients have stopped reading. Each uses up to a megabyte of buffers."""
+STALLED_BYTES: Final = 1024 * 1024
+"""The size of the buffers of a forwarded response whose client has stopped reading."""
 _PIECE_BYTES: Final = 32 * 1024
 _TO_LEADER: Final = ("Content-Type", "Accept", "Last-Event-ID", HISTORY)
 _FROM_LEADER: Final = (
@@ -46,8 +46,6 @@ _FROM_LEADER: Final = (
 )
 
 Responding = AbstractAsyncContextManager[aiohttp.ClientResponse]
-
-_log = logging.getLogger(__name__)
 
 
 class Leader(Protocol):
@@ -156,8 +154,6 @@ class LeaderProxy:
     def __init__(self, leader: Leader, sessions: Sessions) -> None:
         self._leader = leader
         self._sessions = sessions
-        self._stalled = 0
-        self._body_bytes = 0
 
     async def forward(self, call: Call) -> web.StreamResponse:
         """Forward the request to the leader, and return the leader's response.
@@ -166,16 +162,7 @@ class LeaderProxy:
         """
         node_id, address = self._leader.where()
         body = await call.body()
-        # Limit the total size of large request bodies. Each stays in memory until the leader responds, which can take
-        # minutes for a pull.
-        counted = len(body) if len(body) > LARGE_BYTES else 0
-        if self._body_bytes + counted > call.context.limits.body_bytes:
-            raise TooBusy("too many large requests are being forwarded to the leader: try again")
-        self._body_bytes += counted
-        try:
-            upstream = await cancellation.run(call, self._exchange(call, body, node_id, address), None)
-        finally:
-            self._body_bytes -= counted
+        upstream = await cancellation.run(call, self._exchange(call, body, node_id, address), None)
         if upstream is None:
             raise ShuttingDown(
                 "the node is shutting down; it is not known whether the leader carried out the request",
@@ -257,26 +244,19 @@ class LeaderProxy:
     async def _wait_for_client(self, call: Call, connection: Connection) -> None:
         """Wait until the client has read enough of the response that more can be written.
 
-        If this client stalls while `MAX_STALLED` others are stalled, disconnect it and raise ConnectionResetError.
+        A stalled client is charged to the memory budget. If that is used up, raises ConnectionResetError.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(STALLED_AFTER_S):
                 await connection.writable()
                 return
-        if self._stalled >= MAX_STALLED:
-            _log.warning(
-                "disconnected %s, which does not read its response: %d forwarded responses are stalled already",
-                call.client_address,
-                self._stalled,
-            )
-            if connection.transport is not None:
-                connection.transport.abort()
+        before, cut_off = call.share.size, partial(disconnect, call.request)
+        if not call.share.try_grow(before + STALLED_BYTES):
+            cut_off()
             raise ConnectionResetError("too many clients have stopped reading")
-        self._stalled += 1
-        try:
+        with call.share.paced_by_client(cut_off):
             await connection.writable()
-        finally:
-            self._stalled -= 1
+        call.share.keep(before)
 
     async def get_from_member(self, node_id: str, path: str) -> bytes | None:
         """Send a GET request to another member. Returns the body, or None if the request fails."""

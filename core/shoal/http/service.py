@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import logging
 import re
@@ -21,9 +22,10 @@ from shoal.http.page import PAGE_PATH, page_file
 from shoal.http.protocol import negotiation, params, preconditions, problems
 from shoal.http.protocol.auth import ACCESS, EVERYTHING, Access, Authenticator, Tokens, decode_access
 from shoal.http.protocol.browser_guard import RequestHead
+from shoal.http.protocol.budget import FREE_BYTES, MODEST_BYTES, Share
 from shoal.http.protocol.connections import Connection, Handler
 from shoal.http.protocol.context import HISTORY, Call, Context, ServedCluster, ServedNode
-from shoal.http.protocol.pacing import LargeResponse
+from shoal.http.protocol.pacing import LargeResponse, ResponseDropped
 from shoal.http.protocol.params import ReadQuery
 from shoal.http.protocol.routing import SLASH_HINT, Route, Router, request_target
 from shoal.http.routes.admin import alarms, backup, cluster, cluster_time, connectors, diagnostics, operations
@@ -48,6 +50,7 @@ from shoal.http.routes.store import (
 )
 from shoal.http.single_node import SingleNode
 from shoal.model.encoding.names import check_stream_id, check_subscription_name
+from shoal.store.common.read_memory import charged_to
 from shoal.store.local import LocalStore
 from shoal.types import JSON, MAX_VERSION
 
@@ -92,7 +95,6 @@ _CACHED_CHARS: Final = 200
 """URL paths and query strings longer than this are not cached, so that the caches stay small."""
 _parse_cached: Final[Callable[[Any, str], Any]] = functools.lru_cache(maxsize=256)(params.parse)
 _STREAM_PATH: Final = re.compile(r"/v1(?:/stores/[^/]+)?/streams/[^/]+").fullmatch
-_DIRECT_BYTES: Final = 32 * 1024
 _USUAL_HEADERS: Final = frozenset(
     {
         *("host", "authorization", "content-type", "content-length", "accept", HISTORY.lower()),
@@ -126,9 +128,8 @@ class Service:
         self._router = Router(ROUTES)
         self._influx = influxdb.InfluxApi(self.context, now_ms)
         # If CORS origins are configured, turn off the fast path (-1), because only `handle` adds the CORS headers.
-        self._direct_bytes = (
-            -1 if config.http.allowed_origins else min(_DIRECT_BYTES, config.limits.body_bytes)
-        )
+        self._direct_bytes = -1 if config.http.allowed_origins else min(FREE_BYTES, config.limits.body_bytes)
+        self._releasing: set[asyncio.Task[None]] = set()
         self._route_cache: dict[tuple[str, str], tuple[Route[Any], Mapping[str, str]]] = {}
 
     def handle_forwarded(self, request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
@@ -139,6 +140,7 @@ class Service:
         """Return the response to a request. Errors are problem documents, except on InfluxDB's paths."""
         path = ""
         call: Call | None = None
+        share: Share | None = None
         browsers = self.context.browsers
         try:
             if (allowed := browsers.preflight(request)) is not None:
@@ -148,17 +150,35 @@ class Service:
             if self.context.config.http.page and PAGE_PATH.fullmatch(path):
                 response: web.StreamResponse = await page_file(self.context, request, path)
             elif path in influxdb.METHODS and not forwarded:
-                response = await self._influx.handle(request, path, query)
+                share = Share(self.context.budget)
+                response = await self._influx.handle(request, path, query, share)
             else:
                 call = Call(
                     self.context,
                     request,
                     *await self._route_and_authorize(request, path, forwarded=forwarded),
                 )
+                share = call.share
                 response = await self._respond(call, query, forwarded=forwarded)
         except ShoalError as error:
             response = _problem(request, path, error)
+            _free_frames(error)
+        finally:
+            if share is not None and share.size:
+                self._release(share, wrote=request.content.total_bytes > 0)
         return self._complete(request, call, response)
+
+    def _release(self, share: Share, *, wrote: bool) -> None:
+        """Release a request's share. The events of a large write stay in memory until the database has them."""
+        store = next(iter(self.context.node.stores.values()), None)
+        if store is None or not wrote or share.size <= MODEST_BYTES:
+            share.keep(0)
+            return
+        # All stores have one writer thread, so waiting for one store covers every store.
+        task = asyncio.create_task(store.wait_written())
+        self._releasing.add(task)
+        task.add_done_callback(self._releasing.discard)
+        task.add_done_callback(lambda _task: share.keep(0))
 
     async def append_directly(self, message: RawRequestMessage, body: StreamReader) -> bytes | Handler:
         """Handle a simple JSON append on a fast path, and return the encoded response. Implements `Shortcut`.
@@ -259,7 +279,7 @@ class Service:
                 await call.check_bounds(bounds)
         if route.offers:
             call.media = negotiation.response_type(request.headers.get(hdrs.ACCEPT), route.offers)
-        response = await route.handler(call, query)
+        response = await (route.handler(call, query) if read is None else _read(call, query))
         # Send a large response only after its handler has returned, so that the handler's objects are freed first.
         if type(response) is LargeResponse:
             await call.send(response)
@@ -282,6 +302,23 @@ class Service:
                     pointer="store",
                 )
         return ids
+
+
+async def _read(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Run the handler of a read. If its response does not fit, drop that, wait for memory, and read again."""
+    with charged_to(call.reads):
+        try:
+            return await call.route.handler(call, query)
+        except ResponseDropped as refusal:
+            needed_bytes = refusal.needed_bytes
+        await call.share.grow(needed_bytes)
+        return await call.route.handler(call, query)
+
+
+def _free_frames(error: BaseException | None) -> None:
+    """Drop the tracebacks of a handled error. Their reference cycles would keep a body in memory until a GC run."""
+    while error is not None:
+        error.__traceback__, error = None, error.__context__
 
 
 def _parse(struct: type[msgspec.Struct], raw_query: str) -> Any:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Literal, Self
 
+from shoal.errors import ShoalError
 from shoal.model.encoding.names import check_stream_id
 from shoal.store.api import Store, documented_by
 from shoal.store.copies import LocalCopies
@@ -71,6 +73,14 @@ class LocalStore:
     @property
     def history(self) -> str:
         return self._context.history()
+
+    async def wait_written(self) -> None:
+        """Wait until the database has the applied events, so that they can be freed, or until the store's timeout.
+
+        Also returns if the store has been closed or has failed, which its other calls report.
+        """
+        with suppress(ShoalError):
+            await self._context.read_applied(lambda _connection: None)
 
     async def aggregate(
         self,

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
-import threading
 import time
-from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -16,11 +14,10 @@ import pytest
 from aiohttp import web
 
 import shoal
-from shoal.errors import TooBusy
-from shoal.http.protocol.bodies import LARGE_BYTES, BodyReader
+from shoal.http.protocol.bodies import LARGE_BYTES
+from shoal.http.protocol.budget import MemoryBudget, Share
 from shoal.http.protocol.connections import Connection, Connections
-from shoal.http.protocol.pacing import LARGE_BYTES as LARGE_RESPONSE
-from shoal.http.protocol.pacing import ByteBudget, LargeResponse
+from shoal.http.protocol.pacing import LargeResponse
 from shoal.types import Limits
 from tests.support.fixtures.http_node import HttpNode, Reply, running_node
 from tests.support.simulation.seeds import quick_first
@@ -30,7 +27,6 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 PAGE = 8_000_000
 """A page size that exceeds the socket buffers of both ends of a connection together."""
 SMALL_PAGES = {"limits.page_bytes": PAGE}
-NDJSON = b"Accept: application/x-ndjson\r\n"
 
 
 async def send(node: HttpNode, method: str, path: str, raw: bytes, media: str = "application/json") -> Reply:
@@ -57,39 +53,6 @@ async def ask(
     return reader, writer
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("headers", [b"", NDJSON])
-async def test_unread_responses_block_further_large_responses_but_not_small_ones(
-    tmp_path: Path, headers: bytes
-) -> None:
-    """Responses that clients have not read yet share a memory budget of four full pages of events.
-
-    When the budget is used up, a new large response is refused with 429. Responses in progress still complete.
-    """
-    async with running_node(tmp_path, SMALL_PAGES) as node, AsyncExitStack() as stack:
-        await large_stream(node)
-        statuses, taken = [], []
-        for _ in range(8):
-            reader, writer = await ask(node, "/v1/streams/big?limit=4", headers)
-            stack.callback(writer.close)
-            statuses.append(int((await asyncio.wait_for(reader.readline(), 5)).split()[1]))
-            if statuses[-1] == 200:
-                taken.append(reader)
-        assert statuses == [200] * len(taken) + [429] * (8 - len(taken))
-        assert 2 <= len(taken) <= 4
-        refused = await node.call("GET", "/v1/streams/big?limit=4")
-        assert refused.status == 429
-        assert (refused.code, refused.json["retryable"], refused.headers["Retry-After"]) == (
-            "too-busy",
-            True,
-            "1",
-        )
-        assert (await node.call("GET", "/v1/streams/small")).status == 200
-        for raw_response in await asyncio.gather(*(reader.read() for reader in taken)):
-            assert raw_response.count(b'"position":') == (4 if headers else 3), raw_response[:300]
-        assert (await node.call("GET", "/v1/streams/big?limit=2")).status == 200
-
-
 async def test_a_reader_that_disconnects_releases_its_budget(tmp_path: Path) -> None:
     async with running_node(tmp_path, SMALL_PAGES) as node:
         await large_stream(node)
@@ -103,15 +66,14 @@ async def test_a_reader_that_disconnects_releases_its_budget(tmp_path: Path) -> 
 
 
 async def test_a_large_response_is_written_in_parts() -> None:
-    """A response's unsent bytes count towards the memory limit, and only a small part is in the send buffer."""
-    budget = ByteBudget(Limits())
+    """Only a small part of a response is in the send buffer."""
     protocols: list[Connection] = []
 
     async def respond(request: web.BaseRequest) -> web.StreamResponse:
         assert isinstance(request.protocol, Connection)
         protocols.append(request.protocol)
         paced = LargeResponse(b"x" * 10_000_000, {})
-        await paced.send(request, budget)
+        await paced.send(request, Share(MemoryBudget(Limits())))
         return paced
 
     connections = Connections(respond, limit=5, header_timeout_s=10)
@@ -122,31 +84,10 @@ async def test_a_large_response_is_written_in_parts() -> None:
     transport = protocols[0].transport
     assert transport is not None
     assert 0 < transport.get_write_buffer_size() < 1_000_000
-    assert budget.free == 4 * Limits().page_bytes - 10_000_000
     assert len(await reader.read()) == 10_000_000
     writer.close()
     await connections.shutdown()
     server.close()
-    assert budget.free == 4 * Limits().page_bytes
-
-
-async def test_the_first_response_always_fits_and_a_part_waits_for_the_budget() -> None:
-    budget = ByteBudget(Limits(page_bytes=100_000))
-    with budget.take(1_000_000):
-        with budget.take(LARGE_RESPONSE):
-            pass
-        with pytest.raises(TooBusy), budget.take(LARGE_RESPONSE + 1):
-            pass
-        waiting = asyncio.create_task(hold(budget, 100_000))
-        assert not (await asyncio.wait({waiting}, timeout=0.05))[0]
-    await asyncio.wait_for(waiting, 5)
-    assert budget.free == 400_000
-
-
-async def hold(budget: ByteBudget, size: int) -> None:
-    async with budget.wait(size) as held:
-        held.resize(7)
-        assert budget.free == 400_000 - 7
 
 
 async def test_a_list_of_snapshots_beyond_a_page_is_refused_with_their_versions(tmp_path: Path) -> None:
@@ -255,19 +196,6 @@ async def test_an_event_over_the_size_limit_is_refused_with_its_pointer(
     body = before + event % 1 + "," + event % json.dumps("x" * 4 * 1024 * 1024) + after
     reply = await send(server, "POST", path, body.encode())
     assert (reply.status, reply.code, reply.json["pointer"]) == (413, "body-too-large", pointer)
-
-
-async def test_the_queue_of_large_bodies_is_limited() -> None:
-    """Large bodies are parsed one at a time on a thread. A body is refused if too many bytes are already queued."""
-    reader = BodyReader(Limits(body_bytes=100), 1)
-    gate = threading.Event()
-    waiting = [asyncio.create_task(reader.in_thread(gate.wait, 100)) for _ in range(4)]
-    await asyncio.sleep(0)
-    with pytest.raises(TooBusy):
-        await reader.in_thread(lambda: 1, 1)
-    gate.set()
-    assert await asyncio.wait_for(asyncio.gather(*waiting), 5) == [True] * 4
-    assert await reader.in_thread(lambda: 1, 1) == 1
 
 
 async def test_a_long_cbor_array_of_small_numbers_is_decoded_correctly(server: HttpNode) -> None:

@@ -13,17 +13,18 @@ import socket
 import tracemalloc
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from shoal.http import leader_proxy
-from shoal.http.protocol import live_writer, pacing
+from shoal.http.protocol import live_writer
 from shoal.http.protocol.connections import Connection
+from shoal.http.protocol.live_writer import LiveWriter
 from tests.support.fixtures.cluster import in_process_cluster, until
 from tests.support.fixtures.http_node import HttpNode, running_node
+from tests.support.fixtures.memory_budget import node_and_budget
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.slow]
 SETTINGS = {"storage.segment_bytes": 16 * 1024 * 1024, "http.heartbeat_ms": 20}
@@ -46,8 +47,12 @@ class Stalls:
 
 @pytest.fixture
 def stalls(monkeypatch: pytest.MonkeyPatch) -> Stalls:
-    """Sets the buffer limit of streaming responses to zero, and counts the responses that wait on a full socket."""
-    monkeypatch.setattr(pacing, "_LIVE_BYTES", 0)
+    """Makes live responses drop their unsent events at once, and counts those that then wait on a full socket."""
+
+    async def stays_full(_writer: LiveWriter) -> bool:
+        return False
+
+    monkeypatch.setattr(LiveWriter, "_becomes_writable", stays_full)
     found, writable = Stalls(), Connection.writable
 
     async def counted(connection: Connection) -> None:
@@ -167,22 +172,13 @@ async def test_an_event_that_is_deleted_while_half_sent_ends_the_connection(
 async def test_events_wait_for_a_stalled_reader_only_briefly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(live_writer, "HOLD_S", 0.02)
-    free: asyncio.Queue[int] = asyncio.Queue()
-
-    class Watched(pacing.LiveBudget):
-        def __setattr__(self, name: str, value: Any) -> None:
-            super().__setattr__(name, value)
-            if name == "free":
-                free.put_nowait(value)
-
-    monkeypatch.setattr(pacing, "LiveBudget", Watched)
-    async with running_node(tmp_path, SETTINGS) as node:
-        await fill(node, 1, 2_000_000)
-        async with asked(node, STREAM), asyncio.timeout(20):
-            whole, holding, after = [await free.get() for _ in range(3)]
-    assert whole - holding > 2_000_000
-    assert after == whole
+    monkeypatch.setattr(live_writer, "HOLD_S", 0.3)
+    async with node_and_budget(tmp_path, SETTINGS) as (node, budget):
+        await fill(node, 1, 3_000_000)
+        await until(lambda: budget.used == 0)
+        async with asked(node, STREAM):
+            await until(lambda: 3_000_000 < budget.used < 3_100_000)
+            await until(lambda: budget.used == 0)
 
 
 @pytest.mark.usefixtures("traced")
@@ -205,7 +201,7 @@ async def test_a_pull_whose_client_leaves_frees_its_response_without_a_garbage_c
 async def test_a_follower_limits_the_number_of_stalled_responses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(leader_proxy, "MAX_STALLED", 1)
+    monkeypatch.setattr(leader_proxy, "STALLED_BYTES", 40_000_000)
     monkeypatch.setattr(leader_proxy, "STALLED_AFTER_S", 0.05)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster, AsyncExitStack() as stack:
         leader = await cluster.grow(2)
@@ -219,17 +215,3 @@ async def test_a_follower_limits_the_number_of_stalled_responses(
         await until(lambda: "does not read its response" in caplog.text)
         counts = sorted([len(await events_of(sock, 8)) for sock in sockets])
         assert counts[0] < counts[1] == 8
-
-
-async def test_a_follower_limits_the_number_of_waiting_large_requests(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
-        leader = await cluster.grow(2, **{"limits.body_bytes": 150_000, "limits.event_bytes": 100_000})
-        await subscribe(leader.http, "jobs")
-        body = b'{"wait_ms":20000}' + b" " * 100_000
-        pull = partial(cluster.up["n2"].http.call, "POST", "/v1/subscriptions/jobs/pull", body)
-        pulls = asyncio.as_completed([pull(), pull()])
-        assert (await next(pulls)).code == "too-busy"
-        await leader.http.append("s", 1)
-        assert len((await next(pulls)).json["events"]) == 1

@@ -18,6 +18,7 @@ import pytest_asyncio
 from shoal.errors import AlreadyExists, LeaseExpired, NoLeader, NotFound, ShuttingDown, StorageError
 from shoal.http.formats import sse
 from shoal.http.protocol import auth
+from shoal.http.protocol.budget import Share
 from tests.support.fakes.served_subscriptions import Served, delivered, subscription_node
 from tests.support.fixtures.tokens import add, bearer, revoke
 
@@ -136,11 +137,15 @@ async def test_a_large_pull_arrives_as_a_whole(served: Served) -> None:
     assert len(served.subscriptions.calls) == 1
 
 
+def use_up_memory(served: Served) -> None:
+    budget = served.service.context.budget
+    Share(budget).keep(budget.capacity)
+
+
 async def test_a_large_pull_that_is_refused_gives_back_what_it_leased(served: Served) -> None:
     served.subscriptions.events = [delivered(1, LARGE), delivered(2, LARGE)]
-    budget = served.service.context.response_budget
-    with budget.take(budget.free):
-        reply = await served.http.call("POST", f"{ONE}/pull", {})
+    use_up_memory(served)
+    reply = await served.http.call("POST", f"{ONE}/pull", {})
     assert (reply.status, reply.code) == (429, "too-busy")
     assert served.subscriptions.calls[1:] == [GIVEN_BACK]
 
@@ -153,9 +158,8 @@ async def test_a_failure_to_give_back_leases_does_not_change_the_response(
 
     monkeypatch.setattr(served.subscriptions, "release_leases", refuse)
     served.subscriptions.events = [delivered(1, LARGE)]
-    budget = served.service.context.response_budget
-    with budget.take(budget.free):
-        assert (await served.http.call("POST", f"{ONE}/pull", {})).code == "too-busy"
+    use_up_memory(served)
+    assert (await served.http.call("POST", f"{ONE}/pull", {})).code == "too-busy"
 
 
 async def test_a_large_pull_that_is_not_read_is_given_back(served: Served) -> None:

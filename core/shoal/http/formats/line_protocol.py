@@ -7,6 +7,7 @@ backtracks, so the time is linear in the length of the text.
 from __future__ import annotations
 
 import re
+from codecs import BOM_UTF8
 from collections.abc import Iterator
 from math import isinf
 from typing import Any, Final
@@ -56,12 +57,20 @@ _CONTROLS: Final = {"n": "\n", "r": "\r", "t": "\t"}
 
 
 def decode(raw: bytes) -> str:
-    """Decode a request body as UTF-8. Invalid bytes are escaped, so that only the lines with such bytes are refused."""
-    return raw.decode("utf-8-sig", "surrogateescape")
+    """Return a request body in the form that `parse` needs, with one character for each byte.
+
+    Only names and values are decoded as UTF-8. If the whole body were, one emoji would make it four times as large.
+    """
+    return str(memoryview(raw)[len(BOM_UTF8) if raw.startswith(BOM_UTF8) else 0 :], "latin-1")
+
+
+def _from_utf_8(text: str) -> str:
+    """Decode a part of the body. Invalid bytes are escaped, so that only the lines with such bytes are refused."""
+    return text if text.isascii() else text.encode("latin-1").decode("utf-8", "surrogateescape")
 
 
 def parse(text: str, unit_ns: int) -> Iterator[tuple[int, Point | str]]:
-    """Parse InfluxDB line protocol. Yield (offset, point) for each line, or (offset, reason) if it is invalid.
+    """Parse the result of `decode`. Yield (offset, point) for each line, or (offset, reason) if it is invalid.
 
     Comment lines are skipped.
     """
@@ -70,13 +79,14 @@ def parse(text: str, unit_ns: int) -> Iterator[tuple[int, Point | str]]:
         found: Point | str
         try:
             fields, time_ns, at = _fields(text, start.end(), unit_ns)
-            found = key, fields, time_ns
+            found = _from_utf_8(key), fields, time_ns
         except ValueError as error:
             # Skip the rest of the invalid line. A quoted string may contain line breaks, so skip each string whole, or
             # its text could be parsed as a point.
             rest = _rest(text, start.end())
             at = len(text) if rest is None else rest.end()
-            found = "the line is not valid UTF-8" if _not_utf_8(text, start.start(1), at) else str(error)
+            is_utf_8 = not _not_utf_8(_from_utf_8(text[start.start(1) : at]))
+            found = str(error) if is_utf_8 else "the line is not valid UTF-8"
         yield start.start(1), found
 
 
@@ -111,6 +121,8 @@ def _fields(text: str, at: int, unit_ns: int) -> tuple[dict[str, Any], int | Non
     value: Any
     while field := _field(text, at):
         key, number, integer, string, true, more, time = field.groups()
+        if not key.isascii() and _not_utf_8(key := _from_utf_8(key)):
+            raise ValueError("a key is not valid UTF-8")
         if number is not None:
             if isinf(value := float(number)):
                 raise ValueError(f"the field {key!r:.60} is too large for a float")
@@ -120,7 +132,7 @@ def _fields(text: str, at: int, unit_ns: int) -> tuple[dict[str, Any], int | Non
                 raise ValueError(f"the field {key!r:.60} is too large for an integer of 64 bits")
         elif string is None:
             value = true is not None
-        elif _not_utf_8(string):
+        elif not string.isascii() and _not_utf_8(string := _from_utf_8(string)):
             raise ValueError("a string is not valid UTF-8")
         else:
             value = _STRING_ESCAPE.sub(_unescaped, string) if "\\" in string else string
@@ -145,12 +157,12 @@ def _why_no_field(text: str, at: int) -> str:
         return f"expected a field such as value=1.5, but found {_excerpt(text, at)}"
     if (value := _field_value(text, key.end())) is None:
         return (
-            f"the value of the field {key[1]!r:.60} must be a finite number, a boolean or a string in double "
-            f"quotes, but found {_excerpt(text, key.end())}"
+            f"the value of the field {_from_utf_8(key[1])!r:.60} must be a finite number, a boolean or a string in "
+            f"double quotes, but found {_excerpt(text, key.end())}"
         )
     return f"the timestamp must be a whole number, but found {_excerpt(text, value.end() + 1)}"
 
 
 def _excerpt(text: str, at: int) -> str:
-    found = text[at : at + 40].partition("\n")[0]
+    found = _from_utf_8(text[at : at + 4 * 40])[:40].partition("\n")[0]
     return repr(found) if found else "the end of the line"

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from shoal.http.protocol import negotiation, preconditions
 from shoal.http.protocol.context import Call
-from shoal.http.protocol.pacing import write_parts
+from shoal.http.protocol.pacing import LARGE_BYTES, STREAMED_PAGE_BYTES, ResponseDropped, write_parts
 from shoal.model import event_json
 from shoal.types import JSON, Direction
 
@@ -33,28 +33,26 @@ async def read(
 ) -> web.StreamResponse:
     """Send up to `limit` events page by page, followed by `{"end":true,"version":n}`.
 
-    Raises TooBusy if the memory budget for responses has no space for the first page. Later pages wait for space
-    instead.
+    Raises TooBusy if the memory budget has no space for the first page. Later pages wait as long as necessary.
     """
-    budget = call.context.response_budget
+    call.reads.page_bytes = STREAMED_PAGE_BYTES
     read_page = partial(_read, call, direction, since, until)
     page = await read_page(start, limit)
     headers = preconditions.page_headers(page.version) | call.context.response_headers(call.store)
     response = call.streaming_response(negotiation.NDJSON, headers=headers)
     if call.head_only:
         return response
-    with budget.take(len(page.lines)):
-        await response.prepare(call.request)
-        await write_parts(response, page.lines)
-    version, limit, following = page.version, limit - page.size, page.next
-    del page
-    while following is not None and limit > 0:
-        async with budget.wait(call.context.limits.page_bytes) as reservation:
-            page = await read_page(following, limit)
-            reservation.resize(len(page.lines))
-            await write_parts(response, page.lines)
-            limit, following = limit - page.size, page.next
-            del page
+    await response.prepare(call.request)
+    version, call.reads.patient = page.version, True
+    while True:
+        await write_parts(call.request, response, page.lines, call.share)
+        limit, following = limit - page.size, page.next
+        del page
+        call.share.keep(0)
+        if following is None or limit <= 0:
+            break
+        await call.share.grow(call.reads.needed_bytes(STREAMED_PAGE_BYTES, None), patient=True)
+        page = await read_page(following, limit)
     await response.write(_encode({"end": True, "version": version}) + b"\n")
     await response.write_eof()
     return response
@@ -82,4 +80,9 @@ async def _read(
     for event in page.events:
         lines.write(one_line(_encode(event_json.event(event, JSON))))
         lines.write(b"\n")
+    size = lines.tell()
+    if size > LARGE_BYTES and not call.reads.hold(size):
+        if not call.reads.patient:
+            raise ResponseDropped(2 * size)
+        call.share.keep(size)
     return _Page(lines.getvalue(), len(page.events), page.version, page.next)

@@ -24,6 +24,8 @@ _YEAR_NS: Final = 365 * 86_400 * 10**9
 _SHOWN: Final = 10
 _PART_BYTES: Final = 2 * 1024 * 1024
 _EVENT_OVERHEAD: Final = 64
+_POINT_BYTES: Final = 1_000
+"""The memory that a parsed point takes until it is stored, in addition to its text."""
 _UUID_8: Final = 8 << 76 | 2 << 62
 _HASH_BITS: Final = (1 << 76) - 1 & ~(3 << 62)
 _MILLISECONDS: Final = (1 << 48) - 1
@@ -45,6 +47,11 @@ def point_id(series: bytes, time_ns: int, data: bytes) -> bytes:
     """
     digest = xxh3_128_intdigest(b"%b %d %b" % (series, time_ns, data))
     return ((time_ns // 1_000_000 & _MILLISECONDS) << 80 | _UUID_8 | digest & _HASH_BITS).to_bytes(16)
+
+
+def needed_bytes(raw: bytes, limits: Limits) -> int:
+    """Estimate the memory for parsing and storing a body: its text, and the copies of one part."""
+    return 3 * len(raw) + _POINT_BYTES * min(raw.count(b"\n"), limits.events_per_append)
 
 
 class Points:

@@ -24,6 +24,7 @@ from shoal.http.protocol.context import HISTORY, Call
 from shoal.http.protocol.live_writer import LiveWriter
 from shoal.http.protocol.params import whole
 from shoal.model import event_json
+from shoal.store.common.read_memory import charged_to
 from shoal.types import JSON, MAX_VERSION, Delivered, Event, EventFilter
 
 _MEDIA: Final = f"{negotiation.SSE}; charset=utf-8"
@@ -107,8 +108,8 @@ async def _serve(
     if call.head_only:
         return response
     _set_live(call, live=True)
-    writer = LiveWriter(call.request, response, context.live_budget)
-    delivery = asyncio.create_task(_deliver(send, writer, response, sends_end=sends_end))
+    writer = LiveWriter(call, response)
+    delivery = asyncio.create_task(_deliver(call, send, writer, response, sends_end=sends_end))
     wait_s = _FIRST_S
     try:
         async with cancellation.stop_signals(call) as signals:
@@ -138,6 +139,7 @@ def _set_live(call: Call, *, live: bool) -> None:
 
 
 async def _deliver(
+    call: Call,
     send: Callable[[LiveWriter], Awaitable[None]],
     writer: LiveWriter,
     response: web.StreamResponse,
@@ -145,8 +147,10 @@ async def _deliver(
     sends_end: bool,
 ) -> None:
     """Run `send`. After an expected error, end the response cleanly instead of raising."""
+    call.reads.patient = True
     try:
-        await send(writer)
+        with charged_to(call.reads):
+            await send(writer)
     except ShuttingDown:
         raise
     except ShoalError as error:
@@ -189,7 +193,7 @@ class _Tail:
         head = None
         while True:
             if head is None:
-                async with self._call.context.live_budget.catching_up:
+                async with self._call.context.catching_up:
                     events, head = await anext(pages)
             else:
                 events, head = await anext(pages)
@@ -240,7 +244,7 @@ async def _read_again(call: Call, stream_id: str, version: int, lease: str, atte
     The list is empty if the event has been deleted.
     """
     try:
-        async with call.context.live_budget.catching_up:
+        async with call.context.catching_up:
             event = await call.store.streams.read_event(stream_id, version, consistency="local")
     except (NotFound, StreamNotFound, StreamTombstoned):
         return []

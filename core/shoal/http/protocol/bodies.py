@@ -1,6 +1,7 @@
 """Reads request bodies within limits of size, time and memory, then decodes and validates them.
 
-Large bodies are decoded in a thread, one at a time, because decoded values take several times as much memory.
+A request's share of the memory budget grows in two steps: before its body is received, and before it is decoded. Large
+bodies are decoded in a thread, one at a time.
 """
 
 from __future__ import annotations
@@ -8,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import gzip
 import zlib
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 from io import BytesIO
 from typing import Annotated, Any, Concatenate, Final, ParamSpec, TypeVar, cast
@@ -20,10 +21,11 @@ from msgspec import Meta
 
 from shoal.errors import BodyTooLarge, InvalidRequest, TooBusy, UnsupportedMediaType
 from shoal.http.protocol import params
+from shoal.http.protocol.budget import FREE_BYTES, NoMemory, Share
 from shoal.http.protocol.negotiation import body_type
 from shoal.http.protocol.problems import SlowBody
 from shoal.model.encoding.cbor import decode_cbor
-from shoal.model.encoding.strict_json import check_json
+from shoal.model.encoding.strict_json import validate_json
 from shoal.model.encoding.values import read_number
 from shoal.types import CBOR, Limits
 
@@ -33,79 +35,94 @@ P = ParamSpec("P")
 SentObject = Annotated[msgspec.Raw, Meta(extra_json_schema={"type": ["object", "null"]})]
 """A JSON object or null, kept as the bytes that the client sent."""
 
-_SMALL_GZIP_BYTES: Final = 1024
-"""Bodies up to this size are decompressed on the event loop. They expand to a megabyte at most."""
 LARGE_BYTES: Final = 256 * 1024
 """Bodies above this size are decoded in a thread, because they would block the event loop for milliseconds."""
 
-_BUDGET_BODIES: Final = 4
-"""The memory budget for all request bodies, as a multiple of the maximum body size.
-
-Bodies that are still arriving count too.
-"""
+COPIES: Final = 3
+"""How many copies of a body exist while it is stored: the events, their log entry, and its record in the journal."""
+_VALUE_BYTES: Final = 80
+"""The memory that a small decoded value may take, in addition to its text."""
+_GZIP_RATIO: Final = 4
+"""How much a body is assumed to expand, until its real size is known."""
+_FIRST_CHUNKS_BYTES: Final = 256 * 1024
+"""The share for a body of unknown length. A body that exceeds it is assumed to have the maximum size."""
+_DISCARD_PAUSE_S: Final = 1.0
 _NULL: Final = b"null"
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 class BodyReader:
-    """Reads the bodies of all requests of a server, within one memory budget."""
+    """Reads and decodes the bodies of a server's requests, and charges each to its request's share of the budget."""
 
     def __init__(self, limits: Limits, timeout_s: float) -> None:
         self._limit = limits.body_bytes
         self._timeout_s = timeout_s
-        self._budget = max(_BUDGET_BODIES * limits.body_bytes, 1)
         self._decoding = asyncio.Lock()
 
     async def parse(
         self, work: Callable[Concatenate[bytes, P], T], raw: bytes, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Call `work` on the body `raw`, in a thread if the body is large. Raises TooBusy."""
+        """Call `work` on the body `raw`, in a thread if the body is large."""
         if len(raw) <= LARGE_BYTES:
             return work(raw, *args, **kwargs)
-        return await self.in_thread(partial(work, raw, *args, **kwargs), len(raw))
-
-    async def in_thread(self, work: Callable[[], T], size: int) -> T:
-        """Run `work` on a body of `size` bytes in a thread. Raises TooBusy if too many bodies are waiting."""
-        with self.reserved(size):
-            return await self.off_loop(work)
-
-    @contextmanager
-    def reserved(self, size: int) -> Iterator[None]:
-        """Reserve `size` bytes of the memory budget for request bodies during the `with` block. Raises TooBusy."""
-        if size > self._budget:
-            raise TooBusy("too many large bodies are being read at once: try again")
-        self._budget -= size
-        try:
-            yield
-        finally:
-            self._budget += size
+        return await self.off_loop(partial(work, raw, *args, **kwargs))
 
     async def off_loop(self, work: Callable[[], T]) -> T:
         """Run `work` in a thread and return its result. Only one request body is processed at a time."""
         async with self._decoding:
             return await asyncio.to_thread(work)
 
-    def read(self, request: web.BaseRequest, max_bytes: int | None = None) -> Awaitable[bytes]:
-        """The whole body. Raises BodyTooLarge, SlowBody, TooBusy, UnsupportedMediaType, InvalidRequest."""
-        if request.headers.get("Content-Encoding", "identity").lower() != "identity":
-            raise UnsupportedMediaType("send the body without Content-Encoding", pointer="Content-Encoding")
-        return self._as_sent(request, max_bytes or self._limit)
+    async def read(
+        self,
+        request: web.BaseRequest,
+        share: Share,
+        max_bytes: int | None = None,
+        *,
+        inflate: bool = False,
+        needed_bytes: Callable[[bytes], int] | None = None,
+    ) -> bytes:
+        """Return the whole body, once `share` has the memory to decode and store it.
 
-    async def read_inflated(self, request: web.BaseRequest, max_bytes: int | None = None) -> bytes:
-        """Like `read`, but the body may be compressed with gzip. The limit applies before and after decompression."""
-        encoding, limit = request.headers.get("Content-Encoding", "").lower(), max_bytes or self._limit
+        With `inflate`, the body may be compressed with gzip, and the limit applies before and after decompression.
+        `needed_bytes` estimates the memory for a body that is neither JSON nor CBOR.
+
+        Raises BodyTooLarge, SlowBody, TooBusy, UnsupportedMediaType, InvalidRequest.
+        """
+        encoding, limit = (
+            request.headers.get("Content-Encoding", "identity").lower(),
+            max_bytes or self._limit,
+        )
+        if encoding != "identity" and not inflate:
+            raise UnsupportedMediaType("send the body without Content-Encoding", pointer="Content-Encoding")
         if encoding not in {"", "identity", "gzip"}:
             raise UnsupportedMediaType("Content-Encoding must be gzip or absent", pointer="Content-Encoding")
-        raw = await self._as_sent(request, limit)
-        if encoding != "gzip":
-            return raw
-        if len(raw) <= _SMALL_GZIP_BYTES:
-            return _inflate(raw, limit)
-        return await self.in_thread(partial(_inflate, raw, limit), len(raw))
+        raw = await self._as_sent(request, share, limit, _GZIP_RATIO if encoding == "gzip" else 1)
+        if encoding == "gzip":
+            raw = await self._inflated(raw, share, limit)
+        if len(raw) > FREE_BYTES:
+            needed = needed_bytes(raw) if needed_bytes else _needed_bytes(raw, request.content_type)
+            await share.grow(needed)
+            share.keep(needed)
+        else:
+            share.keep(0)
+        return raw
 
-    async def _as_sent(self, request: web.BaseRequest, limit: int) -> bytes:
+    async def _inflated(self, raw: bytes, share: Share, limit: int) -> bytes:
+        # A gzip file ends with its inflated size. That is too low if the file has several members, or is forged.
+        for size in (min(int.from_bytes(raw[-4:], "little"), limit), limit):
+            if size > FREE_BYTES:
+                await share.grow(len(raw) + size, incoming=True)
+            work = partial(_inflate, raw, size)
+            body = work() if max(size, len(raw)) <= FREE_BYTES else await self.off_loop(work)
+            if body is not None:
+                return body
+            if size == limit:
+                break
+        raise _too_large(limit + 1, limit)
+
+    async def _as_sent(self, request: web.BaseRequest, share: Share, limit: int, ratio: int) -> bytes:
         content = request.content
-        if content.is_eof():
+        if content.is_eof() and content.total_bytes <= FREE_BYTES:
             body = content.read_nowait()
             if len(body) > limit:
                 raise _too_large(len(body), limit)
@@ -113,45 +130,87 @@ class BodyReader:
         length = request.content_length
         if length is not None and length > limit:
             raise _too_large(length, limit)
-        if request.headers.get("Expect", "").lower() == "100-continue":
+        if not content.is_eof() and request.headers.get("Expect", "").lower() == "100-continue":
             await request.writer.write(_CONTINUE)
             request.writer.output_size = 0  # aiohttp must not count "100 Continue" as the response
-        return await self._arriving(request, limit)
-
-    async def _arriving(self, request: web.BaseRequest, limit: int) -> bytes:
-        chunks: list[bytes] = []
-        size = 0
         try:
-            async with asyncio.timeout(self._timeout_s):
-                while chunk := await request.content.readany():
-                    size += len(chunk)
-                    self._budget -= len(chunk)
-                    if size > limit:
-                        raise _too_large(size, limit)
-                    if self._budget < 0:
-                        raise TooBusy("too many large bodies are arriving at once: try again")
-                    chunks.append(chunk)
-        except TimeoutError as error:
-            raise SlowBody(f"the body did not arrive within {self._timeout_s:g} s") from error
+            return await self._arriving(request, share, limit, ratio)
         # aiohttp raises RuntimeError if the client disconnected before the body was read.
         except RuntimeError as error:
             raise ConnectionResetError("the client disconnected before its body had arrived") from error
         except web.RequestPayloadError as error:
             raise InvalidRequest(f"the body is not valid HTTP: {error}") from error
-        finally:
-            self._budget += size
-        return b"".join(chunks)
+
+    async def _arriving(self, request: web.BaseRequest, share: Share, limit: int, ratio: int) -> bytes:
+        loop = asyncio.get_running_loop()
+        end = loop.time() + self._timeout_s
+        with BytesIO() as body:
+            try:
+                async with asyncio.timeout_at(end) as timeout:
+                    with share.paced_by_client(partial(_expire, timeout)):
+                        while chunk := await request.content.readany():
+                            size = body.tell() + len(chunk)
+                            if size > limit:
+                                raise _too_large(size, limit)
+                            # Nothing is reserved for a mere announcement, but only once the client is really sending.
+                            if size > max(FREE_BYTES, share.size):
+                                left_s = end - loop.time()
+                                timeout.reschedule(None)
+                                expected = ratio * _expected_bytes(request.content_length, size, limit)
+                                await share.grow(min(expected, limit), incoming=True)
+                                timeout.reschedule(end := loop.time() + left_s)
+                            share.transferred(ratio * body.write(chunk))
+                return body.getvalue()
+            except TimeoutError as error:
+                if timeout.when() == end:
+                    raise SlowBody(f"the body did not arrive within {self._timeout_s:g} s") from error
+                refusal: TooBusy = TooBusy(
+                    "the body arrived too slowly while other requests needed its memory: "
+                    "try again, or send smaller requests",
+                    retry_after_ms=1_000,
+                )
+            except NoMemory as error:
+                refusal = NoMemory(error.needed_bytes)
+        share.keep(0)
+        await self._discard(request, limit)
+        raise refusal
+
+    async def _discard(self, request: web.BaseRequest, limit: int) -> None:
+        """Skip the rest of a refused body. Many clients see a response only after they have sent everything."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._timeout_s):
+                while not request.content.at_eof() and request.content.total_bytes <= limit:
+                    async with asyncio.timeout(_DISCARD_PAUSE_S):
+                        await request.content.readany()
 
 
-def _inflate(raw: bytes, limit: int) -> bytes:
+def _expire(timeout: asyncio.Timeout) -> None:
+    if not timeout.expired():
+        timeout.reschedule(0)
+
+
+def _expected_bytes(length: int | None, received: int, limit: int) -> int:
+    if length is not None:
+        return length
+    return _FIRST_CHUNKS_BYTES if received <= _FIRST_CHUNKS_BYTES else limit
+
+
+def _needed_bytes(raw: bytes, content_type: str) -> int:
+    """Estimate the memory for decoding and storing a body. In CBOR, every byte may be a value."""
+    values = len(raw) if content_type == CBOR else raw.count(b",")
+    return COPIES * len(raw) + _VALUE_BYTES * values
+
+
+def _inflate(raw: bytes, limit: int) -> bytes | None:
+    """Return the inflated body, or None if it is larger than `limit`. Raises InvalidRequest."""
+    body = BytesIO()
     try:
         with gzip.GzipFile(fileobj=BytesIO(raw)) as file:
-            body = file.read(limit + 1)
+            while part := file.read(min(LARGE_BYTES, limit + 1 - body.tell())):
+                body.write(part)
     except (OSError, EOFError, zlib.error) as error:
         raise InvalidRequest(f"the body is not valid gzip: {error}") from error
-    if len(body) > limit:
-        raise _too_large(len(body), limit)
-    return body
+    return body.getvalue() if body.tell() <= limit else None
 
 
 def _too_large(size: int, limit: int) -> BodyTooLarge:
@@ -179,7 +238,7 @@ def decode(raw: bytes, content_type: str | None, shape: type[T], limits: Limits)
     """Decode a JSON or CBOR body into `shape`. Raises InvalidRequest (with a JSON pointer), UnsupportedMediaType."""
     if body_type(content_type) == CBOR:
         return convert(decode_cbor(raw, limits), shape)
-    check_json(raw, limits)
+    validate_json(raw, limits)
     return decode_checked(raw, shape)
 
 
@@ -189,7 +248,7 @@ def _reader(shape: Any) -> Callable[[bytes], Any]:
 
 
 def decode_checked(raw: bytes, shape: type[T]) -> T:
-    """Decode JSON that `check_json` has accepted. Numbers in `Any` fields keep all digits. Raises InvalidRequest."""
+    """Decode JSON that `validate_json` has accepted. Numbers in `Any` fields keep all digits. Raises InvalidRequest."""
     try:
         read: Callable[[bytes], T] = _reader(cast("Any", shape))
         return read(raw)

@@ -44,6 +44,7 @@ _SETTINGS: Final[dict[str, Any]] = {
     "max_field_size": 8 * 1024,
     "max_headers": 100,
     "auto_decompress": False,
+    "read_bufsize": 32 * 1024,  # a body that waits for memory buffers twice this, and one read of the socket
 }
 _STAYS_OPEN: Final = web.StreamResponse()
 """Tells aiohttp that the connection stays open after a response that has already been sent."""
@@ -345,7 +346,7 @@ class Connection(web.RequestHandler):
         self._live = live
         if live and self.transport is not None:
             self.transport.set_write_buffer_limits(_LIVE_BUFFER_BYTES)
-            _limit_unsent(self.transport)
+            limit_unsent(self.transport)
         if not live and self.writing_paused and self._stall_timer is None:
             self._watch_stall()
 
@@ -414,7 +415,7 @@ def _is_complete(message: object, body: StreamReader) -> TypeGuard[RawRequestMes
     )
 
 
-def _limit_unsent(transport: asyncio.Transport) -> None:
+def limit_unsent(transport: asyncio.Transport) -> None:
     """Limit the unsent bytes in the kernel's queue. Bytes in flight are not limited, so throughput is unaffected."""
     sock = transport.get_extra_info("socket")
     if sock is not None and hasattr(socket, "TCP_NOTSENT_LOWAT"):

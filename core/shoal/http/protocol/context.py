@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast
 
 import msgspec
 from aiohttp import hdrs, web
@@ -23,6 +23,7 @@ from shoal.http.protocol import pacing
 from shoal.http.protocol.auth import Access, Authenticator
 from shoal.http.protocol.bodies import BodyReader, decode
 from shoal.http.protocol.browser_guard import BrowserGuard
+from shoal.http.protocol.budget import MemoryBudget, Share
 from shoal.http.protocol.routing import Route
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine.feature_levels import LevelStatus
@@ -48,6 +49,7 @@ CLIENT: Final = "Shoal-Client"
 """The header that carries the client's address in a forwarded request."""
 DEFAULT_PAGE: Final = 100
 """How many items a page has if the request has no `limit`."""
+_CATCHING_UP: Final = 3
 _encode_json: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
@@ -233,8 +235,9 @@ class Context:
         self.ids = EventIds(now_ms=now_ms)
         self._now_ms = now_ms
         self.bodies = BodyReader(config.limits, config.http.body_timeout_ms / 1000)
-        self.response_budget = pacing.ByteBudget(config.limits)
-        self.live_budget = pacing.LiveBudget()
+        self.budget = MemoryBudget(config.limits)
+        self.catching_up = asyncio.Semaphore(_CATCHING_UP)
+        """Limits how many live event streams read old events at once, to keep reader threads free for other reads."""
         self.exports = 0
         """How many exports are being sent."""
         self.closing = asyncio.Event()
@@ -280,7 +283,18 @@ class Context:
 class Call:
     """A request that a handler processes."""
 
-    __slots__ = ("access", "context", "ids", "media", "request", "route", "store_name")
+    __slots__ = (
+        "_decoded",
+        "access",
+        "context",
+        "ids",
+        "media",
+        "reads",
+        "request",
+        "route",
+        "share",
+        "store_name",
+    )
 
     def __init__(
         self,
@@ -295,6 +309,10 @@ class Call:
         self.route = route
         self.ids = ids
         self.access = access
+        self.share = Share(context.budget)
+        """The request's share of the memory budget."""
+        self.reads = pacing.ChargedReads(self.share, context.limits)
+        self._decoded: Any = None
         self.media = JSON
         """The media type of the response, negotiated with the client."""
         self.store_name = ids.get("store", DEFAULT_STORE)
@@ -352,12 +370,20 @@ class Call:
     def body(self) -> Awaitable[bytes]:
         """The request's body. Raises BodyTooLarge, SlowBody, TooBusy."""
         declared = self.route.body
-        return self.context.bodies.read(self.request, None if declared is None else declared.max_bytes)
+        max_bytes = None if declared is None else declared.max_bytes
+        return self.context.bodies.read(self.request, self.share, max_bytes)
 
     async def decoded(self, shape: type[T]) -> T:
-        """Decode the body as `shape`. Raises InvalidRequest, UnsupportedMediaType and the errors of `body`."""
-        raw, content_type = await self.body(), self.request.headers.get("Content-Type")
-        return await self.context.bodies.parse(decode, raw, content_type, shape, self.context.limits)
+        """Decode the body as `shape`. Raises InvalidRequest, UnsupportedMediaType and the errors of `body`.
+
+        A handler that is run again gets the same value.
+        """
+        if self._decoded is None:
+            raw, content_type = await self.body(), self.request.headers.get("Content-Type")
+            self._decoded = await self.context.bodies.parse(
+                decode, raw, content_type, shape, self.context.limits
+            )
+        return cast("T", self._decoded)
 
     async def refuse_body(self, what: str) -> None:
         """Raise InvalidRequest if the request has a body. `what` names the request in the message."""
@@ -402,7 +428,7 @@ class Call:
         """Send a large response, or only its head for a HEAD request. Raises the errors of `LargeResponse.send`."""
         self.complete(response)
         if not self.head_only:
-            await response.send(self.request, self.context.response_budget)
+            await response.send(self.request, self.share)
 
     def respond(
         self, value: Any, *, status: int = 200, headers: Mapping[str, str] | None = None
@@ -418,7 +444,7 @@ class Call:
     def respond_with_data(
         self, value: Any, *, headers: Mapping[str, str] | None = None
     ) -> web.StreamResponse:
-        """Like `respond`, but for store data. A large response is sent in parts, or refused if memory is short."""
+        """Like `respond`, but for store data. A large response is sent in parts. Raises TooBusy."""
         return self.respond_with_bytes(self._encoded(value), self.media, headers)
 
     def respond_with_bytes(
@@ -430,6 +456,8 @@ class Call:
             **(headers or {}),
         }
         if len(body) > pacing.LARGE_BYTES:
+            if not self.reads.hold(len(body)):
+                raise pacing.ResponseDropped(2 * len(body))
             return pacing.LargeResponse(body, described)
         return web.Response(body=body, headers=described)
 

@@ -1,6 +1,6 @@
 """Writes events to a streaming HTTP response, using little memory even if the client stops reading.
 
-While the socket's send buffer is full, unsent events are kept briefly, within a shared memory budget. After that they
+While the socket's send buffer is full, unsent events are kept briefly, within the memory budget. After that they
 are discarded, so a stalled client costs only its connection's buffer. The caller rereads the events from the store once
 the client resumes.
 """
@@ -16,7 +16,8 @@ from aiohttp import web
 from aiohttp.http import StreamWriter
 
 from shoal.http.protocol.connections import Connection
-from shoal.http.protocol.pacing import LARGE_BYTES, LiveBudget
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.pacing import LARGE_BYTES
 
 HOLD_S: Final = 1.0
 """How long unsent events stay in memory while the socket is full. This also limits how often they are reread."""
@@ -26,11 +27,12 @@ _JOINED_BYTES: Final = 32 * 1024
 class LiveWriter:
     """Writes encoded events (blocks) to a streaming HTTP response, at most `LARGE_BYTES` at a time."""
 
-    def __init__(self, request: web.BaseRequest, response: web.StreamResponse, budget: LiveBudget) -> None:
-        self._request = request
+    def __init__(self, call: Call, response: web.StreamResponse) -> None:
+        self._request = call.request
         self._response = response
-        self._budget = budget
-        self._connection = cast("Connection", request.protocol)
+        self._reads = call.reads
+        self._share = call.share
+        self._connection = cast("Connection", call.request.protocol)
         self._offset = 0
         """How many bytes of the current block have been sent, or 0 if no block is partly sent."""
         self._checksum: int | None = None
@@ -38,8 +40,6 @@ class LiveWriter:
 
         When the caller supplies the block again, the CRC verifies that the block has not changed.
         """
-        self._is_reading = False
-        """Whether the client is still reading: true if the socket became writable again during the latest wait."""
 
     async def send(self, blocks: list[bytes]) -> int:
         """Write as many of the byte strings in `blocks` as the client accepts. Return how many were fully written.
@@ -51,17 +51,22 @@ class LiveWriter:
         if self._checksum is not None and not (blocks and zlib.crc32(blocks[0]) == self._checksum):
             self.abort_if_partial()
         self._checksum = None
-        size, sent = sum(map(len, blocks)), 0
+        size, sent, time = sum(map(len, blocks)), 0, asyncio.get_running_loop().time
+        held, began = size <= _JOINED_BYTES or self._reads.hold(size), time()
         try:
-            while sent < len(blocks) and (not self._connection.writing_paused or await self._hold(size)):
+            while sent < len(blocks):
+                if self._connection.writing_paused:
+                    overdue = self._share.budget.waiting and time() - began > HOLD_S
+                    if not held or overdue or not await self._becomes_writable():
+                        break
                 sent = await self._write_part(blocks, sent)
             if self._offset:
                 self._checksum = zlib.crc32(blocks[sent])
         finally:
             blocks.clear()
+            self._share.keep(0)
         if self._connection.writing_paused:
             await self._connection.writable()
-            self._is_reading = True
         return sent
 
     async def write_between_blocks(self, text: bytes) -> None:
@@ -79,22 +84,12 @@ class LiveWriter:
                 self._request.transport.abort()
             raise ConnectionResetError("an event was sent only in part")
 
-    async def _hold(self, size: int) -> bool:
-        """Wait up to `HOLD_S` for the socket to become writable, and return whether it is writable.
-
-        While waiting, `size` unsent bytes stay in memory. If the memory budget that all connections share is used up,
-        return without waiting.
-        """
-        if self._budget.free > (0 if self._is_reading else self._budget.reserved):
-            self._budget.free -= size
-            try:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(HOLD_S):
-                        await self._connection.writable()
-            finally:
-                self._budget.free += size
-        self._is_reading = not self._connection.writing_paused
-        return self._is_reading
+    async def _becomes_writable(self) -> bool:
+        """Wait up to `HOLD_S` for the socket to become writable, and return whether it is writable."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(HOLD_S):
+                await self._connection.writable()
+        return not self._connection.writing_paused
 
     async def _write_part(self, blocks: list[bytes], first: int) -> int:
         """Write several small server-sent events (`blocks`), or one slice of a large one.

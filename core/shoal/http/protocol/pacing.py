@@ -1,104 +1,90 @@
-"""Sends large responses in parts, and limits their total size so that slow clients cannot exhaust the memory."""
+"""Charges reads and large responses to the memory budget, and sends such responses in parts."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+import logging
+from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 from aiohttp import web
 
-from shoal.errors import TooBusy
+from shoal.http.protocol.budget import NoMemory, Share
+from shoal.http.protocol.connections import limit_unsent
 from shoal.types import Limits
 
 LARGE_BYTES: Final = 64 * 1024
-"""Responses up to this size do not count against the server's memory budget for responses.
+"""Responses up to this size do not count against the memory budget.
 
 Each connection's buffers already use this much memory.
 """
+STREAMED_PAGE_BYTES: Final = 512 * 1024
+"""The size of the pages of a response that has many, so that a slow client holds little memory."""
 _PART_BYTES: Final = 128 * 1024
-_BUDGET_PAGES: Final = 4
-"""The memory budget for large responses, as a multiple of the largest page of events."""
-_LIVE_BYTES: Final = 16 * 1024 * 1024
-_CATCHING_UP: Final = 3
+
+_log = logging.getLogger(__name__)
 
 
-class Reservation:
-    """The bytes that one response has reserved from the server's memory budget for large responses."""
-
-    __slots__ = ("_budget", "size")
-
-    def __init__(self, budget: ByteBudget, size: int) -> None:
-        self._budget = budget
-        self.size = size
-        budget.free -= size
-
-    def resize(self, size: int) -> None:
-        """Change how many bytes are reserved."""
-        self._budget.free += self.size - size
-        self.size = size
-        self._budget.freed.set()
+class ResponseDropped(NoMemory):
+    """A response was encoded, but did not fit the budget. Nothing of it was sent."""
 
 
-class ByteBudget:
-    """The memory budget for a server's large responses.
+class ChargedReads:
+    """Charges a request's reads to its share. Implements `shoal.store.common.read_memory.ReadMemory`.
 
-    A response larger than the whole budget is allowed if no other large response is in memory.
+    The memory of a read stays reserved until the task next waits. By then, the task has encoded the rows and called
+    `hold`, or has no further use for them.
     """
 
-    def __init__(self, limits: Limits) -> None:
-        self._capacity = max(_BUDGET_PAGES * limits.page_bytes, 1)
-        self.free = self._capacity
-        self.freed = asyncio.Event()
-        self._waiters = asyncio.Lock()
+    def __init__(self, share: Share, limits: Limits) -> None:
+        self.page_bytes: int | None = None
+        self.patient = False
+        """Whether reads wait without a time limit, because the response has begun and cannot be refused any more."""
+        self._share = share
+        self._limits = limits
+        self._before = 0
+        self._giving_back: asyncio.Handle | None = None
 
-    @contextmanager
-    def take(self, size: int) -> Iterator[None]:
-        """Reserve `size` bytes of memory before a response starts. Raises TooBusy if the budget has too little left."""
-        if not self._fits(size):
-            raise TooBusy(
-                "too many large responses are being read at once: try again, or use a smaller limit"
-            )
-        reservation = Reservation(self, size)
-        try:
-            yield
-        finally:
-            reservation.resize(0)
+    def needed_bytes(self, max_bytes: int | None, max_rows: int | None) -> int:
+        """The most memory that the rows of a read take, together with their encoded form."""
+        limits = self._limits
+        size = (limits.page_bytes if max_bytes is None else max_bytes) + limits.event_bytes // 2
+        return 2 * (size if max_rows is None else min(size, max_rows * limits.event_bytes))
 
-    @asynccontextmanager
-    async def wait(self, size: int) -> AsyncIterator[Reservation]:
-        """Wait until `size` bytes are free, and reserve them for the next part of a response in progress.
+    def try_reserve(self, max_bytes: int | None, max_rows: int | None) -> bool:
+        if not self._keep_reserved():
+            self._before = self._share.size
+        if self._share.try_grow(self.needed_bytes(max_bytes, max_rows)):
+            return True
+        self._give_back()
+        return False
 
-        The caller must not hold another reservation, or several responses could deadlock.
-        """
-        async with self._waiters:
-            while not self._fits(size):
-                self.freed.clear()
-                await self.freed.wait()
-            reservation = Reservation(self, size)
-        try:
-            yield reservation
-        finally:
-            reservation.resize(0)
+    async def reserve(self, max_bytes: int | None, max_rows: int | None) -> None:
+        await self._share.grow(self.needed_bytes(max_bytes, max_rows), patient=self.patient)
 
-    def _fits(self, size: int) -> bool:
-        return size <= LARGE_BYTES or size <= self.free or self.free >= self._capacity
+    def finished(self) -> None:
+        self._giving_back = asyncio.get_running_loop().call_soon(self._give_back)
 
+    def hold(self, size: int) -> bool:
+        """Hold `size` bytes for an encoded response, instead of the memory of its read. Return whether they fit."""
+        self._keep_reserved()
+        if not (self._share.admitted or self._share.try_grow(size)):
+            return False
+        self._share.keep(size)
+        return True
 
-class LiveBudget:
-    """The memory budget for live (streaming) responses.
+    def _keep_reserved(self) -> bool:
+        """Cancel the return of the last read's memory, and return whether it was still reserved."""
+        if self._giving_back is None:
+            return False
+        self._giving_back.cancel()
+        self._giving_back = None
+        return True
 
-    It is separate from `ByteBudget`, so that live responses and ordinary responses cannot starve each other.
-    """
-
-    def __init__(self) -> None:
-        self.free = _LIVE_BYTES
-        """The bytes still available for buffering unsent events. See shoal.http.protocol.live_writer."""
-        self.reserved = _LIVE_BYTES // 2
-        """The part of the buffer budget that stalled clients may not use, which keeps space for clients that read."""
-        self.catching_up = asyncio.Semaphore(_CATCHING_UP)
-        """Limits how many live event streams read old events at once, to keep reader threads free for other reads."""
+    def _give_back(self) -> None:
+        self._giving_back = None
+        self._share.keep(min(self._before, self._share.size))
 
 
 class LargeResponse(web.StreamResponse):
@@ -109,20 +95,34 @@ class LargeResponse(web.StreamResponse):
         self.content_length = len(body)
         self._unsent = body
 
-    async def send(self, request: web.BaseRequest, budget: ByteBudget) -> None:
-        """Send the body. Does nothing if it was sent already.
-
-        Raises TooBusy before anything is sent, and ConnectionError if the client disconnects.
-        """
+    async def send(self, request: web.BaseRequest, share: Share) -> None:
+        """Send the body. Does nothing if it was sent already. Raises ConnectionError."""
         body, self._unsent = self._unsent, b""
-        with budget.take(len(body)):
-            await self.prepare(request)
-            await write_parts(self, body)
-            await self.write_eof()
+        await self.prepare(request)
+        await write_parts(request, self, body, share)
+        await self.write_eof()
 
 
-async def write_parts(response: web.StreamResponse, body: bytes) -> None:
-    """Write `body` in parts, and wait until the socket has accepted each part."""
+async def write_parts(
+    request: web.BaseRequest, response: web.StreamResponse, body: bytes, share: Share
+) -> None:
+    """Write `body` in parts, and wait until the socket has accepted each part. Raises ConnectionError."""
     view = memoryview(body)
-    for start in range(0, len(view), _PART_BYTES):
-        await response.write(view[start : start + _PART_BYTES])
+    if len(view) > _PART_BYTES and request.transport is not None:
+        # With megabytes in the kernel's queue, a client that reads steadily would seem to pause for seconds.
+        limit_unsent(request.transport)
+    with share.paced_by_client(partial(disconnect, request)):
+        for start in range(0, len(view), _PART_BYTES):
+            # Write a copy, because a view in the transport's buffer would keep the whole body in memory.
+            await response.write(bytes(view[start : start + _PART_BYTES]))
+            share.transferred(_PART_BYTES)
+
+
+def disconnect(request: web.BaseRequest) -> None:
+    """Abort the connection of a client that holds memory which other requests need."""
+    _log.warning(
+        "disconnected %s, which does not read its response fast enough while other requests need the memory",
+        request.remote,
+    )
+    if request.transport is not None:
+        request.transport.abort()

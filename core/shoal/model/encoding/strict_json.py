@@ -6,6 +6,8 @@ msgspec's decoder already enforces RFC 8259. This module adds limits on depth an
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -16,7 +18,15 @@ from shoal.types import Limits
 
 _CONTAINERS = frozenset({dict, list})
 _SCALARS = frozenset({str, int, float, bool, type(None)})
+_PIECE_BYTES = 256 * 1024
+_PIECE_MEMBERS = 512
 _decode = msgspec.json.Decoder().decode
+_split_document = msgspec.json.Decoder(msgspec.Raw).decode
+_split_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_begins_with_container = re.compile(rb"\[\s*+[\[{]").match
+_is_array_of_numbers = re.compile(rb'\[[^\[{"]*+').fullmatch
+_comma = re.compile(rb",").search
 
 
 def check_json(raw: bytes, limits: Limits, pointer: str = "") -> Any:
@@ -25,19 +35,75 @@ def check_json(raw: bytes, limits: Limits, pointer: str = "") -> Any:
     Refuses invalid UTF-8, lone surrogates, non-finite or overlong numbers, repeated keys, nesting deeper than
     `limits.depth`, and more than `MAX_CONTAINERS` opening brackets.
     """
+    return _check(raw, limits, pointer, _decode_whole)
+
+
+def validate_json(raw: bytes, limits: Limits) -> None:
+    """Like `check_json`, but without a result. A large document is decoded in pieces, which takes far less memory."""
+    _check(raw, limits, "", _decode_whole if len(raw) <= _PIECE_BYTES else _decode_pieces)
+
+
+def _decode_whole(raw: bytes, depth: int) -> tuple[Any, int]:
+    value = _decode(raw)
+    return value, _count_keys(value, depth)
+
+
+def _decode_pieces(raw: bytes, depth: int) -> tuple[None, int]:
+    total = 0
+    for keys in _keys_of_pieces(memoryview(_split_document(raw)), depth):
+        if keys < 0:
+            return None, keys
+        total += keys
+    return None, total
+
+
+def _keys_of_pieces(raw: memoryview, depth: int) -> Iterator[int]:
+    """Decode a value whose syntax is valid, and yield the result of `_count_keys` for each piece."""
+    if len(raw) <= _PIECE_BYTES or raw[0] not in b"[{":
+        yield _count_keys(_decode(raw), depth)
+    elif depth <= 0:
+        yield -1
+    elif raw[0] in b"{":
+        members = list(_split_object(raw).values())
+        yield len(members)
+        yield from _keys_of_members(members, depth)
+    elif _begins_with_container(raw):
+        yield from _keys_of_members(_split_array(raw), depth)
+    elif _is_array_of_numbers(raw):
+        start = 1
+        while start < len(raw):
+            comma = _comma(raw, start + _PIECE_BYTES)
+            end = len(raw) - 1 if comma is None else comma.start()
+            _decode(b"[%b]" % raw[start:end])
+            start = end + 1
+    else:  # Splitting an array of strings would take more memory than decoding it.
+        yield _count_keys(_decode(raw), depth)
+
+
+def _keys_of_members(members: list[msgspec.Raw], depth: int) -> Iterator[int]:
+    """Like `_keys_of_pieces`, for the members of a container that may have `depth` levels."""
+    for start in range(0, len(members), _PIECE_MEMBERS):
+        some = members[start : start + _PIECE_MEMBERS]
+        if sum(map(len, some)) <= _PIECE_BYTES:
+            yield _count_keys(_decode(b"[%b]" % b",".join(some)), depth)
+        else:
+            for member in some:
+                yield from _keys_of_pieces(memoryview(member), depth - 1)
+
+
+def _check(raw: bytes, limits: Limits, pointer: str, decode: Callable[[bytes, int], tuple[Any, int]]) -> Any:
     if raw.count(b"{") + raw.count(b"[") > MAX_CONTAINERS:
         raise _refusal(f"more than {MAX_CONTAINERS:,} objects and arrays", pointer)
     if not raw:
         raise _refusal("there is nothing to parse: send at least {}", pointer)
     try:
-        value = _decode(raw)
+        value, keys = decode(raw, limits.depth)
     except RecursionError:
         raise _refusal("nested too deeply", pointer) from None
     except UnicodeDecodeError:
         raise _refusal("not UTF-8", pointer) from None
     except msgspec.MsgspecError as error:
         raise _refusal(str(error), pointer) from None
-    keys = _count_keys(value, limits.depth)
     if keys < 0:
         raise _refusal("nested too deeply", pointer)
     if keys != _most_keys(raw):
@@ -90,4 +156,9 @@ def _refuse_repeated_keys(raw: bytes, pointer: str) -> None:
                 raise _refusal(f"the key {name[:80]!r} occurs twice in one object", pointer)
             seen.add(name)
 
-    json.loads(raw.decode(), object_pairs_hook=check)
+    # The numbers are not needed, and `len` replaces each with an object that exists already.
+    try:
+        json.loads(raw.decode(), object_pairs_hook=check, parse_float=len, parse_int=len)
+    # Decoding in pieces skips the first value of a repeated key, so that value has not been checked.
+    except (UnicodeDecodeError, RecursionError):
+        raise _refusal("a key occurs twice in one object", pointer) from None

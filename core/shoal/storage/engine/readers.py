@@ -5,6 +5,9 @@ A read is interrupted at the store's timeout, so that no reader pins the WAL for
 A few slots limit how many *heavy* (slow or large) reads run at once. This bounds memory and leaves threads for light
 reads. When all slots are taken, a new read first runs without a slot, under small time and size limits. If the read
 exceeds those limits, it waits for a slot and runs again.
+
+The reads of a task with a `ReadMemory` account work in the same way. If the account cannot reserve memory at once, the
+read first runs under a small size limit, and waits for memory only if it exceeds that limit.
 """
 
 from __future__ import annotations
@@ -13,8 +16,8 @@ import asyncio
 import math
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, TypeVarTuple
@@ -30,6 +33,7 @@ from shoal.storage.engine.store_db import StoreDb, is_corrupt
 from shoal.storage.queries import queries
 from shoal.storage.tables.database import open_connection, read_transaction
 from shoal.store.common.ports import Bounds, Hit, Need, ReadSet, Search
+from shoal.store.common.read_memory import current_account
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -115,8 +119,11 @@ class StoreReaders:
         """Run a query on a read connection, which sees committed data. Raises Timeout.
 
         The query may run twice. Under load it is first tried with small time and size limits, and is repeated if it
-        exceeds them.
+        exceeds them. Also raises TooBusy, if the task has an account that gets no memory.
         """
+        return await _charged(self._run, query, arguments)
+
+    async def _run(self, query: Callable[..., T], arguments: Sequence[Any]) -> T:
         async with self._with_timeout() as running:
             if self._heavy.locked():
                 async with self._slots:
@@ -141,7 +148,10 @@ class StoreReaders:
             )
 
     async def run_on_writer(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
-        """Run a query on the writer's connection, which also sees uncommitted data. Raises Timeout."""
+        """Run a query on the writer's connection, which also sees uncommitted data. Like `run`, it may run twice."""
+        return await _charged(self._run_on_writer, query, arguments)
+
+    async def _run_on_writer(self, query: Callable[..., T], arguments: Sequence[Any]) -> T:
         async with self._with_timeout() as running:
             return await self._await(self._writer, partial(self._read_on_writer, running, query, arguments))
 
@@ -209,22 +219,10 @@ class StoreReaders:
         self, running: _Running, query: Callable[..., T], arguments: Sequence[Any]
     ) -> tuple[T] | None:
         """Try a query and return its result in a 1-tuple, or None if it exceeds `BRIEF_MS` or `LIGHT_BYTES`."""
-        bounds = next(
-            (each for each in arguments if isinstance(each, Bounds) and each.max_bytes > LIGHT_BYTES), None
-        )
-        if bounds is not None:
-            arguments = [
-                bounds._replace(max_bytes=LIGHT_BYTES) if each is bounds else each for each in arguments
-            ]
         try:
-            found = self._read(running, query, arguments, budget_ms=BRIEF_MS)
-        except apsw.InterruptError:
+            return (self._read(running, partial(_light_page, query), arguments, budget_ms=BRIEF_MS),)
+        except (apsw.InterruptError, _TooLarge):
             return None
-        if bounds is not None:
-            rows: Any = found[0] if isinstance(found, tuple) else found
-            if len(rows) < bounds.limit and sum(map(row_bytes, rows)) > LIGHT_BYTES:
-                return None
-        return (found,)
 
     def _read_on_writer(self, running: _Running, query: Callable[..., T], arguments: Sequence[Any]) -> T:
         store = self._store()
@@ -279,6 +277,81 @@ class StoreReaders:
             for connection in self._idle:
                 connection.close()
             self._idle.clear()
+
+
+class _TooLarge(Exception):
+    """A query that was tried under a size limit has exceeded it."""
+
+
+async def _charged(
+    run: Callable[[Callable[..., T], Sequence[Any]], Awaitable[T]],
+    query: Callable[..., T],
+    arguments: Sequence[Any],
+) -> T:
+    """Run a query with `run`, and charge it to the account of the calling task, if there is one."""
+    account = current_account()
+    if account is None:
+        return await run(query, arguments)
+    if account.page_bytes is not None:
+        arguments = _shortened(arguments, account.page_bytes)
+    bounds = _bounds_in(arguments)
+    size = (None, None) if bounds is None else (bounds.max_bytes, bounds.limit)
+    if not account.try_reserve(*size):
+        with suppress(_TooLarge):
+            return await run(partial(_unreserved, query), arguments)
+        await account.reserve(*size)
+    try:
+        return await run(query, arguments)
+    finally:
+        account.finished()
+
+
+def _bounds_in(arguments: Sequence[Any]) -> Bounds | None:
+    return next((each for each in arguments if isinstance(each, Bounds)), None)
+
+
+def _shortened(arguments: Sequence[Any], max_bytes: int) -> list[Any]:
+    return [
+        each._replace(max_bytes=min(each.max_bytes, max_bytes)) if isinstance(each, Bounds) else each
+        for each in arguments
+    ]
+
+
+def _light_page(query: Callable[..., T], connection: apsw.Connection, *arguments: Any) -> T:
+    """Run a query. Raises _TooLarge if it reads a page, and that page would have more than `LIGHT_BYTES`."""
+    bounds = _bounds_in(arguments)
+    if bounds is None or bounds.max_bytes <= LIGHT_BYTES:
+        return query(connection, *arguments)
+    found = query(connection, *_shortened(arguments, LIGHT_BYTES))
+    rows: Any = found[0] if isinstance(found, tuple) else found
+    if len(rows) < bounds.limit and sum(map(row_bytes, rows)) > LIGHT_BYTES:
+        raise _TooLarge
+    return found
+
+
+def _unreserved(query: Callable[..., T], connection: apsw.Connection, *arguments: Any) -> T:
+    """Run any query. Raises _TooLarge as soon as one value, or all rows together, exceed `LIGHT_BYTES`."""
+    left = LIGHT_BYTES
+
+    def count(_cursor: object, row: tuple[Any, ...]) -> tuple[Any, ...]:
+        nonlocal left
+        left -= sum(len(value) for value in row if type(value) is bytes)
+        if left < 0:
+            raise _TooLarge
+        return row
+
+    # A page counts its own size, which is faster.
+    if _bounds_in(arguments) is None:
+        connection.row_trace = count
+    # SQLite checks the length of a value before it loads the value.
+    length = connection.limit(apsw.SQLITE_LIMIT_LENGTH, LIGHT_BYTES)
+    try:
+        return _light_page(query, connection, *arguments)
+    except apsw.TooBigError:
+        raise _TooLarge from None
+    finally:
+        connection.limit(apsw.SQLITE_LIMIT_LENGTH, length)
+        connection.row_trace = None
 
 
 @contextmanager

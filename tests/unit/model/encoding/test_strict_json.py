@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import tracemalloc
+from collections.abc import Callable
+
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.model.encoding.strict_json import check_json
+from shoal.model.encoding import strict_json
+from shoal.model.encoding.strict_json import check_json, validate_json
 from shoal.types import Limits
 
 LIMITS = Limits()
@@ -134,3 +138,52 @@ def test_a_bomb_is_refused_at_once(raw: bytes) -> None:
 def test_a_large_valid_document_is_read() -> None:
     raw = b"[" + b'{"a":[1,2]},' * 100_000 + b"0]"
     assert len(check_json(raw, LIMITS)) == 100_001
+
+
+def refusal_of(check: Callable[[bytes, Limits], object], raw: bytes) -> bool:
+    try:
+        check(raw, Limits(depth=4))
+    except InvalidRequest:
+        return True
+    return False
+
+
+@pytest.mark.parametrize(
+    "around", [b"%b", b" [ %b ] ", b'[{"a":1},%b,[]]', b'{"a":%b,"b":{}}', b"[1,2,%b,3]", b'{"a":%b,"a":1}']
+)
+def test_a_document_in_pieces_is_judged_like_a_whole_one(
+    monkeypatch: pytest.MonkeyPatch, around: bytes
+) -> None:
+    values = [
+        *(
+            b"1.5",
+            b"1e999",
+            b"1" * 5000,
+            b"[1, 2.5,true,null ,7]",
+            b"[1,2,3,4,1e999]",
+            b"[1,2,3,]",
+            b"[    ]",
+        ),
+        *(b'"\xff"', b'"\\ud800"', b'{"\xff":12345}', b'["a,b","c,d"]', b'{"a":"b:c"}', b"1 1"),
+        *(b'{"a":1,"a":2}', b'{"a":1,"\\u0061":2}', b'[{"a":1},{"a":2}]', b"[" * 5000 + b"]" * 5000),
+        *(
+            b"[" * depth + inner + b"]" * depth
+            for depth in (2, 3, 4, 5)
+            for inner in (b"", b"1,2,3,4", b"{}")
+        ),
+    ]
+    monkeypatch.setattr(strict_json, "_PIECE_MEMBERS", 2)
+    for piece_bytes in (1, 4, 12):
+        monkeypatch.setattr(strict_json, "_PIECE_BYTES", piece_bytes)
+        for raw in (around % value for value in values):
+            assert refusal_of(validate_json, raw) == refusal_of(check_json, raw), raw[:80]
+
+
+def test_many_numbers_are_validated_in_little_memory() -> None:
+    raw = b'[{"data":[%b0.5]}]' % (b"0.5," * 500_000)
+    tracemalloc.start()
+    try:
+        validate_json(raw, LIMITS)
+        assert tracemalloc.get_traced_memory()[1] < 2 * len(raw)
+    finally:
+        tracemalloc.stop()

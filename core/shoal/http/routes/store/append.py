@@ -1,6 +1,6 @@
 """Routes that append events to one stream, or to several at once.
 
-This is the server's hottest path. `check_json` validates the body in one pass. A typed decoder then extracts each
+This is the server's hottest path. `validate_json` validates the body in one pass. A typed decoder then extracts each
 payload as raw bytes, and the journal stores those bytes unchanged.
 """
 
@@ -36,7 +36,7 @@ from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.events import QueryItems
 from shoal.model.encoding.cbor import decode_cbor
 from shoal.model.encoding.names import check_writable_stream_id
-from shoal.model.encoding.strict_json import check_json
+from shoal.model.encoding.strict_json import validate_json
 from shoal.model.machine.commands import ProposedEvent, Write
 from shoal.model.machine.payload import check_media_type, prepare, propose, refuse_repeated_ids
 from shoal.store.common.checks import check_event_count, check_writes
@@ -189,9 +189,9 @@ async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
     content_type = call.request.headers.get("Content-Type")
     ids = context.event_ids(in_thread=len(raw) > LARGE_BYTES)
     events, body = await context.bodies.parse(_events, raw, content_type, context.limits, ids)
+    del raw
     store, path = call.store, call.request.raw_path.partition("?")[0]
     appending = _submit(store, stream_id, query, events, body, preconditions.expected_by_header(call), path)
-    del raw, events, body  # let a large body be freed while waiting for the append to finish
     status, headers, result = await appending
     if call.media != JSON:
         return call.respond(result, status=status, headers=headers | {"Content-Type": call.media})
@@ -289,9 +289,11 @@ async def append_many(call: Call, query: AppendManyQuery) -> web.StreamResponse:
 def _events(
     raw: bytes, content_type: str | None, limits: Limits, ids: EventIds
 ) -> tuple[list[ProposedEvent], SentEvents[Any]]:
-    """Decode and validate an append's body. Return its events, and the whole decoded body."""
+    """Decode and validate an append's body. Return its events, and its options without the events as sent."""
     sent, pointer = _read_events(raw, content_type, limits)
-    return propose_all(sent.events, limits, ids, pointer), sent
+    events = propose_all(sent.events, limits, ids, pointer)
+    sent.events.clear()  # they refer to `raw`, which could otherwise not be freed
+    return events, sent
 
 
 def _writes(
@@ -319,7 +321,7 @@ def _read_events(raw: bytes, content_type: str | None, limits: Limits) -> tuple[
     is_list = raw.lstrip(b" \t\r\n")[:1] == b"["
     if len(raw) > limits.event_bytes:
         _refuse_oversized(raw, list[SentEvent] if is_list else SentEvents[SentEvent], limits)
-    check_json(raw, bodies.deeper(limits, _ARRAY_DEPTH if is_list else _ARRAY_DEPTH + 1))
+    validate_json(raw, bodies.deeper(limits, _ARRAY_DEPTH if is_list else _ARRAY_DEPTH + 1))
     try:
         if is_list:
             return SentEvents(_decode_list(raw)), ""
@@ -334,7 +336,7 @@ def _read_writes(raw: bytes, content_type: str | None, limits: Limits) -> _Write
         return bodies.convert(decode_cbor(raw, deeper), SentWrites[SentValue])
     if len(raw) > limits.event_bytes:
         _refuse_oversized(raw, SentWrites[SentEvent], limits)
-    check_json(raw, deeper)
+    validate_json(raw, deeper)
     return bodies.decode_checked(raw, SentWrites[SentEvent])
 
 

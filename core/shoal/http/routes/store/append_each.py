@@ -97,7 +97,7 @@ async def append_each(call: Call, query: NoQuery) -> web.StreamResponse:
 async def _read(call: Call) -> list[SentAppend]:
     """Read and decode the body. Its size limit is low, so that it can be decoded on the event loop."""
     limits = call.context.limits
-    raw = await call.context.bodies.read(call.request, min(bodies.LARGE_BYTES, limits.body_bytes))
+    raw = await call.context.bodies.read(call.request, call.share, min(bodies.LARGE_BYTES, limits.body_bytes))
     negotiation.body_type(call.request.headers.get("Content-Type"), (JSON,))
     check_json(raw, bodies.deeper(limits, _ENVELOPE_DEPTH))
     appends = bodies.decode_checked(raw, SentAppends).appends

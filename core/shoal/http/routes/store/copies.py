@@ -47,7 +47,7 @@ async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
     stored is named in the response, and does not stop the others.
     """
     context = call.context
-    raw = await context.bodies.read_inflated(call.request)
+    raw = await context.bodies.read(call.request, call.share, inflate=True)
     copies, invalid = await context.bodies.parse(_validate, raw, context.limits, call.access)
     del raw
     return call.respond(Received(invalid | await call.store.copies.append(copies)))

@@ -12,15 +12,16 @@ from shoal.errors import ShuttingDown, TooBusy
 from shoal.export_file import Writer, compression_of
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.context import Call
-from shoal.http.protocol.pacing import write_parts
+from shoal.http.protocol.pacing import STREAMED_PAGE_BYTES, write_parts
 from shoal.http.protocol.params import Pattern, ReadQuery, Since, Texts, Until
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.http.routes.store.events import confined
+from shoal.store.common.read_memory import charged_to
 from shoal.store.transfer.exporting import Export
-from shoal.types import EventFilter
+from shoal.types import Event, EventFilter
 
 EXPORTS_AT_ONCE: Final = 4
-"""The limit on concurrent exports. Each export holds one page of events in memory."""
+"""The limit on concurrent exports. Each has a compressor and a list of streams, besides its page."""
 
 _MEDIA: Final = {
     "jsonl": negotiation.NDJSON,
@@ -78,11 +79,13 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
         since=query.since,
         until=query.until,
     )
+    call.reads.page_bytes = STREAMED_PAGE_BYTES
     source = Export(call.store, confined(call, selection), "local")
     accepted = next(suffix for suffix, media in _MEDIA.items() if media == call.media)
     suffix = query.format or accepted
     name = f"{call.store.name}.{suffix}"
-    writer = Writer(await source.start(), compression_of(name))
+    with charged_to(call.reads):
+        writer = Writer(await source.start(), compression_of(name))
     first = await asyncio.to_thread(
         writer.encode, ()
     )  # a missing compression library raises here, before the HTTP status is sent
@@ -94,8 +97,25 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
         return response
     await response.prepare(call.request)
     await response.write(first)
-    async with aclosing(source.pages()) as pages:
-        async for items in pages:
-            await write_parts(response, await asyncio.to_thread(writer.encode, items))
+    with charged_to(call.reads):
+        await _send_pages(call, response, source, writer)
     await response.write_eof(writer.end())
     return response
+
+
+async def _send_pages(call: Call, response: web.StreamResponse, source: Export, writer: Writer) -> None:
+    share, call.reads.patient = call.share, True
+    # A page is encoded in a thread, so its memory is reserved for longer than its read. Its lines are copied twice.
+    needed_bytes = 2 * call.reads.needed_bytes(STREAMED_PAGE_BYTES, None)
+    async with aclosing(source.pages()) as pages:
+        while True:
+            await share.grow(needed_bytes, patient=True)
+            if (items := await anext(pages, None)) is None:
+                break
+            part = await asyncio.to_thread(writer.encode, items)
+            # `source` refers to the events until it has read the next page.
+            share.keep(len(part) + sum(len(each.data_raw) for each in items if isinstance(each, Event)))
+            await write_parts(call.request, response, part, share)
+            del part, items
+            share.keep(0)
+    share.keep(0)

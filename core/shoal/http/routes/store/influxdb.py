@@ -28,9 +28,10 @@ from shoal.errors import (
     Unavailable,
 )
 from shoal.http.formats import line_protocol
-from shoal.http.formats.points import Lines, Points
+from shoal.http.formats.points import Lines, Points, needed_bytes
 from shoal.http.protocol import preconditions, problems
 from shoal.http.protocol.auth import Access
+from shoal.http.protocol.budget import Share
 from shoal.http.protocol.context import Context
 from shoal.model.machine.commands import Write
 from shoal.model.machine.feature_levels import OWN_TIMES, SKIP_KNOWN
@@ -75,7 +76,7 @@ class InfluxApi:
         self._now_ms = now_ms
         self._warned_ms: dict[str, int] = {}
 
-    async def handle(self, request: web.BaseRequest, path: str, raw_query: str) -> web.Response:
+    async def handle(self, request: web.BaseRequest, path: str, raw_query: str, share: Share) -> web.Response:
         """Return the response to a request. Raises ShoalError, which `error_response` turns into a response."""
         context, query = self._context, dict(parse_qsl(raw_query))
         if await context.authenticator.allows_anyone():
@@ -91,12 +92,12 @@ class InfluxApi:
         access = await self._authorize(request, query)
         preconditions.refuse_unsupported(request, ())
         if path == "/query":
-            form = await context.bodies.read_inflated(request, _QUERY_BYTES)
+            form = await context.bodies.read(request, share, _QUERY_BYTES, inflate=True)
             statement = query.get("q") or dict(parse_qsl(form.decode(errors="replace"))).get("q", "")
             if not _CREATE_DATABASE.fullmatch(statement):
                 raise InvalidRequest("shoal supports no query but CREATE DATABASE: read events at /v1/events")
             return _json({"results": [{"statement_id": 0}]})
-        await self._write(request, query, access)
+        await self._write(request, query, access, share)
         return web.Response(status=204, headers=_HEADERS)
 
     async def _authorize(self, request: web.BaseRequest, query: Mapping[str, str]) -> Access:
@@ -111,7 +112,9 @@ class InfluxApi:
                 "(`shoal tokens create` makes one)"
             ) from error
 
-    async def _write(self, request: web.BaseRequest, query: Mapping[str, str], access: Access) -> None:
+    async def _write(
+        self, request: web.BaseRequest, query: Mapping[str, str], access: Access, share: Share
+    ) -> None:
         context, bodies = self._context, self._context.bodies
         precision = query.get("precision", "ns")
         if (unit_ns := line_protocol.PRECISIONS.get(precision)) is None:
@@ -121,22 +124,17 @@ class InfluxApi:
         if name not in context.node.stores:
             await context.node.await_store(name if valid_store_name(name) else DEFAULT_STORE)
         store = context.node.store(name if name in context.node.stores else DEFAULT_STORE)
-        raw = await bodies.read_inflated(request)
-        with bodies.reserved(len(raw)):
-            large = len(raw) > _INLINE_BYTES
-            ids = context.event_ids(in_thread=large)
-            text = (
-                await bodies.off_loop(partial(line_protocol.decode, raw))
-                if large
-                else line_protocol.decode(raw)
-            )
-            del raw
-            points = Points(text, unit_ns, context.limits, access, ids)
-            next_part = partial(next, points.parts(), None)
-            while (part := await bodies.off_loop(next_part) if large else next_part()) is not None:
-                streams, most = [*part.items()], context.limits.writes_per_append
-                for first in range(0, len(streams), most):
-                    await self._append(store, dict(streams[first : first + most]), points)
+        estimate = partial(needed_bytes, limits=context.limits)
+        raw = await bodies.read(request, share, inflate=True, needed_bytes=estimate)
+        large = len(raw) > _INLINE_BYTES
+        text = await bodies.parse(line_protocol.decode, raw)
+        del raw
+        points = Points(text, unit_ns, context.limits, access, context.event_ids(in_thread=large))
+        next_part = partial(next, points.parts(), None)
+        while (part := await bodies.off_loop(next_part) if large else next_part()) is not None:
+            streams, most = [*part.items()], context.limits.writes_per_append
+            for first in range(0, len(streams), most):
+                await self._append(store, dict(streams[first : first + most]), points)
         if points.dated_1970 is not None:
             self._warn(
                 "points from %s are dated 1970, such as one of %r (logged once a minute): "

@@ -62,6 +62,7 @@ async def save(call: Call, query: NoQuery) -> web.StreamResponse:
     check_writable_stream_id(call.stream_id, limits)
     raw, content_type = await call.body(), call.request.headers.get("Content-Type")
     payloads = await call.context.bodies.parse(_payloads, raw, content_type, limits)
+    del raw
     store = call.store
     await store.snapshots.save_encoded(SaveSnapshot(store.name, call.stream_id, call.version, *payloads))
     return web.Response(status=204)

@@ -25,12 +25,14 @@ from shoal.http.formats import sse
 from shoal.http.formats import subscription_bodies as bodies
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.auth import Access
+from shoal.http.protocol.budget import FREE_BYTES
 from shoal.http.protocol.context import Call
-from shoal.http.protocol.pacing import LargeResponse
+from shoal.http.protocol.pacing import LARGE_BYTES, LargeResponse
 from shoal.http.protocol.params import NoQuery, ReadQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.response_json import AllStats, Attended, Checkpoint, Replayed, Skipped
 from shoal.store.api import SubscriptionCheck
+from shoal.store.common.read_memory import charged_to
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.types import Delivered, SubscriptionStats
 
@@ -40,6 +42,7 @@ _SETTLED: Final = Response(
     "The events are acknowledged; this is durable unless `ack_durability` is `lazy`", Checkpoint
 )
 
+# The routes that may wait for minutes accept only bodies of `FREE_BYTES`, which hold none of the memory budget.
 ROUTES: Final = RouteTable(problems=(NotFound,))
 
 
@@ -134,7 +137,7 @@ async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
     "read",
     "Pull events",
     Response("The delivered events, possibly none", bodies.DeliveredEvents),
-    Body(bodies.SentPull),
+    Body(bodies.SentPull, max_bytes=FREE_BYTES),
     problems=(NotFound, AlreadyExists),
     by_leader=True,
 )
@@ -151,7 +154,12 @@ async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
 
     # One coroutine does both the access check and the pull, so the subscription cannot be replaced between them.
     async def pulled() -> list[Delivered]:
-        return await (await _own(call)).pull(call.subscription, count, sent.wait_ms, sent.consumer)
+        with charged_to(call.reads):
+            events = await (await _own(call)).pull(call.subscription, count, sent.wait_ms, sent.consumer)
+        # Pass the memory of the read on to the response. If that fails, encoding the response reports it.
+        if (size := sum(len(event.data_raw) for event in events)) > LARGE_BYTES:
+            call.reads.hold(2 * size)
+        return events
 
     return await cancellation.run(call, pulled(), []) if sent.wait_ms else await pulled()
 
@@ -265,7 +273,7 @@ async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
     "read",
     "Hold a connection open, so that the server notices at once if the consumer exits",
     Response("The connection stayed open for `wait_ms`", Attended),
-    Body(bodies.SentKeepAlive),
+    Body(bodies.SentKeepAlive, max_bytes=FREE_BYTES),
     by_leader=True,
 )
 async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
