@@ -20,6 +20,7 @@ from shoal.firmware.update import UpdateStatus
 from shoal.http.agent_proxy import PREFIX
 from shoal.http.protocol import params, problems
 from shoal.http.protocol.bodies import BodyReader, decode
+from shoal.http.protocol.budget import MemoryBudget, Share
 from shoal.http.protocol.routing import Router, request_target
 from shoal.http.routes.devices.board_agent import ROUTES
 from shoal.system.durable import write_durably
@@ -66,6 +67,7 @@ class DeviceApi:
         self._updates = updates
         self._router = Router(ROUTES)
         self._bodies = BodyReader(_LIMITS, timeout_s=30)
+        self._budget = MemoryBudget(_LIMITS)
         self._app_uploads = Uploads(paths.app_uploads, max_bytes=apps.ARCHIVE_BYTES, max_files=2)
         self._app_lock = asyncio.Lock()
         self._handlers: dict[tuple[str, str], Handler] = {
@@ -102,7 +104,11 @@ class DeviceApi:
         path, _, query = request_target(request.raw_path).partition("?")
         route, raw_ids = self._router.find(request.method, path)
         ids = {name: params.unquote(raw, name) for name, raw in raw_ids.items()}
-        body = await self._bodies.read(request)
+        share = Share(self._budget)
+        try:
+            body = await self._bodies.read(request, share)
+        finally:
+            share.keep(0)
         if route.body is None and body:
             raise InvalidRequest("this request takes no body")
         if route.body is not None and JSON in route.body.media:

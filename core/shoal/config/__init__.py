@@ -205,7 +205,13 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     ),
     Key("log_format", choice("text", "json"), "format of log lines", "--log-format", "text|json"),
     Key("log_level", _LEVEL, "lowest level that is logged", metavar="LEVEL"),
-    Key("tls_dir", to_path, "directory of this node's keys: ca.pem, cert.pem, key.pem", "--tls-dir", "DIR"),
+    Key(
+        "tls_dir",
+        to_path,
+        "directory of this node's keys: ca.pem, cert.pem, key.pem, https.pem",
+        "--tls-dir",
+        "DIR",
+    ),
     Key(
         "join_token_file",
         to_path,

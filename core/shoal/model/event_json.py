@@ -18,6 +18,7 @@ from shoal.base.decimals import exact_value
 from shoal.base.ids import unpack
 from shoal.types import CBOR, JSON, Event, Snapshot, timestamp
 
+_LAZY_BYTES = 128
 _EMPTY_OBJECT = Raw(b"{}")
 _EMPTY_LIST = Raw(b"[]")
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -125,10 +126,25 @@ def snapshot(saved: Snapshot, media: str) -> SavedSnapshot:
     )
 
 
+class LazyValue:
+    """A payload in a CBOR response. It is decoded only while it is written, because values take far more memory."""
+
+    __slots__ = ("_content_type", "_raw")
+
+    def __init__(self, raw: bytes, content_type: str | None) -> None:
+        self._raw = raw
+        self._content_type = content_type
+
+    def decoded(self) -> Any:
+        """Return the payload's value."""
+        return exact_value(self._raw, self._content_type)
+
+
 def _payload(raw: bytes, content_type: str | None, media: str) -> tuple[Any, Any]:
     """Return the values of the fields `data` and `data_base64`. One of the two is UNSET."""
     if media == CBOR:
-        return exact_value(raw, content_type), UNSET
+        payload = LazyValue(raw, content_type)
+        return payload if len(raw) > _LAZY_BYTES else payload.decoded(), UNSET
     if content_type is None or content_type == JSON:
         return Raw(raw), UNSET
     return UNSET, b64encode(raw).decode()

@@ -22,6 +22,7 @@ from msgspec import Meta
 from shoal.errors import BodyTooLarge, InvalidRequest, TooBusy, UnsupportedMediaType
 from shoal.http.protocol import params
 from shoal.http.protocol.budget import FREE_BYTES, NoMemory, Share
+from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.negotiation import body_type
 from shoal.http.protocol.problems import SlowBody
 from shoal.model.encoding.cbor import decode_cbor
@@ -38,7 +39,7 @@ SentObject = Annotated[msgspec.Raw, Meta(extra_json_schema={"type": ["object", "
 LARGE_BYTES: Final = 256 * 1024
 """Bodies above this size are decoded in a thread, because they would block the event loop for milliseconds."""
 
-COPIES: Final = 3
+_COPIES: Final = 3
 """How many copies of a body exist while it is stored: the events, their log entry, and its record in the journal."""
 _VALUE_BYTES: Final = 80
 """The memory that a small decoded value may take, in addition to its text."""
@@ -46,7 +47,6 @@ _GZIP_RATIO: Final = 4
 """How much a body is assumed to expand, until its real size is known."""
 _FIRST_CHUNKS_BYTES: Final = 256 * 1024
 """The share for a body of unknown length. A body that exceeds it is assumed to have the maximum size."""
-_DISCARD_PAUSE_S: Final = 1.0
 _NULL: Final = b"null"
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
@@ -171,17 +171,13 @@ class BodyReader:
                 )
             except NoMemory as error:
                 refusal = NoMemory(error.needed_bytes)
+        chunk = b""  # free it
         share.keep(0)
-        await self._discard(request, limit)
+        if isinstance(request.protocol, Connection):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._timeout_s):
+                    await request.protocol.skip(request.content, limit)
         raise refusal
-
-    async def _discard(self, request: web.BaseRequest, limit: int) -> None:
-        """Skip the rest of a refused body. Many clients see a response only after they have sent everything."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._timeout_s):
-                while not request.content.at_eof() and request.content.total_bytes <= limit:
-                    async with asyncio.timeout(_DISCARD_PAUSE_S):
-                        await request.content.readany()
 
 
 def _expire(timeout: asyncio.Timeout) -> None:
@@ -198,7 +194,7 @@ def _expected_bytes(length: int | None, received: int, limit: int) -> int:
 def _needed_bytes(raw: bytes, content_type: str) -> int:
     """Estimate the memory for decoding and storing a body. In CBOR, every byte may be a value."""
     values = len(raw) if content_type == CBOR else raw.count(b",")
-    return COPIES * len(raw) + _VALUE_BYTES * values
+    return _COPIES * len(raw) + _VALUE_BYTES * values
 
 
 def _inflate(raw: bytes, limit: int) -> bytes | None:

@@ -15,6 +15,7 @@ from itertools import count
 from typing import Final
 
 from shoal.errors import TooBusy
+from shoal.system.heap import trim_heap
 from shoal.types import Limits
 
 FREE_BYTES: Final = 32 * 1024
@@ -31,6 +32,7 @@ TRANSFER_S: Final = 30.0
 GRACE_S: Final = 2.0
 """How far a client may fall behind that speed."""
 _TICK_S: Final = 0.25
+_TRIM_BYTES: Final = 8 * 1024 * 1024
 
 
 class NoMemory(TooBusy):
@@ -53,10 +55,15 @@ class _Waiter:
 
 
 class MemoryBudget:
-    """Decides which requests may use memory now. Use it from one event loop only."""
+    """Decides which requests may use memory now. Use it from one event loop only.
 
-    def __init__(self, limits: Limits) -> None:
-        self.capacity = 13 * max(limits.body_bytes, limits.page_bytes) // 4
+    `trim` returns freed memory to the system. Large blocks do not reuse what many small ones have left in the heap.
+    """
+
+    def __init__(self, limits: Limits, trim: Callable[[], None] = trim_heap) -> None:
+        self._trim = trim
+        self.bytes_since_trim = 0
+        self.capacity = 3 * max(limits.body_bytes, limits.page_bytes)
         """Enough for the three copies that exist of the largest body while it is stored."""
         self.used = 0
         """The size of all shares but those in the reserve."""
@@ -123,6 +130,9 @@ class MemoryBudget:
         elif not share.size:
             self._holders.add(share)
             share.arrival = next(self._arrivals)
+        if size > share.size and self.used > self.capacity // 2 and self.bytes_since_trim >= _TRIM_BYTES:
+            self.bytes_since_trim = 0
+            self._trim()
         share.size, share.admitted, share.incoming = size, not in_reserve, incoming
 
     def _fits_reserve(self, share: Share, size: int) -> bool:
@@ -195,6 +205,7 @@ class Share:
         """Hold exactly `size` bytes, for memory that is already in use."""
         if size != self.size:
             self.budget.assign(self, size)
+        self.budget.bytes_since_trim += size
 
     @contextmanager
     def paced_by_client(self, cut_off: Callable[[], None]) -> Iterator[None]:

@@ -28,6 +28,8 @@ from shoal.http.protocol import problems
 _KEEPALIVE_S: Final = 75.0
 _LINGER_S: Final = 1.0
 _STALL_S: Final = 30.0
+_SKIP_PAUSE_S: Final = 0.0005
+"""The time between two reads of refused bodies, on all connections together, so that other requests get their turn."""
 _HEAD_BYTES: Final = 64 * 1024
 _LIVE_BUFFER_BYTES: Final = 16 * 1024
 """A streaming response, such as a live tail, pauses when this many bytes are waiting to be sent.
@@ -84,6 +86,8 @@ class Connections(web.Server):
         self.header_timeout_s = header_timeout_s
         self.stall_s = stall_s
         self.open = 0
+        self.skipping = 0
+        """How many connections are dropping a refused body."""
         self._in_flight = 0
         self._drained: asyncio.Event | None = None
 
@@ -167,6 +171,7 @@ class Connection(web.RequestHandler):
         "_lost",
         "_responses",
         "_server",
+        "_skipped",
         "_stall_timer",
         "_time",
         "_writable",
@@ -186,6 +191,7 @@ class Connection(web.RequestHandler):
         self._stall_timer: asyncio.TimerHandle | None = None
         self._cancellable_task: asyncio.Task[Any] | None = None
         self._writable: asyncio.Event | None = None
+        self._skipped: StreamReader | None = None
 
     @property
     def idle(self) -> bool:
@@ -221,6 +227,8 @@ class Connection(web.RequestHandler):
         # A request is in progress, so this is its body or a pipelined request.
         if self._request_count != self._responses:
             super().data_received(data)
+            if self._skipped is not None:
+                self._drop_received(self._skipped)
             return
         if self._head_bytes > _HEAD_BYTES:
             self.force_close()
@@ -321,6 +329,37 @@ class Connection(web.RequestHandler):
             await self._writable.wait()
         if self.transport is None:
             raise ConnectionResetError("the client disconnected before the end of its response")
+
+    async def skip(self, body: StreamReader, max_bytes: int) -> None:
+        """Drop the rest of a refused body as it arrives, because many clients read a response only after sending.
+
+        Gives up if the client pauses, or has sent more than `max_bytes`.
+        """
+        self._skipped, received = body, -1
+        self._server.skipping += 1
+        try:
+            while (
+                not body.is_eof() and received < body.total_bytes <= max_bytes and self.transport is not None
+            ):
+                received = body.total_bytes
+                body.read_nowait()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_LINGER_S):
+                        await body.wait_eof()
+        finally:
+            self._skipped = None
+            self._server.skipping -= 1
+
+    def _drop_received(self, body: StreamReader) -> None:
+        if body.exception() is None:
+            body.read_nowait()
+        if self.transport is not None and not body.is_eof():
+            self.transport.pause_reading()
+            self._loop.call_later(_SKIP_PAUSE_S * self._server.skipping, self._continue_skipping)
+
+    def _continue_skipping(self) -> None:
+        if self.transport is not None and not self.transport.is_closing():
+            self.transport.resume_reading()
 
     async def lost(self) -> None:
         """Wait until the client disconnects. Only the handler of the current request may call this method."""

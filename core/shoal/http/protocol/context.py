@@ -26,6 +26,7 @@ from shoal.http.protocol.browser_guard import BrowserGuard
 from shoal.http.protocol.budget import MemoryBudget, Share
 from shoal.http.protocol.routing import Route
 from shoal.model.encoding.names import check_stream_id
+from shoal.model.event_json import LazyValue
 from shoal.model.machine.feature_levels import LevelStatus
 from shoal.model.time.shared_time import BoardTime
 from shoal.observe.metrics import HANDLER_ID, Metrics
@@ -466,4 +467,5 @@ class Call:
             return _encode_json(value)
         import cbor2
 
-        return cbor2.dumps(msgspec.to_builtins(value, builtin_types=(bytes, Decimal)))
+        plain = msgspec.to_builtins(value, builtin_types=(bytes, Decimal, LazyValue))
+        return cbor2.dumps(plain, default=lambda encoder, lazy: encoder.encode(lazy.decoded()))

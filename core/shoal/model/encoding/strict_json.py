@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -20,13 +22,13 @@ _CONTAINERS = frozenset({dict, list})
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 _PIECE_BYTES = 256 * 1024
 _PIECE_MEMBERS = 512
+_CUTS_TRIED = 8
 _decode = msgspec.json.Decoder().decode
 _split_document = msgspec.json.Decoder(msgspec.Raw).decode
 _split_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _begins_with_container = re.compile(rb"\[\s*+[\[{]").match
-_is_array_of_numbers = re.compile(rb'\[[^\[{"]*+').fullmatch
-_comma = re.compile(rb",").search
+_commas = re.compile(rb",").finditer
 
 
 def check_json(raw: bytes, limits: Limits, pointer: str = "") -> Any:
@@ -69,15 +71,20 @@ def _keys_of_pieces(raw: memoryview, depth: int) -> Iterator[int]:
         yield from _keys_of_members(members, depth)
     elif _begins_with_container(raw):
         yield from _keys_of_members(_split_array(raw), depth)
-    elif _is_array_of_numbers(raw):
+    else:  # Splitting an array of numbers or strings into its members would take more memory than decoding it.
         start = 1
         while start < len(raw):
-            comma = _comma(raw, start + _PIECE_BYTES)
-            end = len(raw) - 1 if comma is None else comma.start()
-            _decode(b"[%b]" % raw[start:end])
-            start = end + 1
-    else:  # Splitting an array of strings would take more memory than decoding it.
-        yield _count_keys(_decode(raw), depth)
+            keys, start = _keys_of_run(raw, start, depth)
+            yield keys
+
+
+def _keys_of_run(array: memoryview, start: int, depth: int) -> tuple[int, int]:
+    """Decode some members of an array, from the offset `start`. Return their keys, and the next offset."""
+    for comma in islice(_commas(array, start + _PIECE_BYTES), _CUTS_TRIED):
+        # Decoding fails if the comma is inside a member. Any other error occurs again below.
+        with suppress(msgspec.MsgspecError):
+            return _count_keys(_decode(b"[%b]" % bytes(array[start : comma.start()])), depth), comma.end()
+    return _count_keys(_decode(b"[" + array[start:]), depth), len(array)
 
 
 def _keys_of_members(members: list[msgspec.Raw], depth: int) -> Iterator[int]:

@@ -57,6 +57,8 @@ from shoal.types import ArchivingPolicy
 _OPTIONAL_COLUMNS = ("content_type", "metadata", "metadata_type", "tags", "occurred_us")
 _BATCHES = (128, 64, 32, 16, 8, 4, 2, 1)
 """The row counts of the prepared INSERT statements. Powers of two cover any count with few statements."""
+_STATEMENT_BYTES = 256 * 1024
+"""The limit on the payloads in one cached statement. SQLite copies them, and keeps the copies until the next use."""
 _STATE = ("position", "epoch_us", "deleted_ids", "policies")
 _encode_policies = msgspec.msgpack.encode
 _decode_policies = msgspec.msgpack.Decoder(tuple[ArchivingPolicy, ...]).decode
@@ -252,9 +254,15 @@ class StoreDb:
         for place, column in enumerate(columns.values()):
             values[place::width] = column
         start = 0
+        largest = max(map(len, columns["data"]))
+        if "metadata" in columns:
+            largest += max(map(len, filter(None, columns["metadata"])), default=0)
+        execute, can_cache = self.db.connection.execute, largest <= _STATEMENT_BYTES
         for size in _BATCHES:
-            while len(values) - start >= size * width:
-                self.db.connection.execute(_insert_events(names, size), values[start : start + size * width])
+            while len(values) - start >= size * width and (size == 1 or size * largest <= _STATEMENT_BYTES):
+                execute(
+                    _insert_events(names, size), values[start : start + size * width], can_cache=can_cache
+                )
                 start += size * width
         if "tags" in columns:
             self._index_tags(rows)
@@ -446,7 +454,9 @@ class StoreDb:
             command.metadata_type,
         )
         self.db.connection.execute(
-            "INSERT OR REPLACE INTO snapshot VALUES (?,?,?,?,?,?,?,?)", (*fields, row_digest(fields))
+            "INSERT OR REPLACE INTO snapshot VALUES (?,?,?,?,?,?,?,?)",
+            (*fields, row_digest(fields)),
+            can_cache=len(command.data) + len(command.metadata or b"") <= _STATEMENT_BYTES,
         )
 
     def _delete_snapshots(self, change: SnapshotsDeleted) -> None:
