@@ -163,6 +163,9 @@ class Service:
         except ShoalError as error:
             response = _problem(request, path, error)
             _free_frames(error)
+        except (ConnectionError, asyncio.CancelledError) as error:
+            _free_frames(error)
+            raise
         finally:
             if share is not None and share.size:
                 self._release(share, wrote=request.content.total_bytes > 0)
@@ -316,7 +319,7 @@ async def _read(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 
 def _free_frames(error: BaseException | None) -> None:
-    """Drop the tracebacks of a handled error. Their reference cycles would keep a body in memory until a GC run."""
+    """Drop the tracebacks of an expected error. Their reference cycles would keep a body in memory until a GC run."""
     while error is not None:
         error.__traceback__, error = None, error.__context__
 
