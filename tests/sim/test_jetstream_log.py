@@ -159,7 +159,7 @@ class World:
     def break_something(self) -> None:
         random = self.random
         node = random.choice([n for n in self.nodes.values() if n.log.serves] + [*self.nodes.values()][:2])
-        match random.randrange(7):
+        match random.randrange(8):
             case 0:
                 node.paused_until = self.now + random.randrange(4_000)
             case 1:
@@ -174,6 +174,8 @@ class World:
                 self.full_until = self.now + random.randrange(500)
             case 5:
                 self.append(b"from another program")
+            case 7:
+                node.log.part_bytes = random.choice([2, 8, 30])
             case 6 if self.leaders:
                 self.append(encode(Record(RecordKind.ENTRY, max(self.leaders) - 1, 7, data=b"outdated")))
 

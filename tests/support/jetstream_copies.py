@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -43,6 +44,7 @@ class Log:
     ) -> AsyncIterator[Node]:
         """Run a node and wait until its stores exist. With `leads`, also wait until it is the leader."""
         async with await JetStreamNode.open(self.config(name, **nats), dependencies=dependencies) as running:
+            running._copies.run = asyncio.Event().wait  # the test decides when to copy
             await running.start()
             node = running.node
             await until(lambda: "main" in node.stores and (node.leads or not leads), poll_s=0.002)

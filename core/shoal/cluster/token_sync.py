@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -72,6 +72,8 @@ class TokenSync:
         """Whether `tokens.json` has caught up with the replicated log. Set it to False to make `run` catch up again."""
         self.behind: Callable[[int], tuple[str, ...]] = self._behind
         """Given a log index, returns the nodes whose token file lacks the token changes up to that index."""
+        self.latest_index: Callable[[], Awaitable[int]] = partial(node.leadership.read_index, confirmed=True)
+        """Returns a log index that includes every committed change of the tokens."""
 
     @property
     def index(self) -> int:
@@ -170,7 +172,7 @@ class TokenSync:
 
     async def _catch_up(self) -> None:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-            applied = await self._node.leadership.read_index(confirmed=True)
+            applied = await self.latest_index()
             await self._node.sequencer.wait_applied(applied, round(RESPONSE_TIMEOUT_S * 1_000))
             await self._node.hold()
 

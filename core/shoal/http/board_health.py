@@ -81,12 +81,24 @@ class BoardClock(msgspec.Struct, frozen=True):
     disagreement: Disagreement | None = None
 
 
+class NatsReplicas(msgspec.Struct, frozen=True):
+    """The NATS servers that store the log of a node in JetStream mode.
+
+    `margin` is the number of further servers that may fail. It is negative while JetStream does not respond. `missing`
+    names the servers that are down or far behind.
+    """
+
+    servers: int
+    margin: int
+    missing: tuple[str, ...] = ()
+
+
 class Health(msgspec.Struct, frozen=True):
     """The health of the board. `level` is the worst rating among memory, disk and temperatures.
 
     `conflict` describes a node identity conflict, as in `GET /v1/cluster`. `problems` lists what the board's firmware
     reports, trouble with NATS, why archives cannot be written, and on the leader the failing connectors. With a
-    conflict or a problem, `level` is at least `elevated`.
+    conflict or a problem, `level` is at least `elevated`. `nats` is null unless the node runs on JetStream.
     """
 
     level: Level
@@ -99,6 +111,7 @@ class Health(msgspec.Struct, frozen=True):
     clock: BoardClock = BoardClock()
     conflict: str = ""
     problems: tuple[str, ...] = ()
+    nats: NatsReplicas | None = None
 
 
 def read_health(data_dir: Path, now_s: float) -> Health:

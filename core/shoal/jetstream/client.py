@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterator
 from typing import Any
 
 from nats import errors
 from nats.aio.client import Client, Srv
+from nats.aio.msg import Msg
 from nats.aio.transport import TcpTransport
 
 from shoal.base.address import join_address
@@ -22,6 +24,21 @@ class Refused(errors.Error):
 
     def __init__(self, reason: ConfigError) -> None:
         self.reason = reason
+
+
+@contextlib.contextmanager
+def keeping_cancellation() -> Iterator[None]:
+    """Raise a cancellation that the body has swallowed.
+
+    nats-py waits with `asyncio.wait_for`, which in Python 3.11 drops a cancellation that arrives with the result.
+    """
+    task = asyncio.current_task()
+    before = 0 if task is None else task.cancelling()
+    try:
+        yield
+    finally:
+        if task is not None and task.cancelling() > before:
+            raise asyncio.CancelledError
 
 
 class _Socket(TcpTransport):
@@ -65,6 +82,7 @@ class CheckingClient(Client):
         self.server = "NATS"
         """Names the server of the latest attempt to connect."""
         self.greeting: dict[str, Any] = {}
+        self._logged_in = False
 
     async def close(self) -> None:
         """Send what is pending and close, but do not wait long for a server that has stopped reading."""
@@ -76,6 +94,11 @@ class CheckingClient(Client):
             deadline.cancel()
             self._socket.close()
 
+    async def request(self, *args: Any, **kwargs: Any) -> Msg:
+        """Send a request, and return the response."""
+        with keeping_cancellation():
+            return await super().request(*args, **kwargs)
+
     async def _connect_to_server(self, s: Srv) -> None:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
@@ -84,6 +107,16 @@ class CheckingClient(Client):
         self._socket.close()  # nats-py leaves the socket of a failed handshake open.
         self.server = f"the NATS server {join_address(s.uri.hostname or '', s.uri.port or 0)}"
         await super()._connect_to_server(s)
+
+    async def _process_connect_init(self) -> None:
+        """Log in. After a reconnection, keep a lower payload limit until the server has named the account's limit."""
+        before = self._max_payload
+        try:
+            await super()._process_connect_init()
+        finally:
+            if self._logged_in:
+                self._max_payload = min(before, self._max_payload)
+        self._logged_in = True
 
     async def _process_err(self, err_msg: str) -> None:
         """Report the server's error and reconnect.
@@ -101,6 +134,9 @@ class CheckingClient(Client):
                 await self._prepare_login(info)
             except ConfigError as error:
                 raise Refused(error) from error
+        elif (limit := info.get("max_payload", 0)) > 0:
+            # The greeting has only the server's limit. That of the account or the user follows after the login.
+            self._max_payload = limit
         if announced := info.get("connect_urls"):
             # Forget the server addresses that NATS no longer announces. nats-py never forgets any, so its list would
             # grow with every restart of a Kubernetes pod.

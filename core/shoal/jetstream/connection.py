@@ -8,6 +8,7 @@ import random
 import ssl
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
@@ -18,7 +19,7 @@ from shoal.base.backoff import backoff
 from shoal.base.text import escape_lines
 from shoal.config import DEFAULT_JETSTREAM_CLUSTER, Config
 from shoal.errors import ConfigError, Unavailable
-from shoal.jetstream.client import CheckingClient, Refused
+from shoal.jetstream.client import CheckingClient, Refused, keeping_cancellation
 from shoal.jetstream.credentials import UserKey
 from shoal.jetstream.names import Names
 
@@ -103,6 +104,9 @@ class Connection:
                     reconnected_cb=self._on_reconnected,
                     **_login(settings.servers),
                 )
+                # The account's payload limit arrives before the response to this ping.
+                with keeping_cancellation(), suppress(errors.Error):  # the next use reports a failure
+                    await self.client.flush()
         except TimeoutError:
             raise Unavailable(self._disconnected()) from None
         self._opened, self._failure = True, "no response"
@@ -119,6 +123,11 @@ class Connection:
             return self._disconnected()
         # Once NATS has denied a subscription, it stays denied until the client reconnects.
         return self._denied_subscription
+
+    @property
+    def uses_tls(self) -> bool:
+        """Whether the latest connection was encrypted."""
+        return bool(self.client.greeting.get("tls_required"))
 
     @property
     def denial(self) -> str | None:
@@ -142,7 +151,8 @@ class Connection:
                 # JetStream drops requests while it has no leader, so back off and retry.
                 if isinstance(error, TimeoutError):
                     timeouts += 1
-                if f'"{subject}"'.lower() in self._denial and self._denied_s >= began_s:
+                # A server of the domain names the subject without the domain.
+                if f'.api.{operation}"'.lower() in self._denial and self._denied_s >= began_s:
                     raise ConfigError("nats.credentials_file", self._denial) from None
                 if self.names.inbox.lower() in (denied := self._denied_subscription or ""):
                     raise ConfigError("nats.credentials_file", denied) from None

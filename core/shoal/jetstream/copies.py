@@ -5,7 +5,8 @@ safe, even if it is interrupted or two nodes copy at once:
 
 - Each copy has a new folder, so nothing is ever overwritten.
 - A copy is verified and read back before it is recorded.
-- The log keeps all entries after the second newest copy, so either of the two newest copies is usable.
+- The log keeps all entries after the second newest copy, so either of the two newest copies is usable. Only a log
+  that is full or damaged is purged up to the newest copy.
 - A node never deletes a copy that is newer than the latest recorded copy that the node knows.
 """
 
@@ -16,35 +17,31 @@ import logging
 import re
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Final
 
 import apsw
 import msgspec
 
-from shoal.base.futures import uninterrupted
-from shoal.config import Config
-from shoal.errors import DiskFull, NoLeader, ShoalError, StorageError, TransferRefused, Unavailable
+from shoal.base.futures import resolve, uninterrupted
+from shoal.errors import DiskFull, NoLeader, NotFound, ShoalError, StorageError, Unavailable
 from shoal.jetstream.connection import Connection
 from shoal.jetstream.objects import Objects, Stored
 from shoal.jetstream.records import decode
-from shoal.jetstream.streams import StreamState, get_message
-from shoal.model.machine.feature_levels import require_supported
+from shoal.jetstream.streams import StreamState, bucket_state, ensure_bucket, get_message, stream_state
 from shoal.node.node import Node
 from shoal.storage.dependencies import Dependencies
-from shoal.storage.disk.files import make_directory
-from shoal.storage.disk.free_space import Reserve, is_disk_full
-from shoal.storage.disk.generation import current_generation, layout_of, next_generation
 from shoal.storage.disk.workers import Worker, run_job
-from shoal.storage.recovery import Lock, recover
 from shoal.storage.transfer.chunk_format import TransferState
 from shoal.storage.transfer.file_copy import FileCopy, file_names
-from shoal.storage.transfer.install import Install, complete, empty, write_intent
 
-POLL_S: Final = 5.0
-RETRY_S: Final = 30.0
+POLL_S: Final = 1.0
+IDLE_POLLS: Final = 5
+"""A cluster is idle after this many polls without an entry. A follower checks NATS only once in this many polls."""
+RETRY_S: Final = 5.0
 PAUSE_FACTOR: Final = 4
 """After copying the databases to NATS, the leader pauses for the copy's duration times this factor."""
 _FOLDER: Final = re.compile(r"([0-9]+)-[0-9a-f]{16}")
@@ -75,12 +72,15 @@ class Copy(msgspec.Struct, frozen=True):
 
 async def recorded_copies(connection: Connection) -> list[Copy]:
     """Return the database copies that the JetStream log lists, newest first. Raises Unavailable, StorageError."""
-    names, sequence, copies = connection.names, 0, []
+    names, sequence, copies, parts = connection.names, 0, [], list[bytes]()
     while found := await get_message(connection, names.stream, sequence + 1, f"{names.log}.copy"):
-        sequence, record = found[0], decode(found[1])
+        follows, sequence, record = found[0] == sequence + 1, found[0], decode(found[1])
+        if record is None or (record.part and not (follows and record.part == len(parts))):
+            continue
+        parts[record.part :] = [record.data]
         try:
-            if record is not None:
-                copies.append(msgspec.json.decode(record.data, type=Copy))
+            if len(parts) == record.parts:
+                copies.append(msgspec.json.decode(b"".join(parts), type=Copy))
         except msgspec.MsgspecError as error:
             raise StorageError(
                 f"message {sequence} of the stream {names.stream} does not describe a database copy ({error}): "
@@ -120,6 +120,27 @@ def is_due(grown_bytes: int, copy_bytes: int, after_bytes: int, *, idle: bool) -
     return grown_bytes * (16 if idle else 1) >= max(after_bytes, copy_bytes // 8)
 
 
+class Survey(msgspec.Struct, frozen=True):
+    """What NATS holds: the `log`, the `copies` that it lists, and those that a new node can use, newest first."""
+
+    log: StreamState
+    copies: list[Copy]
+    usable: list[Copy]
+
+    def damage(self) -> str | None:
+        """Say why NATS alone could not rebuild a node, or return None if it could."""
+        if self.log.deleted:
+            return f"{self.log.deleted} of the log's entries were deleted"
+        if self.log.first_seq > 1 and not self.usable:
+            return f"the log begins at entry {self.log.first_seq}, and no complete copy has the earlier ones"
+        return None
+
+    def grown_bytes(self, index: int) -> int:
+        """Estimate how much the log has grown between the latest copy's record and entry `index`."""
+        copied = self.copies[0].index + 1 if self.copies else 0
+        return self.log.size_bytes * max(0, index - copied) // max(self.log.messages, 1)
+
+
 @asynccontextmanager
 async def copy_thread(dependencies: Dependencies) -> AsyncIterator[Worker]:
     """Yield a worker with one thread. At the end, wait for its queued jobs."""
@@ -133,86 +154,186 @@ async def copy_thread(dependencies: Dependencies) -> AsyncIterator[Worker]:
 class Copies:
     """Copies the databases to NATS while this node is the leader, so that old log entries can be purged.
 
-    `record` appends a log entry that describes a finished copy.
+    `record` appends a log entry that describes a finished copy. `is_full` says whether NATS refuses to append.
     """
 
     def __init__(
-        self, node: Node, connection: Connection, record: Callable[[bytes], Awaitable[object]]
+        self,
+        node: Node,
+        connection: Connection,
+        record: Callable[[bytes], Awaitable[object]],
+        is_full: Callable[[], bool] = lambda: False,
     ) -> None:
         self._node = node
         self._connection = connection
         self._record = record
+        self._is_full = is_full
         self._directory = node.config.data_dir / "copy"
+        self._now_s = asyncio.get_running_loop().time
         self._making = asyncio.Lock()
-        self._polled_index = -1
-        self.problems: list[str] = []
-        """Why the last attempt to copy the databases failed. Shown in the node's health report."""
+        self._polled_index, self._quiet_polls = -1, 0
+        self._pause_until_s = self._retry_at_s = 0.0
+        self._complete: tuple[StreamState | None, dict[str, bool]] = (None, {})
+        """Which copies were complete, and the state of the bucket at that time."""
+        self._room_requests: list[asyncio.Future[bool]] = []
+        self._woken = asyncio.Event()
+        self._danger = self._failure = ""
+
+    @property
+    def problems(self) -> list[str]:
+        """Say if NATS alone could not rebuild a node, and why the last attempt to copy the databases failed."""
+        return [text for text in (self._danger, self._failure) if text]
 
     async def run(self) -> None:
         """Copy the databases to NATS whenever a copy is due. Cancel and await this task before closing the node."""
-        loop = asyncio.get_running_loop()
         async with self._making:
             await run_job(self._node.helper, self._clear)  # Remove any temporary copy left by a crash.
-        while True:
-            await asyncio.sleep(POLL_S)
-            began = loop.time()
-            try:
-                if self._node.leads:
-                    await self.poll()
-                self.problems = []
-            except NoLeader:
-                self.problems = []  # losing leadership is no error: the next leader will copy the databases
-            except (ShoalError, OSError, apsw.Error) as error:
-                self.problems = [f"the log keeps growing, because copying the databases failed: {error}"]
-                _log.warning("%s", self.problems[0])
-            await asyncio.sleep(max(PAUSE_FACTOR * (loop.time() - began), RETRY_S if self.problems else 0))
+        for number in count(1):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(POLL_S):
+                    await self._woken.wait()
+            self._woken.clear()
+            requests, self._room_requests, progress = self._room_requests, [], False
+            if self._node.leads or self._danger or self._is_full() or number % IDLE_POLLS == 0:
+                progress = await self._try_to_poll(needs_room=bool(requests) or self._is_full())
+            for request in requests:
+                resolve(request, progress)
 
-    async def poll(self) -> None:
-        """Copy the databases to NATS if a new copy is due, or if the latest copy was deleted.
+    async def make_room(self) -> bool:
+        """Let `run` take one step towards an empty log at once. Returns False if it can do nothing now."""
+        request: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._room_requests.append(request)
+        self._woken.set()
+        return await request
 
-        Otherwise, finish purging old log entries if a purge was interrupted. Raises the same errors as `make`.
+    async def _try_to_poll(self, *, needs_room: bool) -> bool:
+        began_s = self._now_s()
+        try:
+            return await self.poll(needs_room=needs_room)
+        except (NoLeader, NotFound):
+            # The next leader will copy the databases, and the driver reports a missing log.
+            self._failure = ""
+        except (ShoalError, OSError, apsw.Error) as error:
+            self._retry_at_s = self._now_s() + max(PAUSE_FACTOR * (self._now_s() - began_s), RETRY_S)
+            failure = f"the log keeps growing, because copying the databases failed: {error}"
+            if not self._failure:
+                _log.warning("%s", failure)
+            self._failure = failure
+        return False
+
+    async def poll(self, *, needs_room: bool = False) -> bool:
+        """Check that NATS can rebuild a node. On the leader, store a copy if it cannot, or if one is due.
+
+        Returns whether a copy was stored or the log was purged. Raises the same errors as `make`.
         """
-        node, connection = self._node, self._connection
-        objects, index = Objects(connection, node.helper), node.consensus.commit_index
-        idle, self._polled_index = index == self._polled_index, index
-        copies = await recorded_copies(connection)
-        log = (await connection.api(f"STREAM.INFO.{connection.names.stream}"))["state"]
-        copied, size = (copies[0].index, copies[0].size) if copies else (0, 0)
-        # Estimate the log's growth since the last database copy. Subtract 1 for the entry that records that copy.
-        grown = log["bytes"] * (index - copied - 1) // max(log["messages"], 1)
-        if is_due(grown, size, node.config.nats.copy_after_bytes, idle=idle):
+        try:
+            found = await self.survey()
+        except Unavailable:
+            return False  # the driver reports that NATS does not respond
+        index, log, latest = self._node.consensus.commit_index, found.log, next(iter(found.usable), None)
+        self._quiet_polls = self._quiet_polls + 1 if index == self._polled_index else 0
+        self._polled_index = index
+        if needs_room and latest is not None and log.first_seq <= latest.index < index:
+            await self._keep_only([latest], below=latest.index + 1)
+            return True
+        if self._now_s() < self._retry_at_s:
+            return False
+        if self._node.leads and self._needs_copy(found, needs_room=needs_room):
             await self.make()
-        elif copies and not all([await objects.has(file) for file in copies[0].files]):
-            _log.warning(
-                "the database copy %s was deleted from the bucket: making a new one", copies[0].folder
-            )
-            await self.make()
-        elif copies[1:] and log["first_seq"] < copies[1].index:
-            await self._keep_only(copies[:2], objects)
+            await self.survey()
+            return True
+        self._failure = ""
+        if self._node.leads and found.usable[1:] and log.first_seq < found.usable[1].index:
+            await self._keep_only(found.usable, below=found.usable[1].index)  # a purge was interrupted
+        return False
+
+    def _needs_copy(self, found: Survey, *, needs_room: bool) -> bool:
+        if found.damage() or found.copies[:1] != found.usable[:1]:
+            return True
+        grown, limit = found.grown_bytes(self._node.sequencer.decider.applied_index), found.log.max_bytes
+        # The log holds what has grown since the previous copy, which is up to twice this share of its limit.
+        if (needs_room and grown) or (limit is not None and 4 * grown >= limit):
+            return True
+        size, after = found.copies[0].size if found.copies else 0, self._node.config.nats.copy_after_bytes
+        is_idle = self._quiet_polls >= IDLE_POLLS
+        return self._now_s() >= self._pause_until_s and is_due(grown, size, after, idle=is_idle)
+
+    async def survey(self) -> Survey:
+        """Find out what NATS holds, and update `problems`. Raises Unavailable, and NotFound if the log is missing."""
+        log = await stream_state(self._connection)
+        copies = await recorded_copies(self._connection)
+        try:
+            bucket = await bucket_state(self._connection)
+        except NotFound:
+            _log.warning("the bucket %s was deleted: creating it again", self._connection.names.bucket)
+            await ensure_bucket(self._connection)
+            bucket = await bucket_state(self._connection)
+        known = self._complete[1] if bucket == self._complete[0] else {}
+        objects, complete = Objects(self._connection, self._node.helper), {}
+        for copy in copies[:2]:
+            if (is_complete := known.get(copy.folder)) is None:
+                is_complete = all([await objects.has(file) for file in copy.files])
+            complete[copy.folder] = is_complete
+        self._complete = (bucket, complete)
+        usable = [copy for copy in copies[:2] if complete[copy.folder] and copy.index + 1 >= log.first_seq]
+        found = Survey(log, copies, usable)
+        self._note(found.damage())
+        return found
+
+    def _note(self, damage: str | None) -> None:
+        if damage is None:
+            self._danger = ""
+            return
+        danger = (
+            f"NATS alone cannot rebuild a node, because {damage}. Keep the data directories of all nodes until "
+            "the leader has stored a copy of the databases, and let nothing else purge or expire the streams"
+        )
+        if not self._danger:
+            _log.warning("%s", danger)
+        self._danger = danger
 
     async def make(self) -> Copy:
         """Store a copy of the databases in NATS, then remove the log entries and copies that are no longer needed.
 
-        Raises NoLeader, Unavailable, DiskFull, DatabaseCorrupt or TransferRefused. Earlier copies stay usable after an
-        error.
+        Raises NoLeader, Unavailable, DiskFull, DatabaseCorrupt or TransferRefused. The latest earlier copy stays usable
+        after an error.
         """
-        node = self._node
+        node, began_s = self._node, self._now_s()
         async with self._making, copy_thread(node.dependencies) as worker:
-            objects, files = Objects(self._connection, worker), FileCopy(node.engine)
+            files = FileCopy(node.engine)
             try:
                 await self._write(files, worker)
-                kept = (await recorded_copies(self._connection))[:2]
-                # Interrupted uploads are removed first, because they may have filled the bucket.
-                await objects.delete(partial(is_obsolete, kept=kept, through=files.state.index))
-                copy = await upload(objects, self._directory, files.state, node.dependencies.entropy)
+                found = await self.survey()
+                copy = await self._upload(files.state, found, Objects(self._connection, worker))
             finally:
                 files.stopping = True
                 worker.submit(files.close)
                 worker.submit(self._clear)
             await self._record(msgspec.json.encode(copy))
             _log.info("stored a copy of the databases as of entry %d (%d bytes)", copy.index, copy.size)
-            await self._keep_only([copy, *kept[:1]], objects)
+            if found.log.deleted:  # no earlier copy leads past the deleted entries
+                await self._keep_only([copy], below=copy.index + 1)
+            else:
+                previous = found.usable[:1]
+                await self._keep_only(
+                    [copy, *previous], below=min(previous[0].index, copy.index) if previous else 0
+                )
+        self._failure, self._pause_until_s = "", self._now_s() + PAUSE_FACTOR * (self._now_s() - began_s)
         return copy
+
+    async def _upload(self, state: TransferState, found: Survey, objects: Objects) -> Copy:
+        """Upload the temporary copy. If the bucket has no space for three copies, give up the oldest."""
+        # A copy that seems incomplete is kept at first, because a NATS server may have responded with an old state.
+        kept = found.copies[:2]
+        while True:
+            # Interrupted uploads are removed first, because they may have filled the bucket.
+            await objects.delete(partial(is_obsolete, kept=kept, through=state.index))
+            try:
+                return await upload(objects, self._directory, state, self._node.dependencies.entropy)
+            except DiskFull:
+                if kept == found.usable[:1]:
+                    raise
+                kept = found.usable[:1]
 
     async def _write(self, files: FileCopy, worker: Worker) -> None:
         await run_job(worker, self._clear)
@@ -224,22 +345,17 @@ class Copies:
             raise NoLeader("only the leader makes copies of the databases")
         await run_job(worker, partial(files.write, self._directory, self._spare_bytes))
 
-    async def _keep_only(self, copies: Sequence[Copy], objects: Objects) -> None:
-        """Delete the log entries and objects in NATS that are not needed by `copies`.
-
-        `copies` has the latest database copy, followed by the previous one if there is one.
-        """
+    async def _keep_only(self, copies: Sequence[Copy], *, below: int) -> None:
+        """Delete the objects that are older than `copies`, which begin with the latest, and purge the log `below`."""
+        objects = Objects(self._connection, self._node.helper)
         await objects.delete(partial(is_obsolete, kept=copies, through=copies[0].index))
-        if copies[1:]:
-            await self.purge_below(min(copy.index for copy in copies))
+        await self.purge_below(below)
 
     async def purge_below(self, index: int) -> None:
-        """Remove the entries below `index` from the log. Raises Unavailable if this node has not applied that entry."""
+        """Remove the entries below `index` from the log. Raises Unavailable if this node has not read that entry."""
         # If `index` were beyond the end of the log, NATS would delete all entries and continue numbering at `index`.
-        if index > self._node.engine.applied_index:
-            raise Unavailable(
-                f"the log cannot be purged below entry {index}, which this node has not applied"
-            )
+        if index > self._node.consensus.commit_index:
+            raise Unavailable(f"the log cannot be purged below entry {index}, which this node has not read")
         if index > 1:  # NATS deletes all messages if `seq` is 0, or in some versions 1
             await self._connection.api(f"STREAM.PURGE.{self._connection.names.stream}", {"seq": index})
 
@@ -250,105 +366,3 @@ class Copies:
 
     def _clear(self) -> None:
         shutil.rmtree(self._directory, ignore_errors=True)  # if this fails, the next `mkdir` reports it
-
-
-async def prepare(
-    config: Config, dependencies: Dependencies, connection: Connection, log: StreamState
-) -> None:
-    """Download and install the latest usable database copy from NATS, if this node needs one.
-
-    It needs one if it has no entries yet, or if its next entry was purged from the log. The node must be closed. Raises
-    Unavailable (try again), DiskFull, and the errors of `Node.open`.
-    """
-    copies = [copy for copy in await recorded_copies(connection) if copy.index + 1 >= log.first_seq]
-    if not copies and log.first_seq <= 1:
-        return
-    async with copy_thread(dependencies) as worker:
-        cache = _Cache(config, dependencies)
-        try:
-            last_index = await run_job(worker, cache.open)
-            purged = last_index + 1 < log.first_seq
-            if last_index and not purged:
-                return
-            why = "the log names no copy; if `shoal restore` was interrupted, run it again"
-            for copy in copies[:2]:
-                _log.info("downloading the databases as of entry %d (%d bytes)", copy.index, copy.size)
-                try:
-                    await cache.fill(copy, Objects(connection, worker), worker)
-                except TransferRefused as error:
-                    why = error.detail
-                    _log.warning("the copy %s cannot be used: %s", copy.folder, why)
-                else:
-                    return
-            if purged:
-                raise Unavailable(
-                    f"this node needs a copy of the databases, because the log begins at entry {log.first_seq}, "
-                    f"but {why}"
-                )
-        finally:
-            worker.submit(cache.close)
-
-
-class _Cache:
-    """Replaces the databases of a closed node with a copy from NATS, but only once that copy is complete."""
-
-    def __init__(self, config: Config, dependencies: Dependencies) -> None:
-        self._config = config
-        self._dependencies = dependencies
-        self._files = dependencies.files
-        self._places = layout_of(config)
-        self._opened = ExitStack()
-        self.close = self._opened.close
-
-    def open(self) -> int:
-        """Lock and recover the data directory, and return the index of the last entry in its journal."""
-        config, places = self._config, self._places
-        for directory in (config.data_dir, *(other.parent for other in places.other_directories)):
-            self._opened.callback(Lock(directory, self._files).close)
-        reserve = Reserve(self._files, config.data_dir, config.storage.reserve_bytes)
-        opened = recover(config, self._dependencies, places, reserve)
-        self._opened.callback(opened.journal.close)
-        opened.engine.close()
-        self._journal, self._old_stores = opened.journal, sorted(opened.engine.created.items())
-        self._current = current_generation(self._files, places)
-        self._next = next_generation(self._current)
-        for note in opened.notes:
-            _log.warning("%s", note)
-        return opened.journal.last_index
-
-    async def fill(self, copy: Copy, objects: Objects, worker: Worker) -> None:
-        """Download the database copy from NATS into new directories, and then switch to the new files."""
-        require_supported(copy.state.configuration.feature_level)
-        files, places = self._files, self._places
-        directories = [places.of_store(self._next, store.name) for store in copy.state.stores]
-        directories.append(places.directory(self._next))
-        try:
-            await run_job(worker, self._discard_next)
-            for directory, name, stored in zip(directories, file_names(copy.state), copy.files, strict=True):
-                await run_job(worker, partial(make_directory, files, directory))
-                fd = await run_job(worker, partial(files.create, directory / name))
-                try:
-                    await objects.get(stored, partial(files.write, fd))
-                    await run_job(worker, partial(files.sync_data, fd))
-                finally:
-                    worker.submit(partial(files.close, fd))
-                await run_job(worker, partial(files.sync_dir, directory))
-        except (OSError, TransferRefused) as error:
-            await run_job(worker, self._discard_next)
-            if is_disk_full(error):
-                raise DiskFull(
-                    f"{self._config.data_dir} has no space for a copy of the databases, which needs "
-                    f"{copy.size:,} bytes: free some space, then start again"
-                ) from error
-            raise
-        await run_job(worker, partial(self._install, copy.state))
-
-    def _discard_next(self) -> None:
-        for directory in (self._places.directory(self._next), *self._places.others(self._next)):
-            empty(self._files, directory)
-
-    def _install(self, state: TransferState) -> None:
-        at = (state.index, state.term, state.configuration, state.configuration_index)
-        install = Install(*at, self._next, self._current, self._old_stores)
-        write_intent(self._files, self._places, install)
-        complete(self._files, self._places, self._journal, install)

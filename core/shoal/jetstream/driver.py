@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -18,7 +19,7 @@ from shoal.base.futures import BackgroundTasks, resolve
 from shoal.base.text import escape_lines
 from shoal.consensus.pending import Proposals, ReadRequests
 from shoal.consensus.ports import Log, NoPeers, Peers
-from shoal.errors import ConfigError, NoLeader, NoQuorum, Timeout, Unavailable
+from shoal.errors import ConfigError, DiskFull, NoLeader, NoQuorum, Timeout, Unavailable
 from shoal.jetstream.connection import Connection
 from shoal.jetstream.identity import CHECK_S, STREAM_FILE, StreamWatch, remembered
 from shoal.jetstream.log import (
@@ -34,8 +35,9 @@ from shoal.jetstream.log import (
     ReadIndex,
     Refusal,
 )
-from shoal.jetstream.records import RecordKind, Replay, decode, encode, headers
-from shoal.jetstream.streams import StreamState
+from shoal.jetstream.records import LogLost, RecordKind, Replay, decode, encode, headers
+from shoal.jetstream.room import MESSAGE_BYTES, Room
+from shoal.jetstream.streams import StreamState, get_message
 from shoal.node.resources import Resources
 from shoal.raft.entries import encode_configuration
 from shoal.raft.log import Configuration, Kind
@@ -51,7 +53,14 @@ TURNS_BEFORE_BARRIER: Final = 3
 A write that succeeds meanwhile confirms leadership too, which makes the barrier message unnecessary.
 """
 FULL_TRANSFER_INTERVAL_MS: Final = 30_000
+ROOM_WAIT_S: Final = 4.0
+"""How long an entry waits for a full log to be compacted. It is less than the default timeout of a request."""
+FULL: Final = "the log in NATS is full: give JetStream more storage, or raise the stream's max_bytes"
+_FULL_RESPONSE: Final = b"full"
+"""The leader's response to a read that it cannot confirm for lack of space. Earlier releases take it for a refusal."""
+_TAIL_ENTRIES: Final = (1, 100, 10_000)
 PART_BYTES: Final = 1024 * 1024
+_PART_BYTES_MIN: Final = 64
 _HEADER_BYTES: Final = 512
 _FETCH: Final = {"batch": 1_000, "max_bytes": 2 * 1024 * 1024}
 _PENDING_BYTES: Final = 32 * 1024 * 1024
@@ -65,6 +74,7 @@ _SUBJECTS: Final = {
 }
 _WRONG_SEQUENCE: Final = frozenset({10071, 10164})
 _STORAGE_LIMIT: Final = frozenset({10002, 10047})
+_STREAM_LIMITS: Final = ("maximum bytes exceeded", "maximum messages")
 _SERVER_FULL: Final = 10023
 _ANY_ENTRY: Final = (Entry(0, 0, Kind.NORMAL),)
 
@@ -82,7 +92,7 @@ class _ApiError(msgspec.Struct):
             return "server full" if replicated else "full"
         # NATS checks its storage limits before replicating, so a message over a limit was certainly not stored. After
         # any other error, the outcome is unknown.
-        over_limit = self.err_code in _STORAGE_LIMIT or "maximum bytes exceeded" in self.description
+        over_limit = self.err_code in _STORAGE_LIMIT or self.description.startswith(_STREAM_LIMITS)
         return "full" if over_limit else "unknown"
 
 
@@ -110,6 +120,14 @@ class JetStreamDriver:
         self.accepts: Callable[[Sequence[Entry]], bool] = lambda _: True
         self.changed: Callable[[], None] = lambda: None
         self.behind: Callable[[str], None] = lambda _: None
+        self.make_room: Callable[[], Awaitable[bool]] | None = None
+        """Takes one step to compact the log, and returns whether there was anything to do."""
+        self.lost = ""
+        """Why the stream lacks or contradicts this node's entries. The driver has then stopped."""
+        self._conflict = ""
+        self._tail: Sequence[Entry] = ()
+        self._room = Room()
+        self._leader_full_until_ms = 0
         self._connection = connection
         self._client, self._names = connection.client, connection.names
         self._cache, self._failed = resources.cache, resources.failed
@@ -133,8 +151,14 @@ class JetStreamDriver:
         self._server_full: tuple[int, str] | None = None
 
     @classmethod
-    async def open(cls, connection: Connection, state: StreamState, resources: Resources) -> JetStreamDriver:
-        """Check that the NATS stream continues where the journal ends, and subscribe. Raises LogLost, Unavailable."""
+    async def open(
+        cls, connection: Connection, state: StreamState | None, resources: Resources, *, lost: str = ""
+    ) -> JetStreamDriver:
+        """Check that the NATS stream continues where the journal ends, and subscribe. Raises Unavailable.
+
+        `state` is None if the stream is missing. If the stream does not continue the journal, or if the caller says so
+        with `lost`, the driver has the attribute `lost` and never starts.
+        """
         journal, dependencies = resources.opened.journal, resources.dependencies
         data_dir, worker = resources.config.data_dir, resources.journal_worker
 
@@ -145,14 +169,23 @@ class JetStreamDriver:
             )
 
         if (created := await remembered(data_dir)) is None:
-            await remember(created := state.created)
+            await remember(created := "" if state is None else state.created)
         watch = StreamWatch(connection, created, remember, dependencies.clock.monotonic_ms)
         replay = Replay(journal.last_index, journal.last_term)
-        last = await watch.resume(replay, await run_job(worker, partial(_last_entry, journal)))
+        tail, last = await run_job(worker, partial(_tail, journal)), None
+        try:
+            last = None if lost else await watch.resume(replay, tail)
+        except LogLost as error:
+            lost = error.detail
         now_ms = dependencies.clock.monotonic_ms()
         log = JetStreamLog(resources.own.node_id, replay, last, resources.random, now_ms)
         driver = cls(connection, resources, log, watch)
-        await driver._subscribe()
+        if lost:
+            driver.lost, driver._tail = lost, tail
+            await watch.note_loss()
+        else:
+            driver._room.measured(watch.state, 0)
+            await driver._subscribe()
         return driver
 
     async def _subscribe(self) -> None:
@@ -170,9 +203,10 @@ class JetStreamDriver:
 
     def start(self) -> None:
         """Begin to follow the stream, and to claim a term if there is no leader."""
-        self._running = True
-        self._tasks.start(self._watch_stream())
-        self._tasks.start(self._keep_ticking())
+        if not self.lost:
+            self._running = True
+            self._tasks.start(self._watch_stream())
+            self._tasks.start(self._keep_ticking())
 
     def stop(self) -> None:
         """Stop all work. Reads raise NoLeader, and pending proposals get no result."""
@@ -185,6 +219,17 @@ class JetStreamDriver:
             resolve(future, Timeout("the node stopped before the entry was committed", outcome="unknown"))
         while self._subscriptions:
             self._tasks.start(_unsubscribe(self._subscriptions.pop()))
+
+    def hold(self, required: float, conflict: str) -> None:
+        """Claim no term before `required` messages are read. With a `conflict`, neither lead nor use another leader."""
+        self._log.required = math.inf if conflict else required
+        if conflict != self._conflict:
+            self._conflict = conflict
+            self._step(lambda _now_ms: None)
+
+    async def has_returned(self) -> bool:
+        """Whether the stream that was `lost` is back, so that a new driver can continue. Raises Unavailable."""
+        return await self._watch.has_returned(self._log.replay, self._tail)
 
     # -- state -----------------------------------------------------------------------------------
 
@@ -206,7 +251,7 @@ class JetStreamDriver:
     @property
     def leader(self) -> str | None:
         """The id of the leader, or None if no leader's heartbeats are arriving."""
-        return self._log.leader if self._running else None
+        return self._log.leader if self._running and not self._conflict else None
 
     @property
     def term(self) -> int:
@@ -225,9 +270,34 @@ class JetStreamDriver:
         """The highest log index that the JetStream stream is known to have reached."""
         return self._log.known
 
+    @property
+    def stream_end(self) -> int:
+        """The last sequence number that the stream is known to have, by any message or by the latest check."""
+        return max(self._log.known, self._watch.state.last_seq)
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether the stream lacks this node's latest entries, or seems to."""
+        return bool(self.lost) or self._watch.is_missing
+
+    @property
+    def has_hole(self) -> bool:
+        """Whether the stream lacks this node's next entry, although it has earlier ones."""
+        return self._watch.has_hole
+
+    @property
+    def is_full(self) -> bool:
+        """Whether NATS responds, but has no space even for a barrier."""
+        is_refused = (
+            self._log.is_full or self._now_ms() < self._leader_full_until_ms or not self._room.fits_barrier
+        )
+        return self._running and is_refused and not (self._connection.problem or self._watch.problem)
+
     def why_unavailable(self) -> Unavailable | None:
         """Return an error that says why this node cannot use the NATS stream, or None if no problem is known."""
-        problem = self._connection.problem or self._watch.problem or self._log.refusal
+        if self._log.is_full and self.is_full and not self._conflict:
+            return DiskFull(f"{FULL} ({self._log.refusal})")
+        problem = self._conflict or self._connection.problem or self._watch.problem or self._log.refusal
         if problem is not None and self._server_full is not None:
             # Include the earlier out-of-space error, which is the likely cause. A full NATS server gives up leadership
             # of the stream, and later errors do not mention space.
@@ -245,12 +315,32 @@ class JetStreamDriver:
 
     # -- appending -------------------------------------------------------------------------------
 
-    def propose(self, payload: bytes, done: Done, *, use_reserve: bool = False) -> None:  # noqa: ARG002 - Consensus API
+    def propose(self, payload: bytes, done: Done, *, use_reserve: bool = False) -> None:
         """Propose one entry, and call `done` with the outcome."""
-        if self.serves:
+        size = len(payload) + MESSAGE_BYTES * (1 + len(payload) // self._log.part_bytes)
+        if not self.serves:
+            self._loop.call_soon(done, Superseded(0))
+        elif self._room.fits(size) or (use_reserve and self._room.fits_barrier) or self.make_room is None:
             self._step(self._log.propose, RecordKind.ENTRY, payload, done)
         else:
-            self._loop.call_soon(done, Superseded(0))
+            self._tasks.start(self._propose_after_compaction(payload, size, done, self.make_room))
+
+    async def _propose_after_compaction(
+        self, payload: bytes, size: int, done: Done, make_room: Callable[[], Awaitable[bool]]
+    ) -> None:
+        term = self.term
+        with suppress(TimeoutError, Unavailable, ConfigError):  # the entry is then refused below
+            async with asyncio.timeout(ROOM_WAIT_S):
+                await self._check()
+                while not self._room.fits(size) and self._room.could_fit(size) and await make_room():
+                    await self._check()
+        if not self.serves or self.term != term:
+            done(Superseded(self.term))
+        elif self._room.fits(size):
+            self._step(self._log.propose, RecordKind.ENTRY, payload, done)
+        else:
+            self._warn(FULL, FULL)
+            done(DiskFull(FULL))
 
     async def change(self, configuration: Configuration) -> int:
         """Commit a configuration, and return its index. Raises NoLeader, Superseded, DiskFull."""
@@ -303,7 +393,7 @@ class JetStreamDriver:
             self._log.acknowledged(record_id, ack.seq, now_ms)
         else:
             reason = escape_lines(f"NATS refused an entry: {error.description} ({error.err_code})")
-            why = error.refusal(replicated=self._watch.replicas != 1)
+            why = error.refusal(replicated=self._watch.state.replicas != 1)
             if error.err_code == _SERVER_FULL:
                 self._server_full = (self._log.replay.sequence, f"{reason}: give JetStream more storage")
             if why != "sequence":
@@ -346,17 +436,47 @@ class JetStreamDriver:
         while self._running:
             # The node's health reports these errors, and the next check may succeed.
             with suppress(Unavailable, ConfigError):
-                if await self._watch.check(self._log.replay) > self._log.replay.sequence + 1:
+                if await self._check() > self._log.replay.sequence + 1:
                     self.stop()
+                    self.changed()
                     self.behind("nats")
                     return
             await asyncio.sleep(CHECK_S)
 
+    async def _check(self) -> int:
+        """Check the stream as `StreamWatch.check` does, and note its free space."""
+        stored_bytes = self._room.stored_bytes
+        first = await self._watch.check(self._log.replay)
+        if not self._watch.is_missing:
+            self._room.measured(self._watch.state, stored_bytes)
+        return first
+
     # -- reads -----------------------------------------------------------------------------------
 
     async def read_index(self, *, confirmed: bool) -> int:
-        """Return the index that must be applied before a read is served. Raises NoLeader."""
-        return await self._reads.index(confirmed=confirmed)
+        """Return the index that must be applied before a read is served. Raises NoLeader, DiskFull."""
+        try:
+            return await self._reads.index(confirmed=confirmed)
+        except NoLeader:
+            if self.is_full:
+                raise DiskFull(f"{FULL}. Until then, only reads with consistency=local work") from None
+            raise
+
+    async def read_to_end(self) -> int:
+        """Read every message that the stream's leader has, and return the last index. Raises Unavailable.
+
+        This needs no space in NATS. It proves less than a barrier, as that server may just have lost its leadership.
+        """
+        names, replay = self._names, self._log.replay
+        while found := await get_message(
+            self._connection, names.stream, replay.sequence + 1, f"{names.log}.*"
+        ):
+            self._log.known = max(self._log.known, found[0])
+            await asyncio.sleep(TICK_S)
+        is_behind = max(self._watch.state.last_seq, self._log.required) > replay.sequence
+        if is_behind or self._watch.problem or not self._running:
+            raise Unavailable(self._watch.problem or "the end of the log has not been read yet")
+        return replay.index
 
     def _read_subject(self, node_id: str) -> str:
         return f"{self._names.beat}.read.{node_id.encode().hex()}"
@@ -375,7 +495,9 @@ class JetStreamDriver:
     async def _ask_leader(self, leader: str, *, confirmed: bool) -> int:
         try:
             subject, request = self._read_subject(leader), b"confirmed" if confirmed else b"lease"
-            return int((await self._client.request(subject, request, timeout=READ_MS / 1_000)).data)
+            response = await self._client.request(subject, request, timeout=READ_MS / 1_000)
+            self._leader_full_until_ms = self._now_ms() + READ_MS if response.data == _FULL_RESPONSE else 0
+            return int(response.data)
         except (errors.Error, ValueError):
             return -1
 
@@ -387,12 +509,12 @@ class JetStreamDriver:
             done(index)
 
     def _on_read_request(self, message: Msg, now_ms: int) -> None:
+        def respond(index: int) -> None:
+            body = _FULL_RESPONSE if index < 0 and self.is_full else b"%d" % index
+            self._tasks.start(self._send(message.reply, body))
+
         if message.reply:
-            self._log.read(
-                lambda index: self._tasks.start(self._send(message.reply, b"%d" % index)),
-                now_ms,
-                confirmed=message.data != b"lease",
-            )
+            self._log.read(respond, now_ms, confirmed=message.data != b"lease")
 
     def _append_barrier(self, turns: int) -> None:
         if turns:
@@ -405,9 +527,10 @@ class JetStreamDriver:
 
     async def _keep_ticking(self) -> None:
         while self._running:
-            self._log.part_bytes = max(
-                _HEADER_BYTES, min(self._client.max_payload, PART_BYTES) - _HEADER_BYTES
+            limit = min(
+                self._client.max_payload, self._watch.state.max_message_bytes or PART_BYTES, PART_BYTES
             )
+            self._log.part_bytes = max(_PART_BYTES_MIN, limit - _HEADER_BYTES)
             self._step(
                 partial(self._log.tick, listening=self._client.is_connected and self.accepts(_ANY_ENTRY))
             )
@@ -422,6 +545,8 @@ class JetStreamDriver:
             return
         try:
             change(*arguments, self._now_ms())
+            if self._conflict and self._log.serves:
+                self._log.step_down()
             # If `_perform_all` is already running further up the call stack, it will perform the new actions too.
             if not self._performing:
                 self._perform_all()
@@ -433,10 +558,10 @@ class JetStreamDriver:
         while self._log.actions and self._running:
             self._perform(self._log.actions.popleft())
         self._performing = False
-        if self._log.needs_barrier and not self._barrier_scheduled:
+        if self._log.needs_barrier and not self._barrier_scheduled and self._room.fits_barrier:
             self._barrier_scheduled = True
             self._append_barrier(TURNS_BEFORE_BARRIER)
-        seen = (self._log.leader, self.term, self.configuration)
+        seen = (self.leader, self.term, self.configuration)
         if seen != self._seen:
             self._seen = seen
             for task in self._asking:  # cancel requests to the old leader, which may never respond
@@ -453,6 +578,7 @@ class JetStreamDriver:
                 done(error)
             case Committed(entries):
                 for entry in entries:
+                    self._room.stored_bytes += len(entry.data) + MESSAGE_BYTES
                     if entry.kind == Kind.CONFIGURATION:
                         self.configuration = msgspec.msgpack.decode(entry.data, type=Configuration)
                 self._cache.add(entries)
@@ -486,7 +612,7 @@ class JetStreamDriver:
         messages and stops.
         """
         while (reconnects := self._client.stats["reconnects"]) != self._checked_reconnects:
-            if not await self._watch.check(self._log.replay) and self._watch.problem is not None:
+            if not await self._check() and self._watch.problem is not None:
                 raise NoQuorum(self._watch.problem)
             self._checked_reconnects = reconnects
 
@@ -496,8 +622,16 @@ class JetStreamDriver:
             await self._client.publish(subject, body, reply)
 
     def _fail(self, error: BaseException) -> None:
+        if isinstance(error, LogLost) and self.lost:
+            return
         self.stop()
-        self._failed(error)
+        if not isinstance(error, LogLost):
+            self._failed(error)
+        else:
+            # The node keeps running, because its cache may be the only copy of some events.
+            self.lost = error.detail
+            self._tasks.start(self._watch.note_loss())
+            self.changed()
 
 
 def _sequence(message: Msg) -> int:
@@ -505,11 +639,21 @@ def _sequence(message: Msg) -> int:
     return int((message.headers or {}).get("Nats-Sequence", 0))
 
 
-def _last_entry(journal: Log) -> Entry | None:
-    """Return the journal's last entry, or None if it is empty (as after installing a database copy). Blocks."""
-    for found in journal.read(max(journal.last_index, journal.first_index) - 1):
-        return Entry(found.index, found.term, found.kind, found.payload)
-    return None
+def _tail(journal: Log) -> list[Entry]:
+    """Return the journal's entries from the last one that has data, if that is not far back. Blocks.
+
+    The list is empty if the journal is, as after installing a database copy.
+    """
+    tail: list[Entry] = []
+    for count in _TAIL_ENTRIES:
+        tail = []
+        for found in journal.read(max(journal.last_index - count, journal.first_index - 1)):
+            if found.kind != Kind.NO_OP:
+                tail.clear()
+            tail.append(Entry(found.index, found.term, found.kind, found.payload))
+        if not tail or tail[0].kind != Kind.NO_OP:
+            break
+    return tail
 
 
 async def _unsubscribe(subscription: Subscription) -> None:

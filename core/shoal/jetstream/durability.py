@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from typing import Any, Final
 from urllib.parse import ParseResult
 
@@ -21,12 +22,14 @@ from shoal.base.text import escape_lines
 from shoal.errors import ConfigError, ShoalError, Unavailable
 from shoal.jetstream.connection import Connection, connect
 from shoal.jetstream.credentials import UserKey, tls_context
-from shoal.jetstream.requirements import Document, check_greeting, check_sync, check_version
+from shoal.jetstream.replicas import Replicas, replicas_of
+from shoal.jetstream.requirements import Document, check_greeting, check_sync, check_version, differences
 from shoal.jetstream.streams import check_streams
 
 _log = logging.getLogger("shoal.jetstream")
 
-_INTERVAL_S: Final = 60.0
+STREAMS_INTERVAL_S: Final = 5.0
+_SERVERS_INTERVAL_S: Final = 60.0
 _TIMEOUT_S: Final = 2.0
 _STATUS_BYTES: Final = 1024 * 1024
 
@@ -39,40 +42,76 @@ class ServerChecks:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._found: list[str] = []
+        self._of_servers: list[str] = []
+        self._of_streams: list[str] = []
+        self.replicas: Replicas | None = None
+        """The NATS servers that store the log and the copies, or None before the first check."""
 
     @property
     def warnings(self) -> list[str]:
         """Return the current problems with the NATS servers and the connection. Each text includes a remedy."""
-        return [*filter(None, [self._connection.problem, self._connection.denial]), *self._found]
+        of_connection = filter(None, [self._connection.problem, self._connection.denial])
+        return [*of_connection, *self._of_servers, *self._of_streams]
 
     async def start(self) -> None:
         """Check once, and log the warnings. Raises ConfigError if a server is known to be unsafe."""
-        self._report(await check_servers(self._connection))
+        streams = await check_streams(self._connection)
+        self._of_servers = self._logged(await _check_each_server(self._connection, streams))
+        self._note_streams(streams)
 
-    async def run(self, interval_s: float = _INTERVAL_S) -> None:
+    async def run(self, interval_s: float = _SERVERS_INTERVAL_S) -> None:
         """Repeat the checks until the task is cancelled, since servers and streams can be reconfigured."""
+        pause_s = min(interval_s, STREAMS_INTERVAL_S)
         while True:
-            await asyncio.sleep(interval_s)
+            for _ in range(math.ceil(interval_s / pause_s)):
+                await asyncio.sleep(pause_s)
+                streams = await self._check_streams()
             # Reconnect, because a NATS subscription that was denied is retried only on a new connection.
             if self._connection.problem:
                 await self._connection.client.force_reconnect()
-            try:
-                await check_streams(self._connection)
-                self._report(await check_servers(self._connection))
-            except Unavailable as error:
-                _log.info("the settings of NATS cannot be checked now: %s", error)
-            except ShoalError as error:
-                self._report([str(error)])
+            elif streams:
+                try:
+                    self._of_servers = self._logged(await _check_each_server(self._connection, streams))
+                except ShoalError as error:
+                    self._of_servers = self._logged([str(error)])
 
-    def _report(self, found: list[str]) -> None:
+    async def _check_streams(self) -> list[Document]:
+        try:
+            streams = await check_streams(self._connection)
+        except Unavailable as error:
+            _log.info("the settings of NATS cannot be checked now: %s", error)
+            if self.replicas is not None:
+                self.replicas = replace(self.replicas, margin=-1)
+        except ShoalError as error:
+            self._of_streams = self._logged([str(error)])
+        else:
+            self._note_streams(streams)
+            return streams
+        return []
+
+    def _note_streams(self, streams: list[Document]) -> None:
+        self.replicas = replicas_of(streams)
+        self._of_streams = self._logged(_stream_warnings(self._connection, streams))
+
+    def _logged(self, found: list[str]) -> list[str]:
         for warning in found:
-            if warning not in self._found:
+            if warning not in self.warnings:
                 _log.warning("%s", warning)
-        self._found = found
+        return found
 
 
 async def check_servers(connection: Connection) -> list[str]:
+    """Check the servers and the streams once, and return the warnings. Raises ConfigError and NotFound."""
+    streams = await check_streams(connection)
+    return [*await _check_each_server(connection, streams), *_stream_warnings(connection, streams)]
+
+
+def _stream_warnings(connection: Connection, streams: list[Document]) -> list[str]:
+    different = (text for each in streams for text in differences(connection.settings, each["config"]))
+    return [*filter(None, [replicas_of(streams).warning()]), *different]
+
+
+async def _check_each_server(connection: Connection, streams: list[Document]) -> list[str]:
     """Check that the NATS servers sync each message to disk. Raises ConfigError for an unsafe server.
 
     If a server's `sync_interval` cannot be read, return a warning. The warning is omitted if the node's configuration
@@ -80,13 +119,13 @@ async def check_servers(connection: Connection) -> list[str]:
     """
     settings = connection.settings
     async with asyncio.TaskGroup() as group:
-        greetings = {url: group.create_task(_greeting(url)) for url in connection.client.servers}
+        greetings = {url: group.create_task(_greeting(connection, url)) for url in connection.client.servers}
         monitors = [group.create_task(_monitor(connection, url)) for url in settings.monitor_urls]
     for url, task in greetings.items():
         if greeting := task.result():
             host = url.hostname or ""
             check_greeting(settings, f"the NATS server {join_address(host, url.port or 0)}", host, greeting)
-    holders = await _holders(connection)
+    holders = _holders(connection, streams)
     results = [task.result() for task in monitors] + await _ask_system_account(connection, holders)
     statuses = {each["server_name"]: each for each in results if not isinstance(each, str)}
     for name in holders & statuses.keys():
@@ -105,27 +144,36 @@ async def check_servers(connection: Connection) -> list[str]:
     return [escape_lines(warning)]
 
 
-async def _holders(connection: Connection) -> set[str]:
+def _holders(connection: Connection, streams: list[Document]) -> set[str]:
     """The names of the NATS servers that store the log or the database copies."""
-    names, holders = connection.names, set()
-    for stream in (names.stream, names.bucket_stream):
-        cluster = (await connection.api(f"STREAM.INFO.{stream}")).get("cluster", {})
+    holders = set()
+    for stream in streams:
+        cluster = stream.get("cluster", {})
         holders |= {cluster.get("leader"), *(peer["name"] for peer in cluster.get("replicas", ()))}
     return set(filter(None, holders)) or {connection.client.greeting["server_name"]}
 
 
-async def _greeting(url: ParseResult) -> Document | None:
+async def _greeting(connection: Connection, url: ParseResult) -> Document | None:
     """Read a NATS server's INFO message, or return None on failure.
 
     A server that is down now is checked later, when the node connects to it.
     """
+    greeting = None
     with contextlib.suppress(OSError, ValueError):
+        # Load the keys first, because NATS waits only briefly for the handshake.
+        tls = await asyncio.to_thread(tls_context, connection.settings) if connection.uses_tls else None
         async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(url.hostname, url.port)
             with contextlib.closing(writer):
                 line = await reader.readline()
-        return msgspec.json.decode(line.removeprefix(b"INFO "), type=dict[str, Any])
-    return None
+                greeting = msgspec.json.decode(line.removeprefix(b"INFO "), type=dict[str, Any])
+                if tls is not None and (greeting.get("tls_required") or greeting.get("tls_available")):
+                    # NATS logs an error if a client leaves before the handshake. Nothing is sent afterwards, so the
+                    # name need not match, and NATS announces its other servers only by their addresses.
+                    tls.check_hostname = False
+                    await writer.start_tls(tls, server_hostname=url.hostname)
+            await writer.wait_closed()
+    return greeting
 
 
 async def _monitor(connection: Connection, url: str) -> Document | str:

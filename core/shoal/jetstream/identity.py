@@ -1,31 +1,32 @@
 """Checks that the JetStream stream still holds the log that this node has applied so far.
 
 A changed creation time suggests that the stream was deleted and recreated, but NATS sometimes changes the time of an
-intact stream too. The node therefore looks for the last message that it read, and stops if that message is missing or
-different.
+intact stream too. A stream that was restored from an older state keeps its time. The node therefore looks for the last
+message that it read, and raises LogLost if that message is missing or different.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from shoal.config import Config
 from shoal.errors import NotFound, Unavailable
-from shoal.jetstream.connection import Connection
-from shoal.jetstream.records import LogLost, Record, Replay, decode
-from shoal.jetstream.streams import StreamState, ensure_streams, get_message, stream_state
+from shoal.jetstream.connection import PATIENCE_S, Connection
+from shoal.jetstream.records import LogLost, Record, Replay, decode, differs_at, yields
+from shoal.jetstream.rescue import describe_gap
+from shoal.jetstream.streams import StreamState, ensure_streams, get_message, last_message, stream_state
 from shoal.raft.messages import Entry
 
 STREAM_FILE: Final = "STREAM"
 """The file in the data directory that holds the creation time of the NATS stream."""
+LOST: Final = "lost"
+"""Replaces the creation time once the stream has lost this node's entries, so that a restart does not forget that."""
 CHECK_S: Final = 1.0
-MISSING_MS: Final = 30_000
+MISSING_MS: Final = 10_000
 """How long entries must be missing from the stream before they count as lost.
 
 A NATS server that has just lost the stream's leadership may respond without the latest entries.
@@ -34,20 +35,15 @@ A NATS server that has just lost the stream's leadership may respond without the
 _log = logging.getLogger("shoal.jetstream")
 
 
-async def open_stream(config: Config, connection: Connection) -> StreamState:
-    """Check the JetStream stream, and return its state. Raises LogLost, ConfigError.
+async def open_stream(config: Config, connection: Connection) -> StreamState | None:
+    """Check the JetStream stream, and return its state, or None if it is missing. Raises ConfigError.
 
     A missing stream is created only if this node has never used one.
-
-    If the stream may have been recreated, the returned `first_seq` is 0. The node then does not consider itself behind,
-    and so does not replace its own data with a database copy from NATS.
     """
-    created = await remembered(config.data_dir)
     try:
-        state = await ensure_streams(connection, create=created is None)
-    except NotFound as error:
-        raise LogLost(error.detail) from None
-    return state if created in {None, state.created} else msgspec.structs.replace(state, first_seq=0)
+        return await ensure_streams(connection, create=await remembered(config.data_dir) is None)
+    except NotFound:
+        return None
 
 
 async def remembered(data_dir: Path) -> str | None:
@@ -77,57 +73,102 @@ class StreamWatch:
         self._now_ms = now_ms
         self._missing_since_ms: int | None = None
         self._wanted = 0
-        self.replicas = 0
-        """How many servers stored the stream at the latest check."""
+        self._compared_reconnects = connection.client.stats["reconnects"]
+        self.state = StreamState(created, 0, 0, 0)
+        """The state of the stream at the latest check."""
         self.problem: str | None = None
         """The problem that the latest check of the NATS stream found, or None."""
+        self.has_hole = False
+        """Whether the stream lacks the node's next entry, although it has earlier ones."""
 
-    async def resume(self, replay: Replay, entry: Entry | None) -> Record | None:
-        """Check that the journal's last entry matches the record at the same place in the JetStream stream.
+    @property
+    def is_missing(self) -> bool:
+        """Whether the stream seemed to lack this node's latest entries at the latest check."""
+        return self._missing_since_ms is not None
 
-        Returns that record, or None if it was purged. Raises LogLost and Unavailable.
+    async def resume(self, replay: Replay, tail: Sequence[Entry] = ()) -> Record | None:
+        """Check that the stream continues this node's log, which ends with the entries in `tail`.
+
+        Returns the record of the last entry, or None if it was purged. Raises LogLost and Unavailable.
         """
-        while True:
-            body = await self._message(replay.sequence)
-            record = None if body is None else decode(body)
-            if body is not None:
-                replay.compare_last(record, entry)
-            await self.check(replay)
-            if self._missing_since_ms is None:
-                return record
-            await asyncio.sleep(CHECK_S)
+        await self.check(replay, starting=True)
+        last = None
+        if (body := await self._message(replay.sequence)) is not None:
+            replay.compare_last(last := decode(body), tail[-1] if tail else None)
+            await self._compare_term(replay, last)
+            if (following := await self._message(replay.sequence + 1)) is not None:
+                _position(replay).add(decode(following))
+        if tail:
+            await self._compare_tail(tail)
+        if self._created == LOST:
+            await self._save(self.state.created)
+        return last
 
-    async def check(self, replay: Replay) -> int:
+    async def _compare_term(self, replay: Replay, last: Record | None) -> None:
+        """Tell a late message of an old term, which every node skips, from a history that lacks this node's term."""
+        names = self._connection.names
+        if last is not None and last.term < replay.term:
+            found = await last_message(self._connection, names.stream, f"{names.log}.claim")
+            if found and (claim := decode(found[1])) and claim.term < replay.term:
+                raise differs_at(replay.sequence)
+
+    async def _compare_tail(self, tail: Sequence[Entry]) -> None:
+        """Compare the first entry of `tail`, and the next message that has data, as no-op entries all look alike."""
+        names, first = self._connection.names, tail[0].index
+        following = await get_message(self._connection, names.stream, first + 1, f"{names.log}.entry")
+        for index, body in ((first, await self._message(first)), following or (0, None)):
+            if body is not None and index <= tail[-1].index and not yields(decode(body), tail[index - first]):
+                raise differs_at(index)
+
+    async def has_returned(self, replay: Replay, tail: Sequence[Entry]) -> bool:
+        """Whether a lost stream is back, and continues this node's log. Raises Unavailable."""
+        try:
+            await self.resume(_position(replay), tail)
+        except LogLost:
+            return False
+        return True
+
+    async def note_loss(self) -> None:
+        """Remember that the stream has lost this node's entries. Only the node's last message can disprove that."""
+        await self._save(LOST)
+
+    async def check(self, replay: Replay, *, starting: bool = False) -> int:
         """Check that the NATS stream still contains the last message that `replay` has read.
 
         Return the stream's first sequence number. Return 0 if the stream or its latest messages seem to be missing.
 
-        Raises LogLost. Raises Unavailable if NATS cannot respond.
+        Raises LogLost once they have been missing for `MISSING_MS`, or at once if the node is `starting`. Raises
+        Unavailable if NATS cannot respond.
         """
-        then = Replay(replay.sequence, replay.term)
-        then.last_id = replay.last_id
+        then, reconnects = _position(replay), self._connection.client.stats["reconnects"]
         try:
-            state = await stream_state(self._connection, CHECK_S)
-            self.replicas = state.replicas
+            state = self.state = await stream_state(self._connection, PATIENCE_S if starting else CHECK_S)
             if state.created != self._created:
-                await self._adopt(state.created, then)
+                await self._adopt(state, then)
             # `state` may be stale, because it can come from a lagging NATS server. So before reporting the last read
             # message as lost, try to fetch it from the NATS stream's leader.
-            if then.sequence > state.last_seq and await self._message(then.sequence) is None:
-                self._missing(
-                    f"the stream ends at entry {state.last_seq}, but this node has {then.sequence} entries"
-                )
-                return 0
+            is_short = then.sequence > state.last_seq
+            if is_short or self.is_missing or reconnects != self._compared_reconnects:
+                if (body := await self._message(then.sequence)) is not None:
+                    then.compare_last(decode(body))
+                elif is_short:
+                    raise NotFound(
+                        f"the stream ends at entry {state.last_seq}, but the node has {then.sequence} entries"
+                    )
             hole = await self._find_hole(then.sequence + 1, state)
         except NotFound as error:
-            self._missing(error.detail)
+            if then.sequence:
+                self._missing(error.detail, 0 if starting else MISSING_MS)
+            else:  # this node has nothing to lose, like one that starts for the first time
+                await ensure_streams(self._connection)
             return 0
         except Unavailable as error:
             self._missing_since_ms, self.problem = None, error.detail
             raise
         if hole not in {None, self.problem}:
             _log.warning("%s", hole)
-        self._missing_since_ms, self.problem = None, hole
+        self._missing_since_ms, self.problem, self.has_hole = None, hole, hole is not None
+        self._compared_reconnects = reconnects
         return state.first_seq
 
     async def _find_hole(self, wanted: int, state: StreamState) -> str | None:
@@ -135,31 +176,34 @@ class StreamWatch:
         stuck, self._wanted = wanted == self._wanted, wanted
         if (
             not stuck
-            or not state.first_seq < wanted < state.last_seq
+            or not state.first_seq < wanted <= state.last_seq
             or await self._message(wanted) is not None
         ):
             return None
-        return (
-            f"NATS has lost entry {wanted}, so this node waits until a copy of the databases replaces that part of "
-            "the log. Check the disks of the NATS servers, and take a backup from a node that is up to date"
-        )
+        return describe_gap(wanted)
 
-    async def _adopt(self, created: str, replay: Replay) -> None:
+    async def _adopt(self, state: StreamState, replay: Replay) -> None:
         if replay.sequence:
-            if (body := await self._message(replay.sequence)) is None:
-                raise LogLost(f"the stream {self._connection.names.stream} was recreated at {created}")
-            replay.compare_last(decode(body))
+            if (body := await self._message(replay.sequence)) is not None:
+                replay.compare_last(decode(body))
+            elif self._created != LOST and state.first_seq > replay.sequence + 1:
+                return  # the node needs a copy, which is compared with its events before it replaces them
+            elif self._created == LOST:
+                raise LogLost(f"the stream {self._connection.names.stream} lacks entry {replay.sequence}")
+            else:
+                raise LogLost(f"the stream {self._connection.names.stream} was recreated at {state.created}")
+        if self._created != LOST:
+            await self._save(state.created)
+
+    async def _save(self, created: str) -> None:
         await self._remember(created)
         self._created = created
 
-    def _missing(self, problem: str) -> None:
+    def _missing(self, problem: str, patience_ms: int) -> None:
         self.problem, now_ms = problem, self._now_ms()
         if self._missing_since_ms is None:
             self._missing_since_ms = now_ms
-            _log.warning(
-                "%s; this node stops unless that changes in %d seconds", problem, MISSING_MS // 1_000
-            )
-        if now_ms - self._missing_since_ms >= MISSING_MS:
+        if now_ms - self._missing_since_ms >= patience_ms:
             raise LogLost(problem)
 
     async def _message(self, sequence: int) -> bytes | None:
@@ -167,3 +211,10 @@ class StreamWatch:
             return None
         found = await get_message(self._connection, self._connection.names.stream, sequence)
         return None if found is None else found[1]
+
+
+def _position(replay: Replay) -> Replay:
+    """Return a replay at the same position, which stays there while `replay` reads on."""
+    then = Replay(replay.sequence, replay.term)
+    then.last_id = replay.last_id
+    return then

@@ -133,6 +133,15 @@ class _Write(msgspec.Struct, gc=False):
     open_attempts: int = 0
     """The number of publish attempts whose outcome is unknown: JetStream may have stored them, or still may."""
     resend_ms: int = 0
+    filler: Record | None = None
+    """A barrier that is published instead of `record`, if NATS no longer accepts a message of that size.
+
+    An earlier attempt may still store `record`. Only one of the two can be stored, which decides the outcome.
+    """
+
+    def find(self, record_id: int) -> Record | None:
+        """Return the record or the filler, whichever has this id."""
+        return next((each for each in (self.record, self.filler) if each and each.id == record_id), None)
 
 
 class JetStreamLog:
@@ -157,6 +166,13 @@ class JetStreamLog:
         """The highest sequence number that the JetStream stream is known to have reached."""
         self.refusal: str | None = None
         """The reason why NATS refused this node's latest message. It is reset to None once a message is stored."""
+        self.is_full = False
+        """Whether `refusal` is a lack of space."""
+        self.required: float = 0
+        """The node claims no term before it has read this many messages, because another node has read them.
+
+        This delays no failover, because NATS would refuse such a claim unless it has lost messages.
+        """
         self._random = random
         self._queue: deque[_Proposal] = deque()
         self._write: _Write | None = None
@@ -203,7 +219,8 @@ class JetStreamLog:
         self.known = max(self.known, beat.sequence)
         if self._is_current(beat):
             # There is a leader, so clear the reason why this node's own attempt to become leader failed.
-            self.refusal = self.refusal if self.serves else None
+            if not self.serves:
+                self.refusal, self.is_full = None, False
             self._leader_contact_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
 
     def release(self, successor: str | None, done: Done, now_ms: int) -> None:
@@ -214,7 +231,7 @@ class JetStreamLog:
     def _after_silence(self, now_ms: int) -> int:
         return now_ms + SILENCE_MS + self._random.randrange(SPREAD_MS)
 
-    def _step_down(self) -> None:
+    def step_down(self) -> None:
         """Stop being the leader of this term. If a publish is in flight, its caller still learns the outcome."""
         self.serves = False
         self._supersede_queued()
@@ -242,13 +259,15 @@ class JetStreamLog:
                 self.actions.append(ReadIndex(reads.pop(0).done, -1))
         stalled = write is not None and now_ms - write.began_ms > STALLED_MS
         if self.serves and (stalled or now_ms - self._leader_contact_ms > CUT_OFF_MS):
-            self._step_down()
+            self.step_down()
         if self.serves and now_ms >= self._heartbeat_ms:
             self._send_heartbeat(now_ms)
             # NATS refused an earlier write for lack of space. Try a barrier write to see whether there is space again.
             if write is None and self.refusal is not None:
                 self._begin(_BARRIER, now_ms)
         silent = not self.serves and now_ms >= self._claim_ms
+        if silent and self.replay.sequence < self.required:
+            silent, self._must_fetch = False, True
         if not self.serves and now_ms - self._leader_contact_ms > SILENCE_MS + SPREAD_MS:
             self._heartbeat = None
         if write is None and silent:
@@ -289,7 +308,7 @@ class JetStreamLog:
         record = Record(
             proposal.kind,
             self.replay.term + (proposal.kind == RecordKind.CLAIM),
-            self._random.randrange(FOREIGN_ID + 1, 2**64),
+            self._new_id(),
             self.replay.last_id,
             proposal.data[part * size : (part + 1) * size],
             part,
@@ -302,17 +321,25 @@ class JetStreamLog:
     def _publish(self, write: _Write, now_ms: int) -> None:
         write.open_attempts += 1
         write.resend_ms = now_ms + RESEND_MS + len(write.record.data) // _SLOWEST_BYTES_PER_MS
-        self.actions.append(Publish(write.record, self.replay.sequence))
+        record = write.record
+        if len(record.data) > self.part_bytes:
+            record = write.filler = write.filler or Record(
+                RecordKind.BARRIER, record.term, self._new_id(), record.previous
+            )
+        self.actions.append(Publish(record, self.replay.sequence))
+
+    def _new_id(self) -> int:
+        return self._random.randrange(FOREIGN_ID + 1, 2**64)
 
     def _in_flight(self, record_id: int) -> _Write | None:
-        return self._write if self._write is not None and self._write.record.id == record_id else None
+        return self._write if self._write is not None and self._write.find(record_id) else None
 
     def acknowledged(self, record_id: int, sequence: int, now_ms: int) -> None:
         """Handle the response that NATS has stored a message of this node. Raises LogLost."""
         if (write := self._in_flight(record_id)) is not None:
             if sequence != self.replay.sequence + 1:
                 raise LogLost(f"NATS stored entry {self.replay.sequence + 1} at sequence {sequence}")
-            self.received(sequence, write.record, now_ms)
+            self.received(sequence, write.find(record_id), now_ms)
 
     def refused(self, record_id: int, why: Refusal, reason: str, now_ms: int) -> None:
         """Handle the failure of one attempt to publish."""
@@ -320,14 +347,14 @@ class JetStreamLog:
             return
         write.open_attempts -= why not in {"server full", "unknown"}
         write.resend_ms = min(write.resend_ms, now_ms + RETRY_MS)
-        self.refusal = reason
+        self.refusal, self.is_full = reason, why == "full"
         if why == "sequence":
             self._must_fetch = True
             self._fetch(now_ms)
         elif why == "server full":
             # Give up leadership. Otherwise new appends would queue behind the refused record, and time out with no
             # explanation.
-            self._step_down()
+            self.step_down()
         elif not write.open_attempts and write.record.kind != RecordKind.CLAIM:
             # NATS has refused every attempt to publish this record, so the record cannot be stored later. It is safe to
             # report the write as failed.
@@ -359,7 +386,7 @@ class JetStreamLog:
             return
         entries = replay.add(record)
         write, self._write = self._write, None
-        self.refusal = None
+        self.refusal, self.is_full = None, False
         if self._fetch_ms > now_ms + RETRY_MS:  # extend the fetch's timeout while its messages keep arriving
             self._fetch_ms = max(self._fetch_ms, now_ms + FETCH_MS)
         current = record if record is not None and record.term == replay.term else None
@@ -367,6 +394,10 @@ class JetStreamLog:
             self._note_activity(current, now_ms)
         if write is not None and current is not None and current.id == write.record.id:
             self._stored(write, now_ms)
+        elif write is not None and current is not None and self.serves and write.find(current.id):
+            # The filler was stored, so the record never will be. Begin again, with smaller parts.
+            self._reads[:0] = write.reads
+            self._queue.appendleft(write.proposal)
         else:
             self._displaced(write, current)
         if entries:
@@ -394,7 +425,7 @@ class JetStreamLog:
         elif record.kind == RecordKind.RELEASE:
             # This node has just given up leadership. Delay its next attempt to lead, so that another node takes over.
             self._claim_ms = self._after_silence(now_ms) + SPREAD_MS
-            self._step_down()
+            self.step_down()
 
     def _displaced(self, write: _Write | None, record: Record | None) -> None:
         """Handle a stored message that this node is not currently publishing. Fail all pending writes.
@@ -407,7 +438,7 @@ class JetStreamLog:
             self._report(write.proposal, Superseded(self.replay.term))
         self._supersede_queued()
         if record is not None:
-            self._step_down()
+            self.step_down()
 
     def _fetch(self, now_ms: int) -> None:
         if now_ms >= self._fetch_ms and (self._must_fetch or self.known > self.replay.sequence):

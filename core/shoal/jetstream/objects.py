@@ -20,8 +20,9 @@ import msgspec
 import nats.errors
 
 from shoal.errors import DiskFull, TransferRefused, Unavailable
+from shoal.jetstream.client import keeping_cancellation
 from shoal.jetstream.connection import Connection
-from shoal.jetstream.streams import get_message
+from shoal.jetstream.streams import get_message, last_message
 from shoal.storage.disk.workers import Submits, run_job
 
 CHUNK_BYTES: Final = 128 * 1024
@@ -42,6 +43,10 @@ class Stored(msgspec.Struct, frozen=True):
     nuid: str
     size: int
     digest: bytes
+
+
+class _Description(msgspec.Struct):
+    chunks: int
 
 
 class Objects:
@@ -90,16 +95,24 @@ class Objects:
             "digest": f"SHA-256={urlsafe_b64encode(stored.digest).decode()}",
             "options": {"max_chunk_size": chunk_bytes},
         }
-        subject = f"{self._names.objects}.M.{urlsafe_b64encode(name.encode()).decode()}"
+        subject = self._description_subject(name)
         await publish(self._connection, subject, msgspec.json.encode(description), {"Nats-Rollup": "sub"})
         await self.get(stored, lambda _data, _offset: None)
         return stored
 
     async def has(self, stored: Stored) -> bool:
-        """Return whether the object still has chunks. Their content is not checked."""
-        request = {"subjects_filter": f"{self._names.objects}.C.{stored.nuid}"}
-        info = await self._connection.api(f"STREAM.INFO.{self._names.bucket_stream}", request)
-        return bool(info["state"].get("subjects"))
+        """Return whether the object still has its description and all its chunks. Their content is not checked."""
+        stream, subject = self._names.bucket_stream, f"{self._names.objects}.C.{stored.nuid}"
+        found = await last_message(self._connection, stream, self._description_subject(stored.name))
+        info = await self._connection.api(f"STREAM.INFO.{stream}", {"subjects_filter": subject})
+        try:
+            described = msgspec.json.decode(b"" if found is None else found[1], type=_Description)
+        except msgspec.MsgspecError:
+            return False
+        return 0 < described.chunks == (info["state"].get("subjects") or {}).get(subject)
+
+    def _description_subject(self, name: str) -> str:
+        return f"{self._names.objects}.M.{urlsafe_b64encode(name.encode()).decode()}"
 
     async def get(self, stored: Stored, write: Callable[[bytes, int], None]) -> None:
         """Download an object. `write` runs on the worker, and receives each piece with its offset.
@@ -143,7 +156,7 @@ class Objects:
         client, chunks = self._connection.client, list[tuple[int, bytes]]()
         request = msgspec.json.encode({"seq": first, "next_by_subj": subject, "batch": WINDOW_CHUNKS})
         # Errors are ignored here. The caller then asks the JetStream leader, and reports any error from that request.
-        with suppress(nats.errors.Error):
+        with keeping_cancellation(), suppress(nats.errors.Error):
             inbox = await client.subscribe(client.new_inbox())
             try:
                 api = f"{self._names.api}.DIRECT.GET.{self._names.bucket_stream}"

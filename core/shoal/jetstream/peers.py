@@ -40,7 +40,8 @@ _log: Final = logging.getLogger("shoal.jetstream")
 class Status(msgspec.Struct, frozen=True):
     """The status that a node broadcasts to the other nodes.
 
-    The node's token file includes all changes up to the log index `tokens_index`.
+    The node's token file includes all changes up to the log index `tokens_index`. `lost` says why the stream lacks or
+    contradicts the node's entries, if it does. Nodes of earlier releases neither send nor read that field.
     """
 
     node_id: str
@@ -51,6 +52,7 @@ class Status(msgspec.Struct, frozen=True):
     applied_index: int
     tokens_index: int
     archives: tuple[str, ...]
+    lost: str = ""
 
 
 class _Presence(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -110,6 +112,8 @@ class Peers:
         self._outbox_bytes = 0
         self._queued = asyncio.Event()
         self._warned = False
+        self.changed: Callable[[], None] = lambda: None
+        """Called when another node has reported its status or has left."""
 
     # -- the list of nodes -----------------------------------------------------------------------
 
@@ -161,6 +165,7 @@ class Peers:
             self._send(sender, _Presence(self._status(), presence.asked_ms, self._clock.time_message()))
         elif 0 <= now_ms - presence.asked_ms < ALIVE_MS:
             self._clock.receive(status.node_id, presence.time, now_ms - presence.asked_ms)
+        self.changed()
 
     # -- tunnels ---------------------------------------------------------------------------------
 
@@ -219,6 +224,7 @@ class Peers:
         elif isinstance(message, _Leaving):
             name = message.node_id  # the node may be listed under several addresses, so remove it by id
             self._seen = {key: seen for key, seen in self._seen.items() if seen.status.node_id != name}
+            self.changed()
         elif sender != self._address:
             self._on_presence(sender, message)
 
@@ -248,8 +254,9 @@ class Peers:
                 _log.debug("a message to another node is lost: %r", error)
                 self._end_tunnels()
 
-    async def leave(self) -> None:
-        """Close all tunnels, and tell the other nodes that this node is leaving."""
+    async def leave(self, *, stay_listed: bool) -> None:
+        """Close all tunnels, and tell the other nodes that this node is leaving, unless it should stay listed."""
         self._end_tunnels()
-        self._send(_EVERYONE, _Leaving(self._status().node_id))
+        if not stay_listed:
+            self._send(_EVERYONE, _Leaving(self._status().node_id))
         await self._publish()

@@ -26,13 +26,7 @@ FOREIGN_ID: Final = 1
 
 
 class LogLost(StorageError):
-    """The JetStream stream has lost log entries that this node already applied."""
-
-    def __init__(self, detail: str) -> None:
-        super().__init__(
-            f"{detail}. This node's data is untouched, and may be the only copy of some events: keep its data "
-            "directory, and see docs/scale.md for how to recover"
-        )
+    """The JetStream stream lacks or contradicts log entries that this node already applied."""
 
 
 class RecordKind(IntEnum):
@@ -94,7 +88,7 @@ def headers(stream: str, expected: int) -> dict[str, str]:
 _ENTRY_KINDS: Final = {RecordKind.ENTRY: Kind.NORMAL, RecordKind.CONFIGURATION: Kind.CONFIGURATION}
 
 
-def _yields(record: Record | None, entry: Entry) -> bool:
+def yields(record: Record | None, entry: Entry) -> bool:
     """Whether `entry` is consistent with `record`, the JetStream record at the same log index."""
     if record is None or record.term < entry.term or record.kind not in _ENTRY_KINDS or record.part:
         return entry.kind == Kind.NO_OP
@@ -131,8 +125,8 @@ class Replay:
         """
         found = FOREIGN_ID if record is None else record.id
         same = self.last_id in {UNKNOWN_ID, found} and (record is None or record.term <= self.term)
-        if not same or (entry is not None and not _yields(record, entry)):
-            raise self._differs()
+        if not same or (entry is not None and not yields(record, entry)):
+            raise differs_at(self.sequence)
         self.last_id = found
 
     def add(self, record: Record | None) -> list[Entry]:
@@ -141,7 +135,7 @@ class Replay:
             return self._skip(FOREIGN_ID if record is None else record.id)
         linked = record.previous == self.last_id or UNKNOWN_ID in {record.previous, self.last_id}
         if not linked or record.term != self.term + (record.kind == RecordKind.CLAIM):
-            raise self._differs()
+            raise differs_at(self.sequence)
         if record.part not in {0, len(self._parts)}:
             return self._skip(record.id)
         entries = self._release_parts() if record.part == 0 else []
@@ -170,8 +164,7 @@ class Replay:
         self._parts = []
         return entries
 
-    def _differs(self) -> LogLost:
-        return LogLost(
-            f"the stream differs from this node's log at entry {self.sequence}: NATS has lost entries, or the "
-            "stream was replaced"
-        )
+
+def differs_at(sequence: int) -> LogLost:
+    """Return the error for a stream whose message at `sequence` belongs to another history than the node's."""
+    return LogLost(f"the stream differs from the node's log at entry {sequence}")

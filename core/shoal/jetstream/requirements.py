@@ -18,6 +18,10 @@ Document = Mapping[str, Any]
 LOWEST_VERSION: Final = (2, 14, 3)
 """Earlier servers have known faults that lose acknowledged messages."""
 
+_SHRINKING: Final = (
+    ". Never set a limit below the stream's size, because NATS then deletes its oldest messages"
+)
+
 _KEEPS_EVERYTHING: Final[Document] = {
     "storage": "file",
     "retention": "limits",
@@ -84,6 +88,25 @@ def check_stream(required: Document, replicas: int, actual: Document) -> None:
             f"the stream {required['name']} is not safe to use: {'; '.join(wrong)}. "
             "Correct it with `nats stream edit`. If NATS cannot change the setting, choose another --cluster-id",
         )
+
+
+def differences(settings: NatsConfig, actual: Document) -> list[str]:
+    """Return a warning for each of the node's settings that the existing stream does not have.
+
+    These settings are used only to create a stream, because nodes have no permission to edit one.
+    """
+    name, limit = actual["name"], actual["max_bytes"]
+    compared = (
+        ("nats.stream_bytes", settings.stream_bytes, limit, "--max-bytes"),
+        ("nats.replicas", settings.replicas, actual["num_replicas"], "--replicas"),
+    )
+    return [
+        f"{key} is {wanted}, but the stream {name} has {found if found > 0 else 'no limit'}. "
+        f"Run `nats stream edit {name} {option} {wanted}`, or change {key}"
+        + (_SHRINKING if option == "--max-bytes" and not 0 < limit < wanted else "")
+        for key, wanted, found, option in compared
+        if wanted not in {None, found}
+    ]
 
 
 def check_version(server: str, version: object) -> None:

@@ -68,8 +68,8 @@ async def _require_empty(connection: Connection, index: int) -> None:
         return
     raise ConfigError(
         "cluster_id",
-        f"the log of cluster {names.cluster_id} is not empty: choose another --cluster-id, or stop its nodes and "
-        f"delete the streams {names.stream} and {names.bucket_stream} in NATS, with all their events",
+        f"the log of cluster {names.cluster_id} is not empty: choose another --cluster-id. To reuse this one, back "
+        f"up its events first, stop its nodes, and delete the streams {names.stream} and {names.bucket_stream} in NATS",
     )
 
 

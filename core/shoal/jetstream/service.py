@@ -7,23 +7,40 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, Final, NoReturn, Self
 
+import msgspec
+
 from shoal.base.clock import Clock
 from shoal.base.futures import BackgroundTasks
 from shoal.cluster.token_sync import TokenSync
 from shoal.config import Config
-from shoal.errors import InvalidRequest, NoLeader, ShoalError, Unavailable
-from shoal.jetstream.connection import Connection, connect
-from shoal.jetstream.copies import Copies, prepare
-from shoal.jetstream.driver import JetStreamDriver
+from shoal.errors import (
+    ConfigError,
+    DiskFull,
+    InvalidRequest,
+    NoLeader,
+    NoQuorum,
+    NotFound,
+    ShoalError,
+    Unavailable,
+)
+from shoal.jetstream.connection import PATIENCE_S, Connection, connect
+from shoal.jetstream.copies import Copies, Copy
+from shoal.jetstream.download import NoCopy, prepare
+from shoal.jetstream.driver import FULL, JetStreamDriver
 from shoal.jetstream.durability import ServerChecks
 from shoal.jetstream.forwarding import CommandReceiver, CommandSender
 from shoal.jetstream.identity import open_stream
 from shoal.jetstream.peers import REMEMBERED_MS, Peers, Status
+from shoal.jetstream.records import LogLost
+from shoal.jetstream.rescue import describe_gap, describe_lead, describe_loss, furthest
+from shoal.jetstream.streams import stream_state
+from shoal.jetstream.tokens import latest_index
 from shoal.jetstream.tunnel import Signal
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.model.machine.shared_tokens import SHARED_SINCE
@@ -34,6 +51,11 @@ TICK_S: Final = 1.0
 POLL_S: Final = 0.02
 START_S: Final = 5.0
 """How long `start` waits until the node is ready, so that the first request after a normal start succeeds."""
+ROLL_CALL_MS: Final = 1_000
+"""How long a node listens for others that are ahead of the log, before it first claims a term.
+
+It covers the time that they need to reconnect, if NATS has only just started.
+"""
 TRANSFER_TIMEOUT_S: Final = 2.0
 LAG_MS_MAX: Final = 5_000
 """A node reports itself as not ready if it is more than this far behind the log."""
@@ -47,7 +69,12 @@ class JetStreamNode:
     """A node with its connection to NATS. Create it with `open`, call `start`, and use it in `async with`."""
 
     def __init__(
-        self, node: Node, driver: JetStreamDriver, connection: Connection, checks: ServerChecks
+        self,
+        node: Node,
+        driver: JetStreamDriver,
+        connection: Connection,
+        checks: ServerChecks,
+        unusable: list[Copy],
     ) -> None:
         self.node = node
         self._driver = driver
@@ -63,20 +90,32 @@ class JetStreamNode:
         self._target = (0, node.clock.monotonic_ms())
         """The log index that this node is catching up to, and the time when that index was sampled."""
         self.must_reopen = asyncio.Event()
-        """Set when NATS has purged the next log entry that this node needs.
+        """Set when a copy has replaced the next log entry that this node needs, or when a lost stream is back.
 
-        Closing and reopening the node then installs the latest database copy.
+        Closing and reopening the node then installs the copy, or continues with the stream.
         """
         self.peer_http: Callable[[], asyncio.Protocol] = asyncio.Protocol
         """Creates the HTTP protocol for requests that other nodes forward."""
         address = node.dependencies.entropy(8).hex()
         self.peers = Peers(connection, address, node.clock, status=self._status, accept=self._accept)
-        self._copies = Copies(node, connection, driver.record_copy)
+        self._copies = Copies(node, connection, driver.record_copy, lambda: driver.is_full)
+        self._unusable = unusable
+        self._is_behind = False
+        """Whether the driver has stopped, because NATS has purged the next entry."""
+        self._roll_call_ends_ms = math.inf
+        self._has_called_roll = False
+        self._ahead: Status | None = None
+        """The other node with the most entries."""
+        self._stranded: Status | None = None
+        """Of the other nodes whose entries NATS has lost, the one that has the most."""
         self._tokens = TokenSync(node, lambda: driver.configuration)
+        self._tokens.latest_index = partial(latest_index, driver, node.config.data_dir, self._is_last_resort)
         self._tokens.behind = self._without_tokens
         self.members = _Members(node, driver, self._successors)
         driver.peers = CommandSender(self._id, self.peers, node.sequencer.connection_broke)
-        driver.behind = lambda _source: self.must_reopen.set()
+        driver.behind, driver.make_room = self._on_behind, self._copies.make_room
+        self.peers.changed = self._heed_others
+        self._heed_others()
         node.sequencer.followers.refuse = driver.peers.send
         node.leadership.on_change.append(self._on_change)
         node.leadership.why_leaderless = self._why_leaderless
@@ -93,7 +132,7 @@ class JetStreamNode:
         """Connect to NATS, check the log, and open the local databases, which are a cache of that log.
 
         If the cache is missing or outdated, it is filled from a database copy in NATS. Raises ConfigError, Unavailable,
-        LogLost, and the errors of `Node.open`.
+        and the errors of `Node.open`.
         """
         dependencies = dependencies or Dependencies(clock=clock)
         async with AsyncExitStack() as undo:
@@ -101,13 +140,23 @@ class JetStreamNode:
             undo.push_async_callback(connection.close)
             state = await open_stream(config, connection)
             checks = ServerChecks(connection)
-            await checks.start()
-            await prepare(config, dependencies, connection, state)
-            open_log = partial(JetStreamDriver.open, connection, state)
+            lost, unusable = "", list[Copy]()
+            if state is not None:
+                await checks.start()
+                try:
+                    unusable = await _fill_cache(config, dependencies, connection)
+                except LogLost as error:
+                    lost = error.detail
+            open_log = partial(JetStreamDriver.open, connection, state, lost=lost)
             node = await Node.open(config, dependencies=dependencies, consensus=open_log)
             undo.push_async_callback(node.close)
             assert isinstance(node.consensus, JetStreamDriver)  # noqa: S101 - narrows the type
-            opened = cls(node, node.consensus, connection, checks)
+            # Nothing may be awaited before this call, which keeps the driver from claiming a term until the roll call.
+            opened = cls(node, node.consensus, connection, checks, unusable)
+            if (
+                state is None and not node.consensus.lost
+            ):  # the cache was empty, so the stream has been created
+                await checks.start()
             undo.pop_all()
         return opened
 
@@ -116,9 +165,16 @@ class JetStreamNode:
         self._url = await asyncio.to_thread(advertised_url, url, self.node.config.advertise)
         await self.peers.listen()
         self._messaging.start(self.peers.run())
-        for work in (self._tick, self._share_tokens, self._checks.run, self._copies.run):
+        self._connection.on_reconnected.append(self._call_roll)
+        self._call_roll()
+        for work in (self._tick, self._share_tokens, self._checks.run, self._copies.run, self._await_log):
             self._tasks.start(work())
-        await _until(lambda: self.why_unavailable() is None or self.node.failed.done(), START_S)
+        await _until(lambda: self._has_started() or self.node.failed.done(), START_S)
+
+    def _has_started(self) -> bool:
+        """Whether the node serves all the requests that it can serve before the operator acts."""
+        is_read_only = self._driver.is_full or self._is_last_resort()
+        return self.why_unavailable() is None or (is_read_only and self._tokens.is_current)
 
     async def __aenter__(self) -> Self:
         """Return this node."""
@@ -132,7 +188,8 @@ class JetStreamNode:
         """Transfer leadership, finish pending requests, and close everything."""
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._connection.close)
-            stack.push_async_callback(self.peers.leave)
+            # A node whose entries NATS has lost may only be restarting, so the others must not begin at once.
+            stack.push_async_callback(self.peers.leave, stay_listed=self._driver.is_missing)
             # The stack unwinds in reverse, so messaging stays open until the node has finished its requests.
             stack.push_async_callback(self._messaging.close)
             stack.push_async_callback(self.node.close)
@@ -142,15 +199,17 @@ class JetStreamNode:
     # -- the other nodes -------------------------------------------------------------------------
 
     def _status(self) -> Status:
+        is_stopped = self._is_behind or bool(self._driver.lost)
         return Status(
             self._id,
             self._url,
             leads=self._driver.role == "leader",
-            can_lead=self._tokens.is_current and self.node.sequencer.disk_full is None,
+            can_lead=self._tokens.is_current and self.node.sequencer.disk_full is None and not is_stopped,
             latest_level=LATEST_LEVEL,
             applied_index=self._applied,
             tokens_index=self._tokens.index,
             archives=tuple(self.node.config.archives),
+            lost=self._driver.lost,
         )
 
     def _accept(self, signal: Signal) -> asyncio.Protocol:
@@ -165,26 +224,95 @@ class JetStreamNode:
         logged = ""
         while True:
             self.peers.tick()
-            if (conflict := self._conflict()) and conflict != logged:
+            self._heed_others()
+            if (conflict := self._loss() or self._conflict()) and conflict != logged:
                 _log.error("%s", conflict)
             logged = conflict
             self._expire_tokens()
-            if self._applied >= self._target[0]:
-                known = (each.applied_index for each in self.peers.listed().values())
-                self._target = (max([self._driver.known_index, *known]), self.node.clock.monotonic_ms())
+            # The target also drops, when a node that was ahead of the log has left.
+            known = max(
+                [self._driver.known_index, *(each.applied_index for each in self.peers.listed().values())]
+            )
+            if not self._applied < self._target[0] <= known:
+                self._target = (known, self.node.clock.monotonic_ms())
             await asyncio.sleep(TICK_S)
 
     def _on_change(self) -> None:
         moved, self._moved = self._moved, asyncio.Event()
         moved.set()
-        if self._led != self.node.leads:
+        if self._led != self.node.leads or self._driver.lost:
             self._led = self.node.leads
             self.peers.announce()
+
+    # -- a log that has lost entries -------------------------------------------------------------
+
+    def _call_roll(self) -> None:
+        self._roll_call_ends_ms = self.node.clock.monotonic_ms() + ROLL_CALL_MS
+        self.peers.announce()
+        if not self._has_called_roll:
+            self._tasks.start(self._end_first_roll_call())
+
+    async def _end_first_roll_call(self) -> None:
+        # A leader has called the roll itself.
+        await _until(lambda: self._driver.leader is not None or not self._is_calling_roll(), None)
+        self._has_called_roll = True
+        self._heed_others()
+
+    def _is_calling_roll(self) -> bool:
+        return (
+            self.node.clock.monotonic_ms() < self._roll_call_ends_ms
+            or not self._connection.client.is_connected
+        )
+
+    def _heed_others(self) -> None:
+        """Keep this node from leading a log that lacks the entries of another node."""
+        others = self.peers.listed()
+        if self._is_calling_roll():  # a node's silence means nothing while it may still be reconnecting
+            others = {each.node_id: each for each in (self._ahead, self._stranded) if each} | others
+        self._ahead = furthest(others.values())
+        self._stranded = furthest(each for each in others.values() if each.lost)
+        required = 0 if self._ahead is None else self._ahead.applied_index
+        conflict = "" if self._stranded is None else describe_loss(self._stranded)
+        self._driver.hold(required if self._has_called_roll else math.inf, conflict)
+
+    def _loss(self) -> str:
+        """Say which entries NATS has lost and what to do, or return an empty text if it has lost none."""
+        nodes = filter(None, [self._stranded, self._status() if self._driver.lost else None])
+        if (node := furthest(nodes)) is not None:
+            return describe_loss(node)
+        return describe_gap(self._driver.commit_index + 1) if self._is_behind else ""
+
+    def _is_last_resort(self) -> bool:
+        """Whether this node has entries that NATS has lost, and can expect no later ones from any node."""
+        if self._driver.is_missing:
+            return True
+        is_stuck = (self._is_behind or self._driver.has_hole) and not self._is_calling_roll()
+        return is_stuck and (self._ahead is None or self._ahead.applied_index <= self._applied)
+
+    def _on_behind(self, _source: str) -> None:
+        self._is_behind = True
+
+    async def _await_log(self) -> None:
+        """Once the driver has stopped, wait until NATS has what this node needs to continue."""
+        while not self.must_reopen.is_set():
+            with suppress(Unavailable, NotFound, ConfigError):  # the node's health reports these
+                if self._driver.lost:
+                    if await self._driver.has_returned():
+                        _log.info("the stream has this node's entries again")
+                        self.must_reopen.set()
+                elif self._is_behind and await self._can_continue():
+                    self.must_reopen.set()
+            await asyncio.sleep(TICK_S / 4)
+
+    async def _can_continue(self) -> bool:
+        found = await self._copies.survey()
+        has_next_entry = found.log.first_seq <= self._driver.commit_index + 1
+        return has_next_entry or any(copy not in self._unusable for copy in found.usable)
 
     # -- tokens ----------------------------------------------------------------------------------
 
     async def _share_tokens(self) -> None:
-        await _until(lambda: self._driver.leader is not None and bool(self.node.stores), None)
+        await _until(lambda: self._can_read_tokens() and bool(self.node.stores), None)
         # A cluster restored from an old backup may be at a feature level that cannot replicate access tokens. Raise the
         # level, so that new nodes receive the tokens.
         while self._driver.configuration.feature_level < SHARED_SINCE:
@@ -197,6 +325,9 @@ class JetStreamNode:
             await asyncio.sleep(POLL_S)
         await self._tokens.run(catch_up=True)
 
+    def _can_read_tokens(self) -> bool:
+        return self._driver.leader is not None or self._driver.is_full or self._is_last_resort()
+
     def _expire_tokens(self) -> None:
         """Stop trusting the local access tokens after a long time without a leader, as some may have been revoked.
 
@@ -207,7 +338,7 @@ class JetStreamNode:
         now_ms = self.node.clock.monotonic_ms()
         if now_ms - self._had_leader_ms > TOKENS_TRUSTED_MS:
             self._tokens.is_current = False
-        if self._driver.leader is not None:
+        if self._can_read_tokens():
             self._had_leader_ms = now_ms
 
     def _without_tokens(self, index: int) -> tuple[str, ...]:
@@ -261,7 +392,21 @@ class JetStreamNode:
         return 0 if self._applied >= index else self.node.clock.monotonic_ms() - at_ms
 
     def _why_leaderless(self) -> Unavailable:
-        return self._driver.why_unavailable() or NoLeader("no leader is known at the moment: try again")
+        if loss := self._loss():
+            return NoQuorum(loss)
+        if (obstacle := self._driver.why_unavailable()) is not None:
+            return obstacle
+        if self._driver.is_full:
+            return DiskFull(FULL)
+        return NoLeader(self._lead() or "no leader is known at the moment: try again")
+
+    def _lead(self) -> str:
+        """Describe the node that keeps this one from claiming a term, if there is one."""
+        ahead, driver = self._ahead, self._driver
+        # In a log that is whole, the other node's entries are known to exist, although they may not be read yet.
+        if ahead is None or driver.leader is not None or ahead.applied_index <= driver.stream_end:
+            return ""
+        return describe_lead(ahead, driver.stream_end)
 
     def _conflict(self) -> str:
         if self.address_of(self._id) is None:
@@ -286,8 +431,9 @@ class JetStreamNode:
 
     def problems(self) -> list[str]:
         """Return warnings for the operator about NATS, the log, and the database copies stored in NATS."""
-        of_log = [] if (obstacle := self._driver.why_unavailable()) is None else [obstacle.detail]
-        return list(dict.fromkeys([*of_log, *self._checks.warnings, *self._copies.problems]))
+        obstacle = self._driver.why_unavailable() or (DiskFull(FULL) if self._driver.is_full else None)
+        of_log = self._loss() or (self._lead() if obstacle is None else obstacle.detail)
+        return list(dict.fromkeys(filter(None, [of_log, *self._checks.warnings, *self._copies.problems])))
 
     async def accept(self, node_id: str) -> None:  # noqa: ARG002 - required by ServedCluster
         """Raise InvalidRequest. In JetStream mode, moving a node to new hardware needs no approval."""
@@ -309,7 +455,8 @@ class JetStreamNode:
     def view(self) -> dict[str, Any]:
         """The body of `GET /v1/cluster`. The quorum is one node, because NATS replicates the log.
 
-        The field `lost` names the crashed nodes that have dropped out of `members`. Only alarms use that field.
+        The field `lost` names the crashed nodes that have dropped out of `members`. Only alarms use that field. Backups
+        use `has_all_entries`, which says that the log can confirm no read, but has nothing that this node lacks.
         """
         info, leader, obstacle = self.node.info(), self._driver.leader, self.why_unavailable()
         members = [
@@ -324,7 +471,9 @@ class JetStreamNode:
             }
             for name, each in sorted((self.peers.listed() | {self._id: self._status()}).items())
         ]
-        alive = sum(bool(each["alive"]) for each in members) if self._driver.why_unavailable() is None else 0
+        is_writable = not (self._driver.why_unavailable() or self._driver.is_full or self._loss())
+        alive = sum(bool(each["alive"]) for each in members) if is_writable else 0
+        is_complete = self._driver.is_full and self._applied >= self._driver.stream_end
         keys = ("cluster_id", "node_id", "role", "term", "commit_index", "applied_index", "disk_full")
         return {key: info[key] for key in keys} | {
             "leader": leader,
@@ -333,10 +482,12 @@ class JetStreamNode:
             "last_index": info["commit_index"],
             "last_term": info["term"],
             "lost": list(self.peers.listed(REMEMBERED_MS).keys() - self.peers.listed().keys()),
+            "has_all_entries": is_complete or self._is_last_resort(),
+            "nats": msgspec.to_builtins(self._checks.replicas),
             "met": [],
             "removed": False,
             "conflict": self._conflict(),
-            "status": "" if obstacle is None else obstacle.detail,
+            "status": (FULL if self._driver.is_full else "") if obstacle is None else obstacle.detail,
         }
 
 
@@ -375,6 +526,20 @@ class _Members:
             advice = "Check which node is the leader before you try again"
             raise Unavailable(f"{chosen} did not take over as leader in time. {advice}", outcome="unknown")
         return chosen
+
+
+async def _fill_cache(config: Config, dependencies: Dependencies, connection: Connection) -> list[Copy]:
+    """Call `prepare`. If NATS has no usable copy, give a leader some time to store one."""
+    now_ms = dependencies.clock.monotonic_ms
+    deadline_ms = now_ms() + PATIENCE_S * 1_000
+    while True:
+        try:
+            return await prepare(config, dependencies, connection, await stream_state(connection))
+        except NoCopy as error:
+            if now_ms() >= deadline_ms:
+                raise
+            _log.info("waiting for a copy: %s", error)
+        await asyncio.sleep(2 * TICK_S)
 
 
 def _refuse(advice: str) -> NoReturn:

@@ -26,7 +26,7 @@ _FIRST_ELECTION_S: Final = 25.0  # a new stream may need two elections, of up to
 
 
 class StreamState(msgspec.Struct, frozen=True):
-    """The state that JetStream reports for the log's stream. The sequence numbers may be stale.
+    """The state and the size limits that JetStream reports for a stream. The sequence numbers may be stale.
 
     `created` changes if the stream is recreated. Some NATS versions also change it when the server restarts.
     """
@@ -35,6 +35,15 @@ class StreamState(msgspec.Struct, frozen=True):
     first_seq: int
     last_seq: int
     replicas: int
+    messages: int = 0
+    size_bytes: int = 0
+    max_bytes: int | None = None
+    max_message_bytes: int | None = None
+
+    @property
+    def deleted(self) -> int:
+        """How many messages are missing between the first and the last sequence number."""
+        return self.last_seq + 1 - self.first_seq - self.messages if self.messages else 0
 
 
 async def ensure_streams(connection: Connection, *, create: bool = True) -> StreamState:
@@ -43,22 +52,32 @@ async def ensure_streams(connection: Connection, *, create: bool = True) -> Stre
     Raises ConfigError if either has a wrong setting. If `create` is false, a missing log stream raises NotFound.
     """
     log = await _ensure(connection, log_settings(connection.names), create=create)
-    await _ensure(connection, bucket_settings(connection.names), create=True)
+    await ensure_bucket(connection)
     return _state(log)
 
 
-async def check_streams(connection: Connection) -> None:
-    """Check the settings of the JetStream log stream and object bucket, without changing them.
+async def ensure_bucket(connection: Connection) -> None:
+    """Check the bucket for database copies, and create it if it is missing. Raises ConfigError."""
+    await _ensure(connection, bucket_settings(connection.names), create=True)
+
+
+async def check_streams(connection: Connection) -> list[Document]:
+    """Check the settings of the log and the bucket without changing them, and return what NATS reports of each.
 
     Raises NotFound, or ConfigError for a wrong setting.
     """
-    for required in (log_settings(connection.names), bucket_settings(connection.names)):
-        await _ensure(connection, required, create=False)
+    both = (log_settings(connection.names), bucket_settings(connection.names))
+    return [await _ensure(connection, required, create=False) for required in both]
 
 
 async def stream_state(connection: Connection, patience_s: float = PATIENCE_S) -> StreamState:
     """Ask for the state of the log. Raises NotFound if the log does not exist."""
     return _state(await _info(connection, connection.names.stream, patience_s))
+
+
+async def bucket_state(connection: Connection) -> StreamState:
+    """Ask for the state of the bucket. Raises NotFound if the bucket does not exist."""
+    return _state(await _info(connection, connection.names.bucket_stream, PATIENCE_S))
 
 
 async def get_message(
@@ -69,6 +88,15 @@ async def get_message(
     With `subject`, ask for the first message on that subject from `sequence` on.
     """
     request = {"seq": sequence} if subject is None else {"seq": sequence, "next_by_subj": subject}
+    return await _get(connection, stream, request)
+
+
+async def last_message(connection: Connection, stream: str, subject: str) -> tuple[int, bytes] | None:
+    """Ask the stream's leader for the last message on `subject`, and return its sequence and body, or None."""
+    return await _get(connection, stream, {"last_by_subj": subject})
+
+
+async def _get(connection: Connection, stream: str, request: Document) -> tuple[int, bytes] | None:
     try:
         found = await connection.api(f"STREAM.MSG.GET.{stream}", request)
     except ApiError as error:
@@ -79,13 +107,23 @@ async def get_message(
 
 
 def _state(info: Document) -> StreamState:
-    state = info["state"]
-    return StreamState(info["created"], state["first_seq"], state["last_seq"], info["config"]["num_replicas"])
+    state, config = info["state"], info["config"]
+    limits = (config[key] if config.get(key, 0) > 0 else None for key in ("max_bytes", "max_msg_size"))
+    numbers = (
+        state["first_seq"],
+        state["last_seq"],
+        config["num_replicas"],
+        state["messages"],
+        state["bytes"],
+    )
+    return StreamState(info["created"], *numbers, *limits)
 
 
 def _replicas(connection: Connection) -> int:
-    settings = connection.settings
-    return settings.replicas or (3 if settings.domain or connection.client.greeting.get("cluster") else 1)
+    settings, greeting = connection.settings, connection.client.greeting
+    # The greeting of a leaf node does not say how many servers the domain behind it has.
+    elsewhere = settings.domain not in {None, greeting.get("domain")}
+    return settings.replicas or (3 if elsewhere or greeting.get("cluster") else 1)
 
 
 async def _ensure(connection: Connection, required: Document, *, create: bool) -> Document:

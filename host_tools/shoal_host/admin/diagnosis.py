@@ -58,6 +58,7 @@ def diagnose(responses: Sequence[NodeResponse]) -> list[Finding]:
         *_conflicts(found),
         *_leaders(found),
         *_quorum(view, {each["node_id"] for each in found}),
+        *_nats(view),
         *_down(view, responses),
         *(finding for each in found for finding in _of_node(each)),
         *_members(view),
@@ -157,6 +158,16 @@ def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
             remedy = "add a node: shoal cluster add NODE, with --role witness if it should never lead"
         yield Finding(
             "warning", "no node may fail now: after one more failure, nothing can be written", remedy
+        )
+
+
+def _nats(view: View) -> Iterator[Finding]:
+    """Yield a finding if a NATS server that stores the log is missing. Nodes on old releases never report one."""
+    if (nats := view.get("nats")) and nats["missing"]:
+        yield Finding(
+            "warning",
+            f"the NATS server {', '.join(nats['missing'])} is down or behind",
+            "bring it back, and restart no other NATS server until it has caught up",
         )
 
 

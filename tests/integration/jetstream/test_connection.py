@@ -277,3 +277,15 @@ async def test_a_node_leaves_a_frozen_server_although_data_waits_to_be_sent(
             for _ in range(30):
                 await connection.client.publish("large", bytes(1_000_000))
             await asyncio.wait_for(connection.close(), 20)
+
+
+async def test_a_cancellation_that_arrives_with_the_response_is_not_lost() -> None:
+    async with connected(shared_nats().urls) as connection:
+        client = connection.client
+        await client.subscribe("nobody.responds")
+        request = asyncio.ensure_future(client.request("nobody.responds", timeout=20))
+        await until(lambda: client._resp_map)
+        next(iter(client._resp_map.values())).set_result(SimpleNamespace(headers=None))
+        request.cancel()
+        await asyncio.wait([request])
+        assert request.cancelled()

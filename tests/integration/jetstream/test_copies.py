@@ -23,7 +23,8 @@ pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
 
 from shoal.errors import DatabaseCorrupt, DiskFull, NoLeader, TransferRefused, Unavailable
 from shoal.jetstream import copies as copies_module
-from shoal.jetstream.copies import Copies, Copy, is_due, is_obsolete, prepare, recorded_copies
+from shoal.jetstream.copies import Copies, Copy, is_due, is_obsolete, recorded_copies
+from shoal.jetstream.download import prepare
 from shoal.jetstream.streams import stream_state
 from shoal.node.node import Dependencies, Node
 from shoal.storage.transfer.file_copy import FileCopy
@@ -114,7 +115,7 @@ async def test_a_copy_is_a_standard_object(log: Log) -> None:
 
 async def test_a_purge_beyond_the_end_is_refused_and_one_below_entry_1_removes_nothing(log: Log) -> None:
     async with log.node("a") as leader:
-        with pytest.raises(Unavailable, match="has not applied"):
+        with pytest.raises(Unavailable, match="has not read"):
             await log.copies(leader).purge_below(leader.consensus.commit_index + 100)
         for index in (0, 1):
             await log.copies(leader).purge_below(index)
@@ -299,8 +300,9 @@ async def test_a_full_bucket_and_small_messages(tmp_path: Path) -> None:
             await assert_starts_like(log, "new", leader)
             stream = log.connection.names.bucket_stream
             settings = (await log.connection.api(f"STREAM.INFO.{stream}"))["config"]
+            await log.copies(leader)._keep_only([latest], below=0)
             await log.connection.api(
-                f"STREAM.UPDATE.{stream}", settings | {"max_bytes": latest.size * 5 // 2}
+                f"STREAM.UPDATE.{stream}", settings | {"max_bytes": latest.size * 3 // 2}
             )
             with pytest.raises(DiskFull, match="give JetStream more storage"):
                 await log.copies(leader).make()

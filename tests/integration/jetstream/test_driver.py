@@ -21,7 +21,7 @@ from shoal.errors import DiskFull, NoLeader, StorageError
 from shoal.jetstream import identity
 from shoal.jetstream.connection import Connection, connect
 from shoal.jetstream.driver import JetStreamDriver
-from shoal.jetstream.records import LogLost, Record, RecordKind, encode, headers
+from shoal.jetstream.records import Record, RecordKind, encode, headers
 from shoal.jetstream.requirements import log_settings
 from shoal.jetstream.streams import ensure_streams, stream_state
 from shoal.node.node import Node
@@ -136,7 +136,7 @@ class Lab:
     async def agree(self, index: int) -> None:
         await until(lambda: all(len(r.entries) >= index for r in self.replicas))
         for replica in self.replicas:
-            assert replica.errors == []
+            assert (replica.errors, replica.driver.lost) == ([], "")
             assert replica.entries[:index] == self.replicas[0].entries[:index]
             assert [entry.index for entry in replica.entries[:index]] == list(range(1, index + 1))
 
@@ -277,19 +277,35 @@ async def test_a_changed_creation_time_alone_does_not_stop_a_node(lab: Lab) -> N
 
 
 @pytest.mark.parametrize("refilled", [False, True])
-async def test_a_stream_that_lost_its_last_entries_is_refused(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch, *, refilled: bool
-) -> None:
-    monkeypatch.setattr(identity, "MISSING_MS", 0)
+async def test_a_stream_that_lost_its_last_entries_is_refused(lab: Lab, *, refilled: bool) -> None:
     first, second = await lab.replica("a"), Replica(*await lab.connect("b"))
     second.entries = [*first.entries, Entry(2, 1, Kind.NORMAL, b"lost")]
     if refilled:
         await lab.append(b"other")
-    with pytest.raises(LogLost, match="differs" if refilled else "ends at entry 1, but this node has 2"):
-        await second.start()
+    await second.start()
+    assert ("differs" if refilled else "ends at entry 1, but the node has 2") in second.driver.lost
 
 
-async def test_a_recreated_stream_stops_a_node_and_leaves_its_events(
+@pytest.mark.parametrize(
+    "tail",
+    [
+        [Entry(2, 1, Kind.NORMAL, b"lost"), Entry(3, 1, Kind.NO_OP)],
+        [Entry(2, 1, Kind.NO_OP), Entry(3, 1, Kind.NO_OP)],
+        [Entry(2, 1, Kind.NORMAL, b"other"), Entry(3, 2, Kind.NO_OP)],
+    ],
+)
+async def test_another_history_is_detected_although_both_end_with_a_no_op(
+    lab: Lab, tail: list[Entry]
+) -> None:
+    first, second = await lab.replica("a"), Replica(*await lab.connect("b"))
+    second.entries = [*first.entries, *tail]
+    await lab.append(b"other")
+    await first.driver.read_index(confirmed=True)
+    await second.start()
+    assert "differs" in second.driver.lost
+
+
+async def test_a_node_leaves_a_recreated_stream_and_keeps_its_events(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shoal.jetstream.driver.CHECK_S", 0.02)
@@ -307,19 +323,16 @@ async def test_a_recreated_stream_stops_a_node_and_leaves_its_events(
         await next(iter(node.stores.values())).streams.append("s", ANY_VERSION, [NewEvent("kept", 1)])
         await node.hold()
         await recreate(connection)
-        with pytest.raises(LogLost, match="recreated"):
-            await node.failed
-    before = await asyncio.to_thread(databases)
-    assert any(b"kept" in content for content in before.values())
+        await until(lambda: "recreated" in node.consensus.lost)
     await lab.replica("b")
     for _ in range(10):
         await lab.append(b"x")
-    with pytest.raises(LogLost, match="differs"):
-        await open_node()
+    async with await open_node() as node:
+        assert "differs" in node.consensus.lost
     await connection.api(f"STREAM.DELETE.{connection.names.stream}")
-    with pytest.raises(LogLost, match="does not exist"):
-        await open_node()
-    assert await asyncio.to_thread(databases) == before
+    async with await open_node() as node:
+        assert "does not exist" in node.consensus.lost
+    assert any(b"kept" in content for content in (await asyncio.to_thread(databases)).values())
 
 
 async def test_a_leader_that_was_disconnected_appends_nothing_to_a_recreated_stream(
@@ -337,8 +350,8 @@ async def test_a_leader_that_was_disconnected_appends_nothing_to_a_recreated_str
     client._socket.close()
     await until(lambda: client.stats["reconnects"] and client.is_connected)
     proposed = old.propose(b"x")
-    await until(lambda: old.errors or proposed.done())
-    assert [type(error) for error in old.errors] == [LogLost]
+    await until(lambda: old.driver.lost or proposed.done())
+    assert "differs" in old.driver.lost
     assert (await stream_state(admin)).last_seq == 1
 
 

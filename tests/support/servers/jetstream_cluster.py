@@ -25,6 +25,23 @@ class Replica(NamedTuple):
     http: HttpNode
     stack: AsyncExitStack
 
+    async def data(self, consistency: str = "linearizable", **settings: Any) -> list[Any]:
+        """Return the data of all events in the stream `s`."""
+        reply = await self.http.call("GET", f"/v1/streams/s?limit=1000&consistency={consistency}", **settings)
+        assert reply.status == 200, reply.body
+        return [event["data"] for event in reply.json["events"]]
+
+    async def append(self, *values: Any, **settings: Any) -> None:
+        """Append each value to the stream `s`, in a log entry of its own."""
+        for value in values:
+            reply = await self.http.append("s", value, **settings)
+            assert reply.status == 201, reply.body
+
+    async def until_reported(self, text: str) -> str:
+        """Wait until the node reports a problem that contains `text`, and return that problem."""
+        await until(lambda: text in "".join(self.node.problems()), poll_s=0.005)
+        return next(problem for problem in self.node.problems() if text in problem)
+
 
 class JetStreamCluster:
     """A test cluster of nodes n1, n2 and so on, which share a new JetStream log.
@@ -61,6 +78,12 @@ class JetStreamCluster:
         if not started[0].node.node.leads:  # on a busy machine, another node may have become the leader
             await started[0].http.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n1"})
         return started
+
+    async def reopen(self, name: str) -> Replica:
+        """Wait until a node asks to be reopened, and then do that as `shoald` does."""
+        await until(self.up[name].node.must_reopen.is_set, poll_s=0.005)
+        await self.stop(name)
+        return await self.start(name)
 
     async def stop(self, name: str) -> None:
         """Stop a node and keep its data."""

@@ -5,13 +5,14 @@ from __future__ import annotations
 import atexit
 import os
 import shutil
+import signal
 import tempfile
 from functools import cache
 from pathlib import Path
 
 import pytest
 
-from shoal_host.local.nats_servers import NatsServers, find_server
+from shoal_host.local.nats_servers import NatsServer, NatsServers, find_server
 
 
 def require_nats() -> None:
@@ -25,6 +26,13 @@ def nats_servers(directory: Path, count: int = 1, **options: str) -> NatsServers
     """Return servers for one test, to be used in a `with` statement. Skip the test if NATS is not installed."""
     require_nats()
     return NatsServers(directory, count, **options)
+
+
+def reload(server: NatsServer, old: str, new: str) -> None:
+    """Replace a text in the configuration of a running server, and make the server read it."""
+    file = server.directory / "server.conf"
+    file.write_text(file.read_text().replace(old, new))
+    server.process.send_signal(signal.SIGHUP)
 
 
 @cache

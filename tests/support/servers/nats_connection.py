@@ -26,3 +26,9 @@ async def connected(
         yield connection
     finally:
         await connection.close()
+
+
+async def edit_stream(connection: Connection, name: str, **changes: Any) -> None:
+    """Change settings of a stream, as `nats stream edit` does."""
+    settings = (await connection.api(f"STREAM.INFO.{name}"))["config"]
+    await connection.api(f"STREAM.UPDATE.{name}", settings | changes)

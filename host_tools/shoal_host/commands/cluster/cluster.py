@@ -380,8 +380,16 @@ def _summary(view: View) -> str:
     may = "nothing can be written" if margin < 0 else f"{margin} may fail" if margin else "none may fail"
     return (
         f"cluster {view['cluster_id']}, leader {view['leader'] or 'none'}, term {view['term']}; "
-        f"quorum: {quorum['size']} needed, {quorum['alive']} alive, {may}"
+        f"quorum: {quorum['size']} needed, {quorum['alive']} alive, {may}{_of_nats(view)}"
     )
+
+
+def _of_nats(view: View) -> str:
+    if not (nats := view.get("nats")):
+        return ""
+    margin = nats["margin"]
+    may = "too few respond" if margin < 0 else f"{margin or 'none'} may fail"
+    return f"; NATS servers: {nats['servers']}, {may}"
 
 
 def _names(view: View, *, voting: bool = False) -> set[str]:

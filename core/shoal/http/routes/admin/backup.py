@@ -50,13 +50,30 @@ async def backup(call: Call, query: BackupQuery) -> web.StreamResponse:
     return response
 
 
+async def _catch_up(call: Call, query: BackupQuery) -> None:
+    """Wait for the read barrier. By default, do without it if a log in JetStream is full or lost.
+
+    A backup is needed most then, and the node has every entry that it can get.
+    """
+
+    def may_skip() -> bool:
+        is_default = "consistency" not in call.request.query
+        return is_default and bool(call.context.cluster.view().get("has_all_entries"))
+
+    # All stores share one log, so a read barrier on one store covers every store.
+    for store in islice(call.context.node.stores.values(), 0 if may_skip() else 1):
+        try:
+            await store.read_barrier(query.consistency)
+        except Unavailable:
+            if not may_skip():
+                raise
+
+
 async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
     maker = call.context.backups
     if maker is None:
         raise Unavailable("this node stores no data on disk, so there is nothing to back up")
-    # All stores share one Raft log, so a read barrier on one store covers every store.
-    for store in islice(call.context.node.stores.values(), 1):
-        await store.read_barrier(query.consistency)
+    await _catch_up(call, query)
     response = call.streaming_response(negotiation.BINARY, headers={"Cache-Control": "no-store"})
     if call.head_only:
         return response

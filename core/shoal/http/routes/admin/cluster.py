@@ -10,6 +10,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from shoal.errors import AlreadyExists, NoLeader, NotFound, OutcomeUnknown, ShoalError
+from shoal.http.board_health import NatsReplicas
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, H, Response, RouteTable
@@ -108,6 +109,7 @@ class Cluster(msgspec.Struct, frozen=True):
     - `status`: what is wrong with the node; empty if nothing is.
     - `conflict`: an identity conflict and its remedy. The cause is a cloned memory card or a move to other hardware.
     - `mode`: `single`, `cluster` or `jetstream`. With `jetstream`, the members are the nodes that are running.
+    - `nats`: with `jetstream`, the NATS servers that store the log, and how many more of them may fail.
     - `latest_level`: the latest feature level that the responding node supports.
     """
 
@@ -128,6 +130,7 @@ class Cluster(msgspec.Struct, frozen=True):
     status: str
     conflict: str = ""
     mode: str = ""
+    nats: NatsReplicas | None = None
     latest_level: int = 0
 
 

@@ -17,7 +17,7 @@ from shoal.accel.native import Implementation, implementations
 from shoal.connectors.store_connectors import StoreConnectors
 from shoal.errors import NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
 from shoal.http.agent_proxy import board_problems
-from shoal.http.board_health import BoardClock, Health, read_health
+from shoal.http.board_health import BoardClock, Health, NatsReplicas, read_health
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
@@ -184,7 +184,8 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with memory, disk, load, temperatures and clock of the board."""
     clock = BoardClock(**call.context.node.info().get("clock", {}))
     found = await asyncio.to_thread(read_health, call.context.config.data_dir, time.time())
-    conflict = call.context.cluster.view().get("conflict", "")
+    view = call.context.cluster.view()
+    conflict, nats = view.get("conflict", ""), msgspec.convert(view.get("nats"), NatsReplicas | None)
     of_board, of_archives = await asyncio.gather(
         board_problems(call.context.config.agent_socket), call.context.node.archive_problems()
     )
@@ -192,7 +193,9 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     problems = (*of_board, *call.context.problems(), *of_archives, *of_connectors)
     level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
     return call.respond(
-        msgspec.structs.replace(found, level=level, clock=clock, conflict=conflict, problems=problems)
+        msgspec.structs.replace(
+            found, level=level, clock=clock, conflict=conflict, problems=problems, nats=nats
+        )
     )
 
 

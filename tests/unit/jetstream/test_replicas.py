@@ -1,0 +1,38 @@
+"""Tests how many NATS servers may still fail, given what JetStream reports."""
+
+from __future__ import annotations
+
+import pytest
+
+pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
+
+from shoal.jetstream.replicas import Replicas, replicas_of
+
+WELL = {"name": "b", "current": True, "active": 10**8}
+
+
+def stream(servers: int, *peers: dict[str, object], leader: str = "a") -> dict[str, object]:
+    return {"config": {"num_replicas": servers}, "cluster": {"leader": leader, "replicas": peers}}
+
+
+@pytest.mark.parametrize(
+    ("third", "margin"),
+    [
+        ({"current": True, "active": 10**8}, 1),
+        ({"current": False, "active": 10**8, "lag": 3}, 1),
+        ({"current": False, "active": 10**8, "lag": 10**6}, 0),
+        ({"current": False, "active": 0}, 0),
+        ({"current": True, "active": 10**10}, 0),
+        ({"current": False, "active": 10**8, "offline": True}, 0),
+    ],
+)
+def test_a_server_counts_while_it_keeps_up_with_both_streams(third: dict[str, object], margin: int) -> None:
+    found = replicas_of([stream(3, WELL, WELL), stream(3, WELL, {"name": "c", **third})])
+    assert found == Replicas(3, margin, () if margin else ("c",))
+    assert (found.warning() is None) == bool(margin)
+
+
+def test_a_single_server_a_removed_one_and_a_stream_without_a_leader() -> None:
+    assert replicas_of([stream(1)]) == Replicas(1, 0)
+    assert "1 more may fail" in replicas_of([stream(5, WELL, WELL, WELL)]).warning()
+    assert replicas_of([stream(3, WELL, WELL, leader="")]).margin == -1
