@@ -8,11 +8,13 @@ import json
 import lzma
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
 from random import Random
 from typing import Any
 
+import apsw
 import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
@@ -139,6 +141,31 @@ def test_a_changed_event_and_a_wrong_footer_are_found_behind_a_correct_digest(mo
     next(body for body in bodies if isinstance(body, Events)).rows[1][8] = b"13"
     rewrite(monday, bodies)
     assert "stream 'a', version 1: the event is not what was stored" in verify(monday, code=7).output
+
+
+@pytest.mark.parametrize(
+    ("damage", "problem"),
+    [
+        ("UPDATE tag SET name = 'other' WHERE name = 't'", "one of its tags is missing"),
+        ("REPLACE INTO clock_block VALUES (0, 1, 2)", "the time index does not agree"),
+        ("UPDATE snapshot SET data = x'31'", "snapshot of 'a' at 2"),
+    ],
+)
+def test_the_backup_of_a_damaged_database_is_damaged(
+    made: Path, tmp_path: Path, damage: str, problem: str
+) -> None:
+    board = shutil.copytree(made / "board", tmp_path / "board")
+    with closing(apsw.Connection(str(next(board.rglob("second*.db"))))) as database:
+        database.execute(damage)
+
+    async def make() -> BackupFile:
+        async with opened(small(board)) as node:
+            return await back_up(node, tmp_path / "backup")
+
+    backup = asyncio.run(make())
+    assert problem in verify(backup.path, code=7).output
+    with pytest.raises(ShoalError):
+        restore([backup], small(tmp_path / "restored"), Dependencies(), lambda _: None)
 
 
 def mistakes(path: Path) -> Iterator[list[Body]]:
