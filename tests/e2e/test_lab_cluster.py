@@ -8,8 +8,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from shoal_host.admin.cluster_client import ClusterClient
 from shoal_host.lab import replacement
+from shoal_host.lab.cluster import LabNode
 from shoal_host.lab.schedule import JETSTREAM_KINDS, KINDS
 from tests.support.fixtures.cli import run
 from tests.support.servers.nats import require_nats
@@ -84,12 +84,12 @@ def test_all_founders_are_replaced_from_complete_and_from_compacted_journals(tmp
 
 @pytest.mark.soak
 def test_a_new_node_that_never_votes_fails_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    post = ClusterClient.post
+    send = LabNode.send
 
-    def add_as_learner(client, url, what, body):
-        return post(client, url, what, body | {"role": "learner"} if what == "join" else body)
+    def add_as_learner(node, method, path, body=None):
+        return send(node, method, path, body | {"role": "learner"} if path.endswith("/join") else body)
 
-    monkeypatch.setattr(ClusterClient, "post", add_as_learner)
+    monkeypatch.setattr(LabNode, "send", add_as_learner)
     monkeypatch.setattr(replacement, "STEP_S", 20.0)
     result = replace_nodes(tmp_path / "lab", "0.1")
     assert result.exit_code == 1, result.output

@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 
 import aiohttp
 
+from shoal.client.problems import error_of
 from shoal.errors import Unavailable
 from shoal.security.tokens import TokenFile
 from shoal.testing.faulty_files import DiskFaults, FaultFile
@@ -24,6 +25,7 @@ from shoal_host.local.nats_servers import NatsServers
 
 READY_S: Final = 30.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=1.0)
+_CHANGE_TIMEOUT: Final = aiohttp.ClientTimeout(total=20.0)
 _STOP_S: Final = 10.0
 _LAB_TOKEN: Final = "shoal lab"  # noqa: S105 - this is the token's name, not its secret
 
@@ -163,6 +165,18 @@ class LabNode:
                     value: dict[str, Any] = await response.json()
                     return value
         return None
+
+    async def send(self, method: str, path: str, body: Any = None) -> None:
+        """Send a request that is not part of the checked history. Raises ShoalError."""
+        try:
+            async with self._session.request(
+                method, self.url + path, json=body, headers=self.headers, timeout=_CHANGE_TIMEOUT
+            ) as response:
+                raw = await response.read()
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise Unavailable(f"{self.node_id} did not respond: {error!r}", outcome="unknown") from error
+        if response.status >= 400:
+            raise error_of(response.status, raw)
 
     async def _is_ready(self) -> bool:
         return await self.get_json("/readyz") is not None

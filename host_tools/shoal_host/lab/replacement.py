@@ -12,17 +12,12 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
-import shoal
-from shoal.client.http_request import HttpRequest
 from shoal.errors import ShoalError, Unavailable
 from shoal.raft.entries import MESSAGE_BYTES
 from shoal.security.certificates import Authority
 from shoal.security.identity import issue
-from shoal.types import ANY_VERSION, NewEvent
-from shoal_host.admin.cluster_client import View, open_cluster
-from shoal_host.arguments.options import Target
 from shoal_host.lab.cluster import LabCluster, LabNode
 from shoal_host.lab.recorder import Recorder, ReplacementRecord, ViolationRecord
 from shoal_host.lab.schedule import Fault
@@ -30,9 +25,12 @@ from shoal_host.lab.schedule import Fault
 STEP_S: Final = 60.0
 """How long one step of a replacement may take, such as the new node's catching up."""
 _POLL_S: Final = 0.25
-_PAST_STORE: Final = "past"
+_PAST_STORE: Final = "/v1/stores/past"
 _PAST_BYTES: Final = 6 * MESSAGE_BYTES
 _PAST_EVENT_BYTES: Final = 128 * 1024
+
+View = dict[str, Any]
+"""The response to `GET /v1/cluster`."""
 
 
 class Replacer:
@@ -54,16 +52,23 @@ class Replacer:
 
         The events go into a store of their own, which shares the log but is not part of the checked history.
         """
-        target = _target(self._by_age[0])
-        try:
-            async with open_cluster(target) as client:
-                await client.send_to_leader(HttpRequest("PUT", f"/v1/stores/{_PAST_STORE}"))
-            async with shoal.connect(*target.urls, token=target.token, store=_PAST_STORE) as store:
-                for _ in range(_PAST_BYTES // _PAST_EVENT_BYTES):
-                    event = NewEvent("lab_aged", {"text": secrets.token_hex(_PAST_EVENT_BYTES // 2)})
-                    await store.streams.append("past", ANY_VERSION, [event])
-        except ShoalError as error:
-            raise Unavailable(f"the events that precede the run could not be stored: {error}") from error
+        await self._store("PUT", _PAST_STORE)
+        for _ in range(_PAST_BYTES // _PAST_EVENT_BYTES):
+            event = {"event_type": "lab_aged", "data": {"text": secrets.token_hex(_PAST_EVENT_BYTES // 2)}}
+            await self._store("POST", f"{_PAST_STORE}/streams/past", [event])
+
+    async def _store(self, method: str, path: str, body: Any = None) -> None:
+        """Repeat a request until it succeeds, because a busy machine can cause an election at any time."""
+        deadline_s = time.monotonic() + STEP_S
+        while True:
+            try:
+                return await self._by_age[0].send(method, path, body)
+            except ShoalError as error:
+                if time.monotonic() >= deadline_s:
+                    raise Unavailable(
+                        f"the events that precede the run could not be stored: {error}"
+                    ) from error
+            await asyncio.sleep(_POLL_S)
 
     async def run(self, fault: Fault) -> list[str]:
         """Replace the oldest node, and return the names of the replaced nodes. Raises Unavailable.
@@ -181,8 +186,7 @@ class Replacer:
                 )
                 if change is not None:
                     try:
-                        async with open_cluster(_target(leader)) as client:
-                            await client.post(leader.url, change[0], {"node_id": change[1]})
+                        await leader.send("POST", f"/v1/cluster/{change[0]}", {"node_id": change[1]})
                     except ShoalError as error:
                         refusal = str(error)
             await asyncio.sleep(_POLL_S)
@@ -208,10 +212,6 @@ async def watch_removals(nodes: Sequence[LabNode], recorder: Recorder) -> None:
     while True:
         await asyncio.gather(*map(check, nodes))
         await asyncio.sleep(2 * _POLL_S)
-
-
-def _target(node: LabNode) -> Target:
-    return Target((node.url,), node.token, _PAST_STORE)
 
 
 def _role(view: View, node: LabNode) -> str | None:
