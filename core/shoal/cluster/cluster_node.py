@@ -104,7 +104,7 @@ class ClusterNode:
             lost=self._on_lost,
             broken=self._on_broken,
             refused=self._on_refused,
-            duplicate=duplicates.receive,
+            duplicate=partial(self._on_duplicate, duplicates),
             clock=node.dependencies.clock,
             random=node.random,
             enrol=None if self._enroller is None else self._enroller.protocol,
@@ -240,6 +240,12 @@ class ClusterNode:
             tuple(self.config.archives),
             self.members.admission.announcement(),
         )
+
+    def _on_duplicate(self, duplicates: DuplicateIdentities, seen: PeerSeen) -> None:
+        """Report a node with this node's name as a copy, unless one of the two has replaced the other as a member."""
+        has_own_data = not seen.hello.empty and seen.hello.incarnation != self._driver.own.incarnation
+        if not (has_own_data and self.members.configuration.members):
+            duplicates.receive(seen)
 
     def _on_refused(self, node_id: str, refusal: Refusal) -> None:
         self.monitor.refused(node_id, refusal.reason)

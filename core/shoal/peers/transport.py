@@ -203,7 +203,7 @@ class PeerTransport:
         return any(peer is not None and peer.hello.node_id == node_id for peer in peers)
 
     def last_contact_of_duplicate(self, seen: PeerSeen) -> tuple[int, str] | None:
-        """Look for a duplicate of the peer `seen`: another connected process with the same node id.
+        """Look for a duplicate of the peer `seen`: another connected process with the same id and incarnation.
 
         Return when the duplicate last sent a message, and its address. The time is a value of `self.ticks`, which
         counts seconds. Return None if there is no duplicate.
@@ -214,6 +214,7 @@ class PeerTransport:
             if link.ready
             and link.peer is not None
             and link.peer.hello.node_id == seen.hello.node_id
+            and link.peer.hello.incarnation == seen.hello.incarnation
             and link.peer.hello.process.run not in (b"", seen.hello.process.run)
         ]
         return max(found, default=None)

@@ -106,13 +106,20 @@ class LogView:
     @property
     def committed_configuration(self) -> Configuration:
         """The latest committed configuration. It includes a leaving member until the removal is committed."""
-        committed = (found for index, found in reversed(self._configurations) if index <= self.commit)
-        return next(committed, Configuration())
+        return self._latest_committed()[1]
 
     @property
     def committed_configuration_index(self) -> int:
         """The index of the latest committed configuration."""
-        return next((index for index, _ in reversed(self._configurations) if index <= self.commit), 0)
+        return self._latest_committed()[0]
+
+    def _latest_committed(self) -> tuple[int, Configuration]:
+        # A leader appends a configuration only when the one before it is committed. That says more than `commit`, which
+        # a restart sets back to the last entry in the databases.
+        found = self._configurations
+        if found and found[-1][0] <= self.commit:
+            return found[-1]
+        return found[-2] if len(found) > 1 else (0, NO_CONFIGURATION)
 
     @property
     def cached_from(self) -> int:

@@ -132,3 +132,4 @@ async def test_a_former_card_with_a_members_name_does_not_hide_that_member(clust
     assert leader.node.node.feature_level.status().waits_for == []
     assert leader.node.members.margin == 1
     assert not cluster.up["n3"].node.monitor.removed
+    assert (await cluster.up["n3"].view())["conflict"] == ""

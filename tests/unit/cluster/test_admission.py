@@ -100,6 +100,12 @@ def test_a_new_node_that_has_met_a_member_refuses_removed_nodes_and_retired_keys
     assert new.admission.removal is None
 
 
+def test_a_restart_that_sets_the_commit_index_back_lets_no_former_member_in():
+    restarted = Peer("d", AGED)
+    restarted.core.log.commit = 1
+    assert restarted.meets(Peer("a", AGED[:3])) is not None
+
+
 def test_a_member_believes_a_stranger_only_after_it_has_had_no_leader_for_a_while():
     past = history("a b c", "a b c d", "b c d", "b c d e", "c d e")
     away, later = Peer("c", past[:1]), Peer("e", past)
