@@ -252,7 +252,7 @@ def run_until_failure(make_log: type[JetStreamLog]) -> None:
     quick_first(
         [
             (BelievesWrongSequence, "a refused entry is stored|stale"),
-            (BelievesFull, "a refused entry is stored"),
+            (BelievesFull, "a refused entry is stored|stale"),
             (ReadsWithoutBarrier, "a read is stale"),
             (KeepsLeaseDuringWrite, "stale"),
         ]

@@ -293,17 +293,21 @@ class JetStreamDriver:
         )
         return self._running and is_refused and not (self._connection.problem or self._watch.problem)
 
+    @property
+    def is_server_full(self) -> bool:
+        """Whether a server of a NATS cluster has reported that it is full, and nothing was stored since."""
+        return self._server_full is not None and self._server_full[0] == self._log.replay.sequence
+
     def why_unavailable(self) -> Unavailable | None:
         """Return an error that says why this node cannot use the NATS stream, or None if no problem is known."""
         if self._log.is_full and self.is_full and not self._conflict:
             return DiskFull(f"{FULL} ({self._log.refusal})")
         problem = self._conflict or self._connection.problem or self._watch.problem or self._log.refusal
-        if problem is not None and self._server_full is not None:
+        if problem is not None and self._server_full is not None and self.is_server_full:
             # Include the earlier out-of-space error, which is the likely cause. A full NATS server gives up leadership
             # of the stream, and later errors do not mention space.
-            sequence, reason = self._server_full
-            if sequence == self._log.replay.sequence:
-                problem = f"{problem}. Before that, {reason}" if problem not in reason else reason
+            reason = self._server_full[1]
+            problem = f"{problem}. Before that, {reason}" if problem not in reason else reason
         return None if problem is None else NoQuorum(problem)
 
     def send_bulk(self, node_id: str, value: Any) -> bool:

@@ -180,7 +180,7 @@ class StreamWatch:
             or await self._message(wanted) is not None
         ):
             return None
-        return describe_gap(wanted)
+        return describe_gap(wanted, self._connection.names.cluster_id)
 
     async def _adopt(self, state: StreamState, replay: Replay) -> None:
         if replay.sequence:

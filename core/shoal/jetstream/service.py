@@ -80,7 +80,7 @@ class JetStreamNode:
         self._driver = driver
         self._connection = connection
         self._checks = checks
-        self._id = driver.own.node_id
+        self._id, self._cluster_id = driver.own.node_id, connection.names.cluster_id
         self._url = ""
         self._tasks = BackgroundTasks(node.fail)
         self._messaging = BackgroundTasks(node.fail)
@@ -272,15 +272,15 @@ class JetStreamNode:
         self._ahead = furthest(others.values())
         self._stranded = furthest(each for each in others.values() if each.lost)
         required = 0 if self._ahead is None else self._ahead.applied_index
-        conflict = "" if self._stranded is None else describe_loss(self._stranded)
+        conflict = "" if self._stranded is None else describe_loss(self._stranded, self._cluster_id)
         self._driver.hold(required if self._has_called_roll else math.inf, conflict)
 
     def _loss(self) -> str:
         """Say which entries NATS has lost and what to do, or return an empty text if it has lost none."""
         nodes = filter(None, [self._stranded, self._status() if self._driver.lost else None])
         if (node := furthest(nodes)) is not None:
-            return describe_loss(node)
-        return describe_gap(self._driver.commit_index + 1) if self._is_behind else ""
+            return describe_loss(node, self._cluster_id)
+        return describe_gap(self._driver.commit_index + 1, self._cluster_id) if self._is_behind else ""
 
     def _is_last_resort(self) -> bool:
         """Whether this node has entries that NATS has lost, and can expect no later ones from any node."""
@@ -406,7 +406,7 @@ class JetStreamNode:
         # In a log that is whole, the other node's entries are known to exist, although they may not be read yet.
         if ahead is None or driver.leader is not None or ahead.applied_index <= driver.stream_end:
             return ""
-        return describe_lead(ahead, driver.stream_end)
+        return describe_lead(ahead, driver.stream_end, self._cluster_id)
 
     def _conflict(self) -> str:
         if self.address_of(self._id) is None:
@@ -473,7 +473,8 @@ class JetStreamNode:
         ]
         is_writable = not (self._driver.why_unavailable() or self._driver.is_full or self._loss())
         alive = sum(bool(each["alive"]) for each in members) if is_writable else 0
-        is_complete = self._driver.is_full and self._applied >= self._driver.stream_end
+        is_full = self._driver.is_full or self._driver.is_server_full
+        is_complete = is_full and self._applied >= self._driver.stream_end
         keys = ("cluster_id", "node_id", "role", "term", "commit_index", "applied_index", "disk_full")
         return {key: info[key] for key in keys} | {
             "leader": leader,

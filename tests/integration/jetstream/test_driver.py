@@ -361,6 +361,7 @@ async def test_a_full_cluster_is_named_although_the_stream_then_loses_its_leader
     for _ in range(8):
         only.propose(bytes(300_000))
     await until(lambda: only.driver._server_full)
+    assert only.driver.is_server_full
     assert not only.driver.serves  # the node has stepped down, so appends fail at once instead of timing out
     await until(lambda: "no leader" in str(only.driver._log.refusal))
     assert "give JetStream more storage" in str(only.driver.why_unavailable())

@@ -26,7 +26,7 @@ def release() -> Path:
         pytest.skip(str(reason))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_nodes_of_both_releases_use_each_others_entries_caches_and_copies(
     release: Path, tmp_path: Path
 ) -> None:

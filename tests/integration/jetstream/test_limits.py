@@ -40,7 +40,7 @@ async def test_large_appends_are_stored_once_while_the_payload_limit_changes(tmp
             for count, limits in enumerate([("65536", "8192"), ("8192", "32768")], 1):
                 reload(server, *limits)
                 await until(lambda n=count: server.log.read_text().count("Reloaded server") == n, poll_s=0.01)
-                await leader.append(LARGE)
+                await (leader if count == 1 else follower).append(LARGE)
             await leader.node._copies.make()
             assert await (await cluster.start("new")).data() == [LARGE] * 3
 

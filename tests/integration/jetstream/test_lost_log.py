@@ -68,7 +68,7 @@ async def follow(advice: str, cluster, nats) -> None:
     assert result.exit_code == 0, result.output
     for name in list(cluster.up):
         await cluster.stop(name)
-    result = await asyncio.to_thread(run, *restore, "--cluster-id", cluster.settings["cluster_id"])
+    result = await asyncio.to_thread(run, *restore)
     if result.exit_code:
         assert "choose another --cluster-id" in " ".join(result.output.split())
         cluster.settings["cluster_id"] = "other"
@@ -76,8 +76,14 @@ async def follow(advice: str, cluster, nats) -> None:
     assert result.exit_code == 0, result.output
 
 
-@pytest.mark.parametrize("restarted", [False, True])
-@pytest.mark.parametrize("state", ["", "older"])
+@pytest.mark.parametrize(
+    ("state", "restarted"),
+    [
+        ("", False),
+        ("older", True),
+        *(pytest.param(*each, marks=pytest.mark.soak) for each in [("", True), ("older", False)]),
+    ],
+)
 async def test_a_new_node_waits_and_its_advice_brings_all_events_back(cluster, nats, state, restarted):
     await outgrown(cluster, nats)
     if restarted:
@@ -97,6 +103,7 @@ async def test_a_new_node_waits_and_its_advice_brings_all_events_back(cluster, n
     assert await (await cluster.start("n3")).data() == [0, 1]
 
 
+@pytest.mark.soak
 async def test_a_new_node_waits_before_the_other_has_noticed_the_loss(cluster, nats, monkeypatch):
     monkeypatch.setattr("shoal.jetstream.identity.MISSING_MS", 60_000)
     await outgrown(cluster, nats)
@@ -124,7 +131,7 @@ async def test_all_nodes_continue_when_nats_gets_its_data_back(cluster, nats):
     assert await new.data() == [0, 1]
 
 
-@pytest.mark.parametrize("compacted", [False, True])
+@pytest.mark.parametrize("compacted", [pytest.param(False, marks=pytest.mark.soak), True])
 async def test_a_node_that_returns_to_a_forked_log_keeps_its_events_and_halts_the_others(
     cluster, nats, monkeypatch, compacted
 ):
