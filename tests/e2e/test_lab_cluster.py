@@ -83,6 +83,7 @@ def test_all_founders_are_replaced_from_complete_and_from_compacted_journals(tmp
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(600)
 def test_a_new_node_that_never_votes_fails_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     send = LabNode.send
 
