@@ -307,6 +307,7 @@ class Simulation:
 
     async def _check_invariants(self) -> None:
         await self._eventually(self._all_vote, RECOVERY_S)
+        await self._eventually(self._none_complains, RECOVERY_S)
         await self._eventually(self._all_have_applied, RECOVERY_S)
         final = [await self._everything(node) for node in self.nodes]
         tables = [await self._tables(node) for node in self.nodes]
@@ -327,6 +328,10 @@ class Simulation:
 
     async def _all_vote(self) -> bool:
         return self.members.voters() == sorted(node.name for node in self.nodes)
+
+    async def _none_complains(self) -> bool:
+        views = [node.cluster.view() if node.cluster else None for node in self.nodes]
+        return all(view and not view["status"] and not view["conflict"] for view in views)
 
     async def _all_have_applied(self) -> bool:
         indexes = {node.node.sequencer.decider.applied_index if node.node else -1 for node in self.nodes}

@@ -265,7 +265,7 @@ class MemberChecks:
         self._boards = boards
         self._violations = violations
         self._commit = -1
-        self._latest = Configuration()
+        self._latest = self._earlier = Configuration()
         self._ever: set[tuple[str, bytes]] = set()
         self._allowed_at: dict[Link, int] = {}
         """For each open link, its age when its peer last had the right to use it."""
@@ -273,6 +273,8 @@ class MemberChecks:
     def _update(self) -> None:
         for host in self._boards.all:
             if host.node is not None and (log := host.node.driver.core.log).commit > self._commit:
+                if log.committed_configuration != self._latest:
+                    self._earlier = self._latest
                 self._commit, self._latest = log.commit, log.committed_configuration
                 self._ever |= _identities(self._latest)
 
@@ -297,19 +299,20 @@ class MemberChecks:
     def check_link(self, board: str, link: Link) -> None:
         """A member with the latest configuration accepts nothing from a removed node or a retired key.
 
-        A connection that is already open may last until the member's next check, which is once a second.
+        A connection that is already open may last until the member's next check, which is once a second. After a
+        restart, a member does not know that its last configuration is committed, but it knows that of earlier ones.
         """
         node = next(host.node for host in self._boards.all if host.board == board)
         if node is None or link.dialled or not link.ready or link.peer is None:
             return
         self._update()
         log, hello = node.driver.core.log, link.peer.hello
-        is_current = log.configuration == log.committed_configuration == self._latest
-        is_member = (node.driver.own.node_id, node.driver.own.incarnation) in _identities(self._latest)
-        is_barred = self._was_removed((hello.node_id, hello.incarnation)) or is_retired(
-            self._latest, link.peer.key_hash
-        )
-        if not (is_current and is_member and is_barred):
+        known = self._latest if log.committed_configuration == self._latest else self._earlier
+        own, peer = (node.driver.own.node_id, node.driver.own.incarnation), (hello.node_id, hello.incarnation)
+        is_current = log.configuration == self._latest and own in _identities(self._latest)
+        is_removed = self._was_removed(peer) and peer not in _identities(known)
+        has_retired_key = all(is_retired(each, link.peer.key_hash) for each in (known, self._latest))
+        if not (is_current and (is_removed or has_retired_key)):
             self._allowed_at[link] = link.age_ticks
         elif link not in self._allowed_at or link.age_ticks > self._allowed_at[link] + GRACE_TICKS:
             self._violations.append(
