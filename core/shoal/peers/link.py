@@ -160,7 +160,7 @@ class Link(asyncio.Protocol):
             self._owner.link_data_received(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Clean up after either side has closed the connection."""
+        """Clean up after either side has closed the connection. It is safe to call this again."""
         del exc
         self._ending, self.ready, self.switched_protocol = True, False, False
         self._out.clear()
@@ -232,6 +232,8 @@ class Link(asyncio.Protocol):
         self._ending, self.ready = True, False
         if self._transport is not None:
             self._transport.abort()
+            # uvloop may never report the end of a connection whose attempt was cancelled as its handshake completed.
+            self._loop.call_soon(self.connection_lost, None)
 
     # ------------------------------------------------------------------------------------ internals
 

@@ -408,3 +408,13 @@ async def test_a_connection_that_completes_after_closing_is_ended(cluster: PeerN
     link = await one.transport._connect(two.address, "two")
     await asyncio.wait_for(link.ended, 5)
     assert not link.was_ready
+
+
+async def test_closing_does_not_wait_for_an_event_loop_that_never_reports_the_end_of_a_connection(tmp_path):
+    async with peer_network(tmp_path) as network:
+        one, two = await network.pair()
+        stray = await one.transport._connect(two.address, "two")
+        stray._transport.set_protocol(asyncio.Protocol())  # the event loop now reports to another protocol
+        async with asyncio.timeout(5):
+            await one.transport.close()
+        assert stray.ended.done()
