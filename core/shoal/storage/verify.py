@@ -7,8 +7,10 @@ from contextlib import closing
 from pathlib import Path
 
 import apsw
+import msgspec
 
 from shoal.errors import StorageError
+from shoal.raft.log import Configuration, Kind
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.disk.generation import CURRENT, DataLayout, require_restored
 from shoal.storage.engine.engine import CATALOG, CHECKED_BYTES, STORES_DIGEST, store_file
@@ -134,6 +136,7 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
     known = len(found.problems)
     before: Scan | None = None
     first_index, last_index = 0, 0
+    is_witness = False
     for path in paths:
         found.segments += 1
         try:
@@ -154,9 +157,21 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
         first_index = first_index or read.head.first_index
         last_index = max([read.head.first_index - 1, *(each.index for each in read.records)])
         before = read if read.corrupt_at is None else None
+        is_witness = is_witness or _names_witness(read)
+    if is_witness:
+        found.notes.append("this node is a witness: it keeps only the end of the journal, and no events")
     # Skip the comparison with the databases if a segment is damaged, to avoid reporting the same damage twice.
-    if len(found.problems) == known:
+    elif len(found.problems) == known:
         _compare(directory, (first_index, last_index), applied, found)
+
+
+def _names_witness(read: Scan) -> bool:
+    """Return whether a configuration in the segment lists the node that wrote the segment as a witness."""
+    own = (read.head.identity.node_id, read.head.identity.incarnation)
+    entries = (each.payload for each in read.records if each.kind is Kind.CONFIGURATION)
+    later = (msgspec.msgpack.decode(payload, type=Configuration) for payload in entries)
+    members = (member for each in (read.head.configuration, *later) for member in each.members)
+    return any(member.witness and (member.node_id, member.incarnation) == own for member in members)
 
 
 def _check_segment_end(path: Path, read: Scan, found: Verification) -> None:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 
 import apsw
 import pytest
 
 from shoal.errors import JournalCorrupt, ShuttingDown, StorageError
 from shoal.model.machine.commands import CreateSubscription, Definition
+from shoal.raft.log import Configuration, Member
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.journal.journal import open_journal
 from shoal.storage.tables.verify_store import MAX_PROBLEMS
 from shoal.storage.verify import Verification, verify, verify_file
 from shoal.types import NO_STREAM, SubscriptionOptions
@@ -185,3 +189,20 @@ def test_a_store_file_that_disappears_is_reported_and_does_not_abort_verificatio
     found = Verification()
     verify_file(path, "gone", found, running=True)
     assert len(found.problems) == 1
+
+
+@pytest.mark.parametrize("witness", [True, False])
+async def test_only_a_witness_may_have_a_journal_that_begins_after_its_databases_end(tmp_path, witness):
+    async with opened(small(tmp_path)) as node:
+        own = node.consensus.own
+
+    def shorten_and_verify():
+        options = {"segment_bytes": 65_536, "floor_bytes": 0, "may_create": False}
+        with closing(open_journal(RealFiles(), tmp_path / "journal", lambda: None, **options)) as journal:
+            member = Member(own.node_id, own.incarnation, voter=True, witness=witness)
+            journal.reset_to(500, 7, Configuration(members=(member,)), 400)
+        return verify(tmp_path)
+
+    found = await asyncio.to_thread(shorten_and_verify)
+    assert found.ok == witness
+    assert any("witness" in note for note in found.notes) == witness
