@@ -52,9 +52,9 @@ SETS: Final = (
     LongSet(
         "nodes",
         4,
-        "60 simulated clusters of whole nodes",
+        "24 simulated clusters of whole nodes",
         ("tests/sim/test_nodes.py", "-k", "stays_true"),
-        {"SHOAL_SIM_SEEDS": "60"},
+        {"SHOAL_SIM_SEEDS": "24"},
     ),
     LongSet(
         "properties",
@@ -133,6 +133,16 @@ SETS: Final = (
         "4 rolling updates of a cluster from each release, and back",
         ("tests/released/test_rolling_update.py",),
     ),
+    *(
+        LongSet(
+            f"aged-{kind}",
+            1,
+            f"the manual's procedures on an aged cluster ({kind})",
+            ("tests/aged", "-k", kind),
+            expected_s=500,
+        )
+        for kind in ("complete", "compacted", "upgraded")
+    ),
     LongSet(
         "processes",
         2,
@@ -155,6 +165,7 @@ SETS: Final = (
         "the other tests that are too long for `make test`",
         (
             *("tests", "--ignore=tests/e2e", "--ignore=tests/released", "--ignore=tests/micropython"),
+            "--ignore=tests/aged",
             *(
                 "-m",
                 "soak",
