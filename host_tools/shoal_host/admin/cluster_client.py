@@ -126,7 +126,8 @@ class ClusterClient:
         If the outcome is unknown, as when the leader removes itself, poll until `done` returns true for the status.
         """
         try:
-            return decode_response(await self.send_to_leader(_post(f"/v1/cluster/{what}", body)), "members")
+            response = await self.send_to_leader(_post(f"/v1/cluster/{what}", body), repeatable=False)
+            return decode_response(response, "members")
         except Unavailable as error:
             if error.outcome != "unknown":
                 raise
@@ -137,6 +138,18 @@ class ClusterClient:
                     return leading[0]
                 await asyncio.sleep(RETRY_DELAY_S)
             raise
+
+    async def transfer(self, target: str | None) -> View:
+        """Make `target` the leader, or without one any other member. Raises ShoalError."""
+        found = reported_views(await self.query_members())
+        before = (
+            max(found, key=lambda view: (bool(view["leader"]), view["term"]))["leader"] if found else None
+        )
+
+        def done(view: View) -> bool:
+            return bool(view["leader"] == target if target else view["leader"] != before)
+
+        return await self.change("transfer-leader", {"node_id": target}, done)
 
     async def feature_level(self) -> dict[str, Any]:
         """Return the active feature level, and the changes that the latest level would bring. Raises ShoalError."""
@@ -155,15 +168,21 @@ class ClusterClient:
             await self.send_to_leader(_post("/v1/cluster/confirm", {"level": level})), "confirmed"
         )
 
-    async def send_to_leader(self, outgoing: HttpRequest) -> bytes:
-        """Send a request to the leader through any node, retrying temporary refusals. Raises ShoalError."""
+    async def send_to_leader(self, outgoing: HttpRequest, *, repeatable: bool = True) -> bytes:
+        """Send a request to the leader through any node, retrying temporary refusals. Raises ShoalError.
+
+        A request that is not `repeatable` is never sent again after an unknown outcome. A second leadership transfer,
+        for example, would undo the first.
+        """
         urls = list(self.urls)
         last: ShoalError | None = None
         for _ in range(MAX_ATTEMPTS):
             try:
                 return await self._send_change(urls[0], outgoing)
             except Unavailable as error:
-                if not _is_retryable(error, alone=len(urls) == 1):
+                if not _is_retryable(error, alone=len(urls) == 1) or (
+                    error.outcome == "unknown" and not repeatable
+                ):
                     raise
                 last = error
             urls = [*urls[1:], urls[0]]

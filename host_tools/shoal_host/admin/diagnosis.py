@@ -256,11 +256,12 @@ def _non_members(view: View) -> Iterator[Finding]:
         elif peer["empty"]:
             yield Finding("info", f"{name} waits to be added", f"shoal cluster add {name}")
         elif view["role"] == "leader":  # the members that any other node knows may be outdated
+            where = " ".join(peer["addresses"])
+            who = f"a second node named {name}, at {where}," if name in members else name
             yield Finding(
                 "warning",
-                f"{name} holds data of this cluster and is not a member of it",
-                f"turn it off, and keep its data unless it reports that it was removed; shoal cluster add {name} says "
-                "how to add it again",
+                f"{who} holds data of this cluster and is not a member of it",
+                "turn it off, and keep its data unless it reports that it was removed",
             )
 
 

@@ -487,3 +487,19 @@ async def test_data_of_a_removed_node_is_adopted_but_not_that_of_a_stopped_membe
     assert not data_dir.exists()
     found = (await leader.http.call("GET", "/v1/streams/s")).json["events"]
     assert [event["data"] for event in found] == [1, 2]
+
+
+async def test_a_transfer_with_an_unknown_outcome_is_not_sent_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The target may have taken over late, and would then hand the leadership back."""
+    monkeypatch.setattr(cluster_client, "RETRY_DELAY_S", 0)
+    one = FakeCluster("n1")
+    async with served(tmp_path, one) as (url,):
+        one.refusals = [Unavailable("n2 did not take over in time", outcome="unknown")]
+        failed = await asyncio.to_thread(
+            CliRunner().invoke, main, ("cluster", "transfer-leader", "--url", url)
+        )
+        assert one.changes == []
+        assert failed.exit_code != 0
+        assert "did not take over in time" in failed.stderr

@@ -214,6 +214,12 @@ def test_a_copy_from_when_a_node_was_the_only_voter_follows_nobody_and_says_so()
     assert copy.admission.superseded_by == "c"
 
 
+def test_a_survivor_is_not_taken_for_a_copy_by_a_node_from_before_its_recovery():
+    survivor = Peer("a", history("a b c", "recover a"))
+    assert survivor.meets(Peer("d", history("a b c", "a b c d", "a b c d e"))) is not None
+    assert survivor.admission.superseded_by == ""
+
+
 def test_the_announcement_of_the_largest_cluster_fits_into_a_hello():
     addresses = tuple(str(n) * 256 for n in range(9))
     members = tuple(Member(str(n) * 128, bytes(16), True, bytes(32), addresses, "u" * 256) for n in range(9))

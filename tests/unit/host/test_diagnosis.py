@@ -209,3 +209,8 @@ def test_without_that_proof_nothing_advises_giving_up_its_data(others: list[dict
     text = str(findings(*others, view("n3", **REMOVED)))
     assert "Keep its data" in text
     assert not any(word in text for word in ("wipe", "aside", "removed"))
+
+
+def test_a_former_card_with_the_name_of_a_member_is_named_by_its_address() -> None:
+    found = findings(view(met=[{"id": "n3", "addresses": ["old:4590"], "empty": False}]))
+    assert "a second node named n3, at old:4590, holds data" in str(found)

@@ -90,7 +90,7 @@ def transfer_leader(node: str | None, *, target: Target, as_json: bool) -> None:
 
     Without NODE, the most up-to-date member is chosen. Writes wait for a moment, and nothing is lost.
     """
-    view = _change(target, "transfer-leader", {"node_id": node}, lambda view: node in {None, view["leader"]})
+    view = with_cluster(target, lambda client: client.transfer(node))
     print_result(view, f"{view['leader'] or node or 'another node'} is now the leader", as_json=as_json)
 
 
