@@ -285,6 +285,13 @@ def test_a_record_of_another_history_is_not_applied(record: Record) -> None:
         replay.add(record)
 
 
+def test_a_new_term_forgets_the_entries_that_only_an_earlier_leader_had() -> None:
+    log = JetStreamLog("a", Replay(0, 0), None, Random(0), 0)
+    log.on_heartbeat(Heartbeat("of a lost stream", 5, 1_000), 0)
+    log.received(1, Record(RecordKind.CLAIM, 1, 7, data=b"b"), 0)
+    assert log.known == 1
+
+
 def test_a_damaged_message_is_refused_skipped_or_decoded_without_loss() -> None:
     random, whole = Random(FIRST_SEED), encode(Record(RecordKind.ENTRY, 1, 7, 6, b"data", 1, 3))
     for _ in range(2_000):

@@ -272,8 +272,8 @@ class JetStreamDriver:
 
     @property
     def stream_end(self) -> int:
-        """The last sequence number that the stream is known to have, by any message or by the latest check."""
-        return max(self._log.known, self._watch.state.last_seq)
+        """The last sequence number that the stream had at the latest check, or that this node has read since."""
+        return max(self._log.replay.sequence, self._watch.state.last_seq)
 
     @property
     def is_missing(self) -> bool:

@@ -392,6 +392,8 @@ class JetStreamLog:
         current = record if record is not None and record.term == replay.term else None
         if current is not None:
             self._note_activity(current, now_ms)
+            if current.kind == RecordKind.CLAIM:
+                self.known = sequence  # an earlier leader may have announced messages that NATS has lost
         if write is not None and current is not None and current.id == write.record.id:
             self._stored(write, now_ms)
         elif write is not None and current is not None and self.serves and write.find(current.id):

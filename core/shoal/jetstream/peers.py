@@ -41,7 +41,7 @@ class Status(msgspec.Struct, frozen=True):
     """The status that a node broadcasts to the other nodes.
 
     The node's token file includes all changes up to the log index `tokens_index`. `lost` says why the stream lacks or
-    contradicts the node's entries, if it does. Nodes of earlier releases neither send nor read that field.
+    contradicts the node's entries, if it does. It is None for nodes of earlier releases, which exit in that case.
     """
 
     node_id: str
@@ -52,7 +52,7 @@ class Status(msgspec.Struct, frozen=True):
     applied_index: int
     tokens_index: int
     archives: tuple[str, ...]
-    lost: str = ""
+    lost: str | None = None
 
 
 class _Presence(msgspec.Struct, frozen=True, array_like=True, tag=2):

@@ -18,10 +18,6 @@ Document = Mapping[str, Any]
 LOWEST_VERSION: Final = (2, 14, 3)
 """Earlier servers have known faults that lose acknowledged messages."""
 
-_SHRINKING: Final = (
-    ". Never set a limit below the stream's size, because NATS then deletes its oldest messages"
-)
-
 _KEEPS_EVERYTHING: Final[Document] = {
     "storage": "file",
     "retention": "limits",
@@ -95,15 +91,14 @@ def differences(settings: NatsConfig, actual: Document) -> list[str]:
 
     These settings are used only to create a stream, because nodes have no permission to edit one.
     """
-    name, limit = actual["name"], actual["max_bytes"]
+    name = actual["name"]
     compared = (
-        ("nats.stream_bytes", settings.stream_bytes, limit, "--max-bytes"),
+        ("nats.stream_bytes", settings.stream_bytes, actual["max_bytes"], "--max-bytes"),
         ("nats.replicas", settings.replicas, actual["num_replicas"], "--replicas"),
     )
     return [
         f"{key} is {wanted}, but the stream {name} has {found if found > 0 else 'no limit'}. "
         f"Run `nats stream edit {name} {option} {wanted}`, or change {key}"
-        + (_SHRINKING if option == "--max-bytes" and not 0 < limit < wanted else "")
         for key, wanted, found, option in compared
         if wanted not in {None, found}
     ]

@@ -34,7 +34,8 @@ def describe_lead(node: Status, read: int, cluster_id: str) -> str:
     return escape_lines(
         f"the node {node.node_id} has {node.applied_index} entries, and only {read} were found in NATS so far. "
         f"If this lasts, NATS has lost entries: give it its data back, or "
-        f"{_refill(node.node_id, node.url, cluster_id)}"
+        f"{_refill(node.node_id, node.url, cluster_id)}. "
+        f"To do without those entries, stop {node.node_id} and restart this node"
     )
 
 

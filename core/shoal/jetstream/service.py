@@ -269,6 +269,8 @@ class JetStreamNode:
         others = self.peers.listed()
         if self._is_calling_roll():  # a node's silence means nothing while it may still be reconnecting
             others = {each.node_id: each for each in (self._ahead, self._stranded) if each} | others
+        if (ahead := self._ahead) and ahead.lost is None and ahead.applied_index > self._driver.stream_end:
+            others = {ahead.node_id: ahead} | others  # a node of an earlier release cannot stay to object
         self._ahead = furthest(others.values())
         self._stranded = furthest(each for each in others.values() if each.lost)
         required = 0 if self._ahead is None else self._ahead.applied_index
@@ -403,7 +405,6 @@ class JetStreamNode:
     def _lead(self) -> str:
         """Describe the node that keeps this one from claiming a term, if there is one."""
         ahead, driver = self._ahead, self._driver
-        # In a log that is whole, the other node's entries are known to exist, although they may not be read yet.
         if ahead is None or driver.leader is not None or ahead.applied_index <= driver.stream_end:
             return ""
         return describe_lead(ahead, driver.stream_end, self._cluster_id)

@@ -137,7 +137,7 @@ async def test_a_node_can_start_whichever_request_of_a_copy_was_the_last(
     async with log.node("a") as leader:
         await two_copies(log, leader)
         for allowed in count(1, stride):
-            left = allowed
+            left, recorded = allowed, await recorded_copies(log.connection)
             await append(leader)
             with monkeypatch.context() as patch:
                 patch.setattr(log.connection.client, "request", request_until_killed)
@@ -148,6 +148,9 @@ async def test_a_node_can_start_whichever_request_of_a_copy_was_the_last(
                     pass
             await install(log, f"new-{allowed}")
             assert (log.directory / f"new-{allowed}" / "db" / "g2" / "catalog.db").exists()
+            if await recorded_copies(log.connection) != recorded:
+                # Finish the cleanup. Otherwise each attempt would need more requests than the one before.
+                await log.copies(leader).make()
         assert allowed > 10
         assert await log.folders() == {latest.folder, (await recorded_copies(log.connection))[1].folder}
         await assert_starts_like(log, "last", leader)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -12,6 +14,7 @@ import shoal
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import NoHistory, build, environ_of
+from tests.support.servers.jetstream_cluster import jetstream_cluster
 from tests.support.servers.nats import nats_servers
 from tests.support.servers.nats_connection import connected
 from tests.support.waiting import until
@@ -73,3 +76,28 @@ async def test_nodes_of_both_releases_use_each_others_entries_caches_and_copies(
         await append_and_read(await start("c", release), new)
         async with aiohttp.ClientSession() as session, session.get(f"{new.url}/v1/health") as response:
             assert (await response.json())["problems"] == []
+
+
+@pytest.mark.soak
+async def test_a_new_node_keeps_waiting_after_an_old_one_with_more_entries_has_exited(
+    release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shoal.jetstream.service.ROLL_CALL_MS", 3_000)
+    monkeypatch.setattr("shoal.jetstream.service.START_S", 0)
+    with nats_servers(tmp_path / "nats") as nats:
+        async with jetstream_cluster(tmp_path, nats.urls) as cluster, AsyncExitStack() as stack:
+            settings = {"SHOAL_MODE": "jetstream", "SHOAL_NATS_SERVERS": nats.urls[0]}
+            old = Shoald(tmp_path / "old", environ=environ_of(release) | settings)
+            stack.push_async_callback(old.close)
+            await old.start()
+            async with connected(nats.urls, cluster_id="default") as connection:
+                os.kill(
+                    old.pid, signal.SIGSTOP
+                )  # so that it is still there when the new node begins to listen
+                await connection.api("STREAM.DELETE.shoal-default")
+            new = await cluster.start("new", ready=False, cluster_id="default")
+            os.kill(old.pid, signal.SIGCONT)
+            assert await old.ended() == 1
+            await until(lambda: new.node._has_called_roll, poll_s=0.01)
+            refusal = await new.http.append("s", 0)
+            assert (refusal.status, "restart this node" in refusal.json["detail"]) == (503, True)

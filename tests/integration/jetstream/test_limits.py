@@ -116,7 +116,12 @@ async def test_a_full_log_serves_local_reads_and_backups_and_no_revoked_token(
     if not with_leader:
         await cluster.stop("n1")
 
-    stale = await cluster.start("n2", ready=False)
+    with monkeypatch.context() as patch:
+        patch.setattr("shoal.jetstream.log.JetStreamLog.received", lambda *_: None)  # the log is read slowly
+        patch.setattr("shoal.cluster.token_sync.RESPONSE_TIMEOUT_S", 0.3)
+        stale = await cluster.start("n2", ready=False)
+        await until(lambda: stale.node._tokens._last_error or stale.node._tokens.is_current, poll_s=0.01)
+        assert (await stale.http.call("GET", "/v1/backup", headers=tokens.bearer(revoked))).status == 503
     await until(lambda: stale.node._tokens.is_current, poll_s=0.001)
     assert (await stale.http.call("GET", "/v1/backup", headers=tokens.bearer(revoked))).status == 401
     assert await stale.data("local", **admin) == [0]
