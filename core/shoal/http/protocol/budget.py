@@ -23,8 +23,8 @@ FREE_BYTES: Final = 32 * 1024
 MODEST_BYTES: Final = 2 * 1024 * 1024
 RESERVE_BYTES: Final = 4 * 1024 * 1024
 """Shares of up to `MODEST_BYTES` can use this reserve without waiting behind larger ones."""
-WAIT_S: Final = 5.0
-"""How long a request waits before it is refused, unless it has already been admitted with a large share."""
+WAIT_S: Final = 3.0
+"""How long a request without a large share waits. This is less than the default timeout of the client."""
 MAX_WAITING_BODIES: Final = 32
 """The limit on bodies that wait to be received. The buffers of each one's connection are full."""
 TRANSFER_S: Final = 30.0
