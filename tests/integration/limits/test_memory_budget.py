@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import gzip
 import io
 import json
+import tracemalloc
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -164,6 +166,45 @@ async def test_a_stalled_client_loses_its_memory_to_a_request_that_needs_it(
         writer.transport.abort()
         assert (await node.call("GET", "/v1/streams/t")).status == 404
         await until(lambda: budget.used == 0)
+
+
+@pytest.mark.slow
+async def test_the_response_of_a_reader_that_leaves_is_freed_without_a_garbage_collection(
+    tmp_path: Path,
+) -> None:
+    async with node_and_budget(tmp_path, SETTINGS) as (node, budget):
+        await send(node, *WRITES[0])
+        await until(lambda: budget.used == 0)
+        gc.disable()
+        tracemalloc.start()
+        try:
+            for _ in range(4):
+                reader, writer = await asyncio.open_connection(*node.address, limit=1024)
+                writer.write(b"GET /v1/streams/s HTTP/1.1\r\nHost: localhost\r\n\r\n")
+                await reader.readline()
+                writer.transport.abort()
+            await until(lambda: budget.used == 0 and tracemalloc.get_traced_memory()[0] < len(TEXT))
+        finally:
+            tracemalloc.stop()
+            gc.enable()
+
+
+@pytest.mark.slow
+async def test_aggregates_with_large_states_do_not_pile_up(tmp_path: Path) -> None:
+    async with running_node(tmp_path, SETTINGS | {"limits.page_bytes": 100_000}) as node:
+        await node.append("s", *[{"event_type": "t", "data": {"text": TEXT[:200_000]}}] * 3)
+
+        async def aggregate() -> None:
+            async with node.session.head(f"{node.url}/v1/streams/s/aggregate") as response:
+                assert response.status == 200
+
+        await aggregate()
+        tracemalloc.start()
+        try:
+            await asyncio.gather(*(aggregate() for _ in range(60)))
+            assert tracemalloc.get_traced_memory()[1] < 8_000_000
+        finally:
+            tracemalloc.stop()
 
 
 async def test_a_body_holds_memory_only_while_it_is_really_sent(tmp_path: Path) -> None:

@@ -168,8 +168,9 @@ class MemoryBudget:
     def _tick(self) -> None:
         """Cut off the slow clients. Counting ticks instead of seconds does not blame them for a busy event loop."""
         self._ticker = None
-        if self._line:
-            for share in self._holders - {waiter.share for waiter in self._line}:
+        reserve_wanted = any(waiter.size <= MODEST_BYTES for waiter in self._line)
+        for share in self._holders - {waiter.share for waiter in self._line}:
+            if reserve_wanted or (self._line and share.admitted):
                 share.fall_behind(_TICK_S)
         self._keep_ticking()
 

@@ -428,8 +428,7 @@ class Call:
     async def send(self, response: pacing.LargeResponse) -> None:
         """Send a large response, or only its head for a HEAD request. Raises the errors of `LargeResponse.send`."""
         self.complete(response)
-        if not self.head_only:
-            await response.send(self.request, self.share)
+        await response.send(self.request, self.share)
 
     def respond(
         self, value: Any, *, status: int = 200, headers: Mapping[str, str] | None = None

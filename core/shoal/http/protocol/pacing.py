@@ -96,8 +96,11 @@ class LargeResponse(web.StreamResponse):
         self._unsent = body
 
     async def send(self, request: web.BaseRequest, share: Share) -> None:
-        """Send the body. Does nothing if it was sent already. Raises ConnectionError."""
+        """Send the body, unless it was sent already or the request is HEAD. Raises ConnectionError."""
         body, self._unsent = self._unsent, b""
+        # An idle connection refers to its last response, so the body is dropped also if it is not sent.
+        if request.method == "HEAD":
+            return
         await self.prepare(request)
         await write_parts(request, self, body, share)
         await self.write_eof()

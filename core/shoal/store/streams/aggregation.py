@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from itertools import chain
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
@@ -25,6 +25,7 @@ from shoal.types import (
 )
 
 FOLD_PAGE: Final = 1_000
+LARGE_PAYLOAD_BYTES: Final = 64 * 1024
 DECODE_BATCH: Final = 64
 """How many payloads are decoded in one call. Much larger batches would trigger Python's garbage collector."""
 
@@ -54,7 +55,8 @@ class AggregateRequest(NamedTuple):
 class Aggregation:
     """Computes one aggregate, a page of events at a time. Raises InvalidRequest.
 
-    Each page is processed inside `async with slot()`, which lets the caller limit concurrent aggregations.
+    Each page is processed inside `async with slot()`, which lets the caller limit concurrent aggregations. After a
+    payload above `LARGE_PAYLOAD_BYTES` the slot is kept, or many large states could wait for their turn in memory.
     `read_payloads` is an optional fast path. Without it, events are read through the general `Streams` interface.
     """
 
@@ -74,6 +76,8 @@ class Aggregation:
         self._streams = streams
         self._request = request
         self._slot = slot
+        self._held = AsyncExitStack()
+        self._keeps_slot = False
         self._read_payloads = read_payloads
         self._consistency = consistency
         self._until_us = None if request.until is None else parse_timestamp(request.until, "until")
@@ -82,14 +86,25 @@ class Aggregation:
     async def result(self, find_snapshot: FindSnapshot) -> AggregateResult:
         """Compute and return the aggregate. Raises the errors of shoal.store.api.Store.aggregate."""
         request = self._request
-        async with self._slot():
-            last, snapshot_limit = await self._versions()
-        if request.fold == "right":
-            state = await self._fold_right(last)
-        else:
-            snapshot = await find_snapshot(request.stream_id, snapshot_limit) if snapshot_limit >= 0 else None
-            state = await self._fold_left(snapshot, last)
+        async with self._held:
+            async with self._turn():
+                last, snapshot_limit = await self._versions()
+                state: dict[str, Any] = {}
+                at = None
+                if request.fold == "left" and snapshot_limit >= 0:
+                    state, at = self._start_from(await find_snapshot(request.stream_id, snapshot_limit))
+            state = await (
+                self._fold_right(last) if request.fold == "right" else self._fold_left(state, at, last)
+            )
         return AggregateResult(last, finalize(state) if request.finalize else state)
+
+    @asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        if not self._keeps_slot:
+            await self._held.enter_async_context(self._slot())
+        yield
+        if not self._keeps_slot:
+            await self._held.aclose()
 
     async def snapshot_among(self, snapshots: Snapshots, stream_id: str, last: int) -> Snapshot | None:
         """Return the latest snapshot at or before version `last`, using only the public store interface.
@@ -141,12 +156,17 @@ class Aggregation:
         later = await read(stream_id, None, 1, since=Exact(until_us + 1), consistency=consistency)
         return last, min([last, *(event.version - 1 for event in later)])
 
-    async def _fold_left(self, snapshot: Snapshot | None, last: int) -> dict[str, Any]:
-        saved = None if snapshot is None else self._decode(snapshot.data_raw, snapshot.content_type)
-        state = dict(saved) if isinstance(saved, Mapping) else {}
-        at = None if snapshot is None else snapshot.version + 1
+    def _start_from(self, snapshot: Snapshot | None) -> tuple[dict[str, Any], int | None]:
+        """Return the state in a snapshot, and the version that follows it."""
+        if snapshot is None:
+            return {}, None
+        self._keeps_slot |= len(snapshot.data_raw) > LARGE_PAYLOAD_BYTES
+        saved = self._decode(snapshot.data_raw, snapshot.content_type)
+        return dict(saved) if isinstance(saved, Mapping) else {}, snapshot.version + 1
+
+    async def _fold_left(self, state: dict[str, Any], at: int | None, last: int) -> dict[str, Any]:
         while at is None or at <= last:
-            async with self._slot():
+            async with self._turn():
                 state, next_version = await self._fold_page(state, at, last, "forward")
             at = last + 1 if next_version is None else next_version
         return state
@@ -155,7 +175,7 @@ class Aggregation:
         state: dict[str, Any] = {}
         at: int | None = last
         while at is not None:
-            async with self._slot():
+            async with self._turn():
                 state, at = await self._fold_page(state, at, last, "backward")
         return state
 
@@ -192,6 +212,7 @@ class Aggregation:
                 raise BeginningRemoved(stream_id, page.begins_at)
         elif page.events and page.events[0].version != at:
             raise BeginningRemoved(stream_id, page.events[0].version)
+        self._keeps_slot |= any(len(event.data_raw) > LARGE_PAYLOAD_BYTES for event in page.events)
         wanted = (
             e for e in page.events if e.version <= last and (until_us is None or e.clock_us <= until_us)
         )
