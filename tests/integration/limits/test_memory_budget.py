@@ -169,21 +169,23 @@ async def test_a_stalled_client_loses_its_memory_to_a_request_that_needs_it(
 
 
 @pytest.mark.slow
-async def test_the_response_of_a_reader_that_leaves_is_freed_without_a_garbage_collection(
-    tmp_path: Path,
+@pytest.mark.parametrize("accept", [b"application/json", b"application/x-ndjson"])
+async def test_the_response_of_a_reader_that_is_cut_off_is_freed_without_a_garbage_collection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, accept: bytes
 ) -> None:
+    monkeypatch.setattr(budget_module, "GRACE_S", 0.1)
     async with node_and_budget(tmp_path, SETTINGS) as (node, budget):
         await send(node, *WRITES[0])
         await until(lambda: budget.used == 0)
         gc.disable()
         tracemalloc.start()
         try:
-            for _ in range(4):
-                reader, writer = await asyncio.open_connection(*node.address, limit=1024)
-                writer.write(b"GET /v1/streams/s HTTP/1.1\r\nHost: localhost\r\n\r\n")
-                await reader.readline()
-                writer.transport.abort()
-            await until(lambda: budget.used == 0 and tracemalloc.get_traced_memory()[0] < len(TEXT))
+            reader, writer = await asyncio.open_connection(*node.address, limit=1024)
+            writer.write(b"GET /v1/streams/s HTTP/1.1\r\nHost: localhost\r\nAccept: %b\r\n\r\n" % accept)
+            await reader.readline()
+            await use_up(budget)
+            writer.transport.abort()
+            await until(lambda: tracemalloc.get_traced_memory()[0] < len(TEXT))
         finally:
             tracemalloc.stop()
             gc.enable()
