@@ -24,8 +24,8 @@ _YEAR_NS: Final = 365 * 86_400 * 10**9
 _SHOWN: Final = 10
 _PART_BYTES: Final = 2 * 1024 * 1024
 _EVENT_OVERHEAD: Final = 64
-_POINT_BYTES: Final = 1_000
-"""The memory that a parsed point takes until it is stored, in addition to its text."""
+_POINT_BYTES: Final = 2_000
+"""The memory for each point of a part, apart from its text. One part is parsed while the previous one is stored."""
 _UUID_8: Final = 8 << 76 | 2 << 62
 _HASH_BITS: Final = (1 << 76) - 1 & ~(3 << 62)
 _MILLISECONDS: Final = (1 << 48) - 1

@@ -148,7 +148,7 @@ class BodyReader:
             try:
                 async with asyncio.timeout_at(end) as timeout:
                     with share.paced_by_client(partial(_expire, timeout)):
-                        while chunk := await request.content.readany():
+                        while chunk := await _next_chunk(request, share.size - body.tell()):
                             size = body.tell() + len(chunk)
                             if size > limit:
                                 raise _too_large(size, limit)
@@ -171,13 +171,17 @@ class BodyReader:
                 )
             except NoMemory as error:
                 refusal = NoMemory(error.needed_bytes)
-        chunk = b""  # free it
         share.keep(0)
         if isinstance(request.protocol, Connection):
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._timeout_s):
                     await request.protocol.skip(request.content, limit)
         raise refusal
+
+
+def _next_chunk(request: web.BaseRequest, reserved_bytes: int) -> Awaitable[bytes]:
+    """Take only a little if it may have to wait for memory, because the emptied buffer would fill again meanwhile."""
+    return request.content.readany() if reserved_bytes > LARGE_BYTES else request.content.read(FREE_BYTES)
 
 
 def _expire(timeout: asyncio.Timeout) -> None:

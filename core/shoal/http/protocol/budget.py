@@ -69,7 +69,7 @@ class MemoryBudget:
         """The size of all shares but those in the reserve."""
         self._reserve_used = 0
         # Bodies that have arrived keep their memory while another request runs alone, so they have a lower limit.
-        self._incoming_capacity = 5 * limits.body_bytes // 4
+        self._incoming_capacity = limits.body_bytes
         self._holders: set[Share] = set()
         self._line: list[_Waiter] = []
         self._arrivals = count()
@@ -131,9 +131,12 @@ class MemoryBudget:
             self._holders.add(share)
             share.arrival = next(self._arrivals)
         if size > share.size and self.used > self.capacity // 2 and self.bytes_since_trim >= _TRIM_BYTES:
-            self.bytes_since_trim = 0
-            self._trim()
+            self._trim_now()
         share.size, share.admitted, share.incoming = size, not in_reserve, incoming
+
+    def _trim_now(self) -> None:
+        self.bytes_since_trim = 0
+        self._trim()
 
     def _fits_reserve(self, share: Share, size: int) -> bool:
         others = self._reserve_used - (0 if share.admitted else share.size)
@@ -168,6 +171,8 @@ class MemoryBudget:
     def _tick(self) -> None:
         """Cut off the slow clients. Counting ticks instead of seconds does not blame them for a busy event loop."""
         self._ticker = None
+        if self._line:
+            self._trim_now()
         reserve_wanted = any(waiter.size <= MODEST_BYTES for waiter in self._line)
         for share in self._holders - {waiter.share for waiter in self._line}:
             if reserve_wanted or (self._line and share.admitted):

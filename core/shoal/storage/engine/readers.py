@@ -17,10 +17,10 @@ import math
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, TypeVar, TypeVarTuple, cast
 
 import apsw
 
@@ -284,24 +284,24 @@ class _TooLarge(Exception):
 
 
 async def _charged(
-    run: Callable[[Callable[..., T], Sequence[Any]], Awaitable[T]],
+    run: Callable[[Callable[..., Any], Sequence[Any]], Awaitable[Any]],
     query: Callable[..., T],
     arguments: Sequence[Any],
 ) -> T:
     """Run a query with `run`, and charge it to the account of the calling task, if there is one."""
     account = current_account()
     if account is None:
-        return await run(query, arguments)
+        return cast("T", await run(query, arguments))
     if account.page_bytes is not None:
         arguments = _shortened(arguments, account.page_bytes)
     bounds = _bounds_in(arguments)
     size = (None, None) if bounds is None else (bounds.max_bytes, bounds.limit)
     if not account.try_reserve(*size):
-        with suppress(_TooLarge):
-            return await run(partial(_unreserved, query), arguments)
+        if (found := await run(partial(_unreserved, query), arguments)) is not None:
+            return cast("T", found[0])
         await account.reserve(*size)
     try:
-        return await run(query, arguments)
+        return cast("T", await run(query, arguments))
     finally:
         account.finished()
 
@@ -329,8 +329,11 @@ def _light_page(query: Callable[..., T], connection: apsw.Connection, *arguments
     return found
 
 
-def _unreserved(query: Callable[..., T], connection: apsw.Connection, *arguments: Any) -> T:
-    """Run any query. Raises _TooLarge as soon as one value, or all rows together, exceed `LIGHT_BYTES`."""
+def _unreserved(query: Callable[..., T], connection: apsw.Connection, *arguments: Any) -> tuple[T] | None:
+    """Return any query's result in a 1-tuple, or None as soon as one value or all rows exceed `LIGHT_BYTES`.
+
+    An exception that left the thread would be part of a reference cycle, and keep the rows in memory.
+    """
     left = LIGHT_BYTES
 
     def count(_cursor: object, row: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -346,9 +349,9 @@ def _unreserved(query: Callable[..., T], connection: apsw.Connection, *arguments
     # SQLite checks the length of a value before it loads the value.
     length = connection.limit(apsw.SQLITE_LIMIT_LENGTH, LIGHT_BYTES)
     try:
-        return _light_page(query, connection, *arguments)
-    except apsw.TooBigError:
-        raise _TooLarge from None
+        return (_light_page(query, connection, *arguments),)
+    except (apsw.TooBigError, _TooLarge):
+        return None
     finally:
         connection.limit(apsw.SQLITE_LIMIT_LENGTH, length)
         connection.row_trace = None
