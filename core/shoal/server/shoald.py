@@ -31,6 +31,7 @@ from shoal.devices.fleet import Fleet
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
 from shoal.http import Connections, Service
 from shoal.http.board_health import Health, read_health
+from shoal.http.protocol.charged_backups import ChargedBackups
 from shoal.http.protocol.context import Diagnostics, ServedCluster
 from shoal.http.tls import ServedCertificate
 from shoal.node.backups import Backups
@@ -145,7 +146,7 @@ class Shoald:
         for note in (*self._node.notes, *notes_of(config.limits)):
             _log.warning("%s", note)
         self._service = Service(self._node, config, tokens, now_ms=clock.epoch_ms, cluster=self._cluster)
-        self._service.context.backups = Backups(self._node)
+        self._service.context.backups = ChargedBackups(Backups(self._node), self._service.context)
         fleet = self._service.context.fleet = Fleet(self._node, self._service.context.ids)
         self._attach_telemetry()
         self._attach_diagnostics()

@@ -209,6 +209,16 @@ async def test_aggregates_with_large_states_do_not_pile_up(tmp_path: Path) -> No
             tracemalloc.stop()
 
 
+async def test_a_backup_waits_for_memory(tmp_path: Path) -> None:
+    async with node_and_budget(tmp_path) as (node, budget):
+        other = await use_up(budget)
+        backup = asyncio.create_task(node.call("GET", "/v1/backup"))
+        await until(lambda: budget.waiting or backup.done())
+        assert not backup.done()
+        other.keep(0)
+        assert ((await backup).status, budget.used) == (200, 0)
+
+
 async def test_a_body_holds_memory_only_while_it_is_really_sent(tmp_path: Path) -> None:
     async with node_and_budget(tmp_path) as (node, budget):
         reader, writer = await asyncio.open_connection(*node.address)

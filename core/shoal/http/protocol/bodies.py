@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import zlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cache, partial
 from io import BytesIO
@@ -43,6 +43,8 @@ _COPIES: Final = 3
 """How many copies of a body exist while it is stored: the events, their log entry, and its record in the journal."""
 _VALUE_BYTES: Final = 80
 """The memory that a small decoded value may take, in addition to its text."""
+_EVENT_BYTES: Final = 700
+"""The memory that an event takes while it is stored, in addition to its values."""
 _GZIP_RATIO: Final = 4
 """How much a body is assumed to expand, until its real size is known."""
 _FIRST_CHUNKS_BYTES: Final = 256 * 1024
@@ -56,6 +58,7 @@ class BodyReader:
 
     def __init__(self, limits: Limits, timeout_s: float) -> None:
         self._limit = limits.body_bytes
+        self._max_events = limits.events_per_append
         self._timeout_s = timeout_s
         self._decoding = asyncio.Lock()
 
@@ -100,7 +103,11 @@ class BodyReader:
         if encoding == "gzip":
             raw = await self._inflated(raw, share, limit)
         if len(raw) > FREE_BYTES:
-            needed = needed_bytes(raw) if needed_bytes else _needed_bytes(raw, request.content_type)
+            needed = (
+                needed_bytes(raw)
+                if needed_bytes
+                else _needed_bytes(raw, request.content_type, self._max_events)
+            )
             await share.grow(needed)
             share.keep(needed)
         else:
@@ -195,10 +202,12 @@ def _expected_bytes(length: int | None, received: int, limit: int) -> int:
     return _FIRST_CHUNKS_BYTES if received <= _FIRST_CHUNKS_BYTES else limit
 
 
-def _needed_bytes(raw: bytes, content_type: str) -> int:
+def _needed_bytes(raw: bytes, content_type: str, max_events: int) -> int:
     """Estimate the memory for decoding and storing a body. In CBOR, every byte may be a value."""
-    values = len(raw) if content_type == CBOR else raw.count(b",")
-    return _COPIES * len(raw) + _VALUE_BYTES * values
+    if content_type == CBOR:
+        return (_COPIES + _VALUE_BYTES) * len(raw)
+    events = min(raw.count(b'"event_type"'), max_events)
+    return _COPIES * len(raw) + _VALUE_BYTES * raw.count(b",") + _EVENT_BYTES * events
 
 
 def _inflate(raw: bytes, limit: int) -> bytes | None:
