@@ -20,8 +20,7 @@ import shoal
 from shoal.http.protocol import budget as budget_module
 from shoal.http.protocol.budget import MemoryBudget, Share
 from tests.support.fixtures.cluster import until
-from tests.support.fixtures.http_node import HttpNode, Reply, running_node
-from tests.support.fixtures.memory_budget import node_and_budget
+from tests.support.fixtures.http_node import HttpNode, Reply, node_and_budget, running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

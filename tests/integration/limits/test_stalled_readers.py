@@ -23,8 +23,7 @@ from shoal.http.protocol import live_writer
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.live_writer import LiveWriter
 from tests.support.fixtures.cluster import in_process_cluster, until
-from tests.support.fixtures.http_node import HttpNode, running_node
-from tests.support.fixtures.memory_budget import node_and_budget
+from tests.support.fixtures.http_node import HttpNode, node_and_budget, running_node
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.slow]
 SETTINGS = {"storage.segment_bytes": 16 * 1024 * 1024, "http.heartbeat_ms": 20}
