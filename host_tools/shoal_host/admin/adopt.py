@@ -161,7 +161,8 @@ class _StoreCopy:
     async def _is_continuation(self, stream: str) -> bool:
         """Return whether the local copy of `stream` and the cluster's copy are equal, or one continues the other.
 
-        Only one event is compared: the one at the highest version that both copies have.
+        Only one event is compared: the one at the highest version that both copies have. Raises InvalidRequest if the
+        cluster has removed that event.
         """
         theirs = await self._remote.streams.get_version(stream)
         last = max(0, min(theirs, await self._local.streams.get_version(stream, consistency="local")))
@@ -171,6 +172,13 @@ class _StoreCopy:
             return True
         except StreamTombstoned:
             return False
+        if there and there[0].version > last:
+            raise InvalidRequest(
+                f"nothing was written: the cluster has removed the events of stream {stream!r} of store "
+                f"{self._name!r} up to version {there[0].version - 1}, so it cannot tell whether this node's events "
+                "are the same. Keep them with `shoal export`, and delete the stream on this node",
+                pointer="--adopt",
+            )
         here = await self._local.streams.read(stream, last, 1, consistency="local")
         return [(each.version, each.event_id) for each in here] == [
             (each.version, each.event_id) for each in there
@@ -181,8 +189,16 @@ class _StoreCopy:
         async for stream in _streams(self._local):
             count = await self._copy(stream)
             self.snapshots += await self._copy_snapshots(stream)
-            ours = await self._digest(self._local, stream, count, "local")
-            theirs = await self._digest(self._remote, stream, count, "leader")
+            # Retention in the cluster may have removed the stream's first events, which then cannot be compared.
+            kept = await self._remote.streams.read(stream, 0, 1)
+            versions = range(kept[0].version if kept else 0, count)
+            if versions.start:
+                note(
+                    f"the cluster has removed the events of stream {stream!r} before version {versions.start}: "
+                    "they stay only in the node's old data directory"
+                )
+            ours = await self._digest(self._local, stream, versions, "local")
+            theirs = await self._digest(self._remote, stream, versions, "leader")
             if ours != theirs:
                 raise Failure(
                     f"stream {stream!r} of store {self._name!r} differs from its copy: the data directory "
@@ -235,12 +251,12 @@ class _StoreCopy:
         return len(missing)
 
     @staticmethod
-    async def _digest(store: Store, stream: str, count: int, consistency: Consistency) -> bytes:
-        """Return a digest of the stream's first `count` events. It covers only the fields that a copy preserves."""
+    async def _digest(store: Store, stream: str, versions: range, consistency: Consistency) -> bytes:
+        """Return a digest of the stream's events at `versions`. It covers only the fields that a copy preserves."""
         digest = hashlib.sha256(stream.encode())
-        async for page in _pages(store, stream, consistency):
+        async for page in _pages(store, stream, consistency, versions.start):
             for event in page:
-                if event.version >= count:
+                if event.version >= versions.stop:
                     return digest.digest()
                 digest.update(msgspec.msgpack.encode(_preserved_fields(event)))
         return digest.digest()

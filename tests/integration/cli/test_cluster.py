@@ -411,6 +411,28 @@ async def test_the_current_directory_is_adopted(
     assert f"was moved to {tmp_path / 'alone.adopted-1'}" in result.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("first_kept", "code", "message"),
+    [(2, 4, "of stream 's' before version 2"), (4, 2, "cannot tell whether this node's events are the same")],
+)
+async def test_adoption_compares_only_the_events_that_the_cluster_has_kept(
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, first_kept, code, message
+) -> None:
+    monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
+    alone = tmp_path / "alone"
+    events = [{"event_type": "t", "data": n, "event_id": f"e-{n}"} for n in range(5)]
+    async with running_node(alone) as node:
+        await node.append("s", *events[:3])
+    leader = await cluster.grow(1)
+    await leader.http.append("s", *events)
+    url = ("--url", leader.http.url)
+    await shoal("scavenge", "s", "--before-version", str(first_kept), "--no-snapshot", "--yes", *url)
+    result = await shoal("cluster", "add", "n2", "--adopt", str(alone), *url, code=code)
+    assert message in result.stderr
+    assert alone.exists() == (first_kept == 4)
+
+
 async def test_streams_that_conflict_with_the_cluster_are_not_adopted(
     cluster: InProcessCluster, tmp_path: Path
 ) -> None:
