@@ -174,7 +174,8 @@ class Service:
     def _release(self, share: Share, *, wrote: bool) -> None:
         """Release a request's share. The events of a large write stay in memory until the database has them."""
         store = next(iter(self.context.node.stores.values()), None)
-        if store is None or not wrote or share.size <= MODEST_BYTES:
+        # A store that is served from memory has no database to wait for.
+        if not (isinstance(store, LocalStore) and wrote and share.size > MODEST_BYTES):
             share.keep(0)
             return
         # All stores have one writer thread, so waiting for one store covers every store.
