@@ -218,6 +218,17 @@ async def test_a_backup_waits_for_memory(tmp_path: Path) -> None:
         assert ((await backup).status, budget.used) == (200, 0)
 
 
+async def test_a_refused_body_of_many_chunks_gets_its_response(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(budget_module, "WAIT_S", 0.05)
+    async with node_and_budget(tmp_path) as (node, budget):
+        await use_up(budget)
+        head = b"POST /v1/streams/s HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
+        chunks = b"2000\r\n%b\r\n" % (b" " * 0x2000) * 500
+        assert b" 429 " in await node.raw(head + chunks + b"0\r\n\r\n", until_closed=False)
+
+
 async def test_a_body_holds_memory_only_while_it_is_really_sent(tmp_path: Path) -> None:
     async with node_and_budget(tmp_path) as (node, budget):
         reader, writer = await asyncio.open_connection(*node.address)

@@ -227,7 +227,8 @@ class Connection(web.RequestHandler):
         # A request is in progress, so this is its body or a pipelined request.
         if self._request_count != self._responses:
             super().data_received(data)
-            if self._skipped is not None:
+            # aiohttp calls this method with no data while the body is being read, which must not read it again.
+            if self._skipped is not None and data:
                 self._drop_received(self._skipped)
             return
         if self._head_bytes > _HEAD_BYTES:
@@ -342,7 +343,7 @@ class Connection(web.RequestHandler):
                 not body.is_eof() and received < body.total_bytes <= max_bytes and self.transport is not None
             ):
                 received = body.total_bytes
-                body.read_nowait()
+                _drop_buffered(body)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_LINGER_S):
                         await body.wait_eof()
@@ -351,8 +352,7 @@ class Connection(web.RequestHandler):
             self._server.skipping -= 1
 
     def _drop_received(self, body: StreamReader) -> None:
-        if body.exception() is None:
-            body.read_nowait()
+        _drop_buffered(body)
         if self.transport is not None and not body.is_eof():
             self.transport.pause_reading()
             self._loop.call_later(_SKIP_PAUSE_S * self._server.skipping, self._continue_skipping)
@@ -442,6 +442,12 @@ class Connection(web.RequestHandler):
             self.transport.abort()
         else:
             self._stall_timer = self._loop.call_later(self._server.stall_s, self._check_stall, unsent)
+
+
+def _drop_buffered(body: StreamReader) -> None:
+    """Empty a body's buffer. Each read lets the parser continue, which may fill the buffer again."""
+    while body.exception() is None and body.read_nowait():
+        pass
 
 
 def _is_complete(message: object, body: StreamReader) -> TypeGuard[RawRequestMessage]:
