@@ -229,6 +229,17 @@ async def test_a_refused_body_of_many_chunks_gets_its_response(
         assert b" 429 " in await node.raw(head + chunks + b"0\r\n\r\n", until_closed=False)
 
 
+@pytest.mark.slow
+async def test_many_reads_that_wait_for_memory_and_for_a_reader_get_whole_pages(tmp_path: Path) -> None:
+    async with running_node(tmp_path, SETTINGS) as node:
+        await send(
+            node, "POST", "/v1/streams/s", encoded([{"event_type": "t", "data": TEXT[:400_000]}] * 5), JSON
+        )
+    async with running_node(tmp_path, SETTINGS) as node:
+        replies = await asyncio.gather(*(node.call("GET", "/v1/streams/s") for _ in range(12)))
+        assert [len(reply.json.get("events", ())) for reply in replies] == [5] * 12
+
+
 async def test_a_body_holds_memory_only_while_it_is_really_sent(tmp_path: Path) -> None:
     async with node_and_budget(tmp_path) as (node, budget):
         reader, writer = await asyncio.open_connection(*node.address)

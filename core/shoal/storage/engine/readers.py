@@ -297,7 +297,8 @@ async def _charged(
     bounds = _bounds_in(arguments)
     size = (None, None) if bounds is None else (bounds.max_bytes, bounds.limit)
     if not account.try_reserve(*size):
-        if (found := await run(partial(_unreserved, query), arguments)) is not None:
+        # Bind the arguments, so that `run` does not take the result for a page and limit its size a second time.
+        if (found := await run(partial(_unreserved, query, arguments), ())) is not None:
             return cast("T", found[0])
         await account.reserve(*size)
     try:
@@ -329,7 +330,9 @@ def _light_page(query: Callable[..., T], connection: apsw.Connection, *arguments
     return found
 
 
-def _unreserved(query: Callable[..., T], connection: apsw.Connection, *arguments: Any) -> tuple[T] | None:
+def _unreserved(
+    query: Callable[..., T], arguments: Sequence[Any], connection: apsw.Connection
+) -> tuple[T] | None:
     """Return any query's result in a 1-tuple, or None as soon as one value or all rows exceed `LIGHT_BYTES`.
 
     An exception that left the thread would be part of a reference cycle, and keep the rows in memory.
