@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import datetime
 from typing import Final
 
 import msgspec
@@ -48,15 +49,25 @@ def _of_stream(info: Document) -> Replicas:
     if not cluster.get("leader"):  # only the leader hears from the other servers
         return Replicas(servers, -1)
     peers = cluster.get("replicas") or ()
-    missing = [escape_lines(peer["name"]) for peer in peers if not _follows(peer)]
+    missing = [
+        escape_lines(peer["name"]) for peer in peers if not _follows(peer, is_new=_has_new_leader(info))
+    ]
     alive = 1 + len(peers) - len(missing)
     # A server that was removed from the cluster is not listed at all.
     missing += ["that was removed"] * (1 + len(peers) < servers)
     return Replicas(servers, alive - (servers // 2 + 1), tuple(missing))
 
 
-def _follows(peer: Document) -> bool:
+def _has_new_leader(info: Document) -> bool:
+    """Whether the stream's leader was elected so recently that it need not have heard from every server."""
+    since, now = info["cluster"].get("leader_since"), info.get("ts")
+    if not since or not now:
+        return False
+    return (datetime.fromisoformat(now) - datetime.fromisoformat(since)).total_seconds() < SILENT_NS / 1e9
+
+
+def _follows(peer: Document, *, is_new: bool) -> bool:
     # `current` alone is no measure, because it is false whenever a message is on its way to that server.
-    heard = peer.get("current") or peer.get("active", 0) > 0
+    heard = is_new or peer.get("current") or peer.get("active", 0) > 0
     in_time = peer.get("active", 0) < SILENT_NS and peer.get("lag", 0) <= LAG_MAX
     return bool(heard and in_time and not peer.get("offline"))

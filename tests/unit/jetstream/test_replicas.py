@@ -36,3 +36,13 @@ def test_a_single_server_a_removed_one_and_a_stream_without_a_leader() -> None:
     assert replicas_of([stream(1)]) == Replicas(1, 0)
     assert "1 more may fail" in replicas_of([stream(5, WELL, WELL, WELL)]).warning()
     assert replicas_of([stream(3, WELL, WELL, leader="")]).margin == -1
+
+
+@pytest.mark.parametrize(("second", "margin"), [("01", 1), ("09", 0)])
+def test_a_new_leader_gets_time_to_hear_from_each_server(second: str, margin: int) -> None:
+    info = stream(3, WELL, {"name": "c", "current": False, "active": 0})
+    info["cluster"]["leader_since"], info["ts"] = (
+        "2026-01-01T00:00:00.123456789Z",
+        f"2026-01-01T00:00:{second}Z",
+    )
+    assert replicas_of([info]).margin == margin
