@@ -116,7 +116,8 @@ class Child:
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal if the process is running."""
         if self.running:
-            os.kill(self.process.pid, number)
+            with suppress(ProcessLookupError):  # it has just exited, and the event loop has not been told yet
+                os.kill(self.process.pid, number)
 
     async def _read_stderr(self) -> None:
         stderr = self.process.stderr
