@@ -21,6 +21,7 @@ _NAME_IN_USE: Final = 10058
 _NO_PEERS: Final = 10005
 _NEEDS_LIMIT: Final = 10113
 _NOT_ENABLED: Final = frozenset({10039, 10076})  # JetStream is off for the account, or for the server
+_NOT_FOUND_REPEATS: Final = 4
 _CREATE_ATTEMPTS: Final = 20
 _FIRST_ELECTION_S: Final = 25.0  # a new stream may need two elections, of up to nine seconds each
 
@@ -129,7 +130,7 @@ def _replicas(connection: Connection) -> int:
 async def _ensure(connection: Connection, required: Document, *, create: bool) -> Document:
     name = required["name"]
     try:
-        info = await _info(connection, name, _FIRST_ELECTION_S if create else PATIENCE_S)
+        info = await _info(connection, name, _FIRST_ELECTION_S if create else PATIENCE_S, expected=not create)
     except NotFound:
         if not create:
             raise
@@ -144,15 +145,21 @@ async def _ensure(connection: Connection, required: Document, *, create: bool) -
     return info
 
 
-async def _info(connection: Connection, name: str, patience_s: float) -> Document:
-    try:
-        return await connection.api(f"STREAM.INFO.{name}", patience_s=patience_s)
-    except ApiError as error:
-        if error.err_code == _NOT_FOUND:
-            raise NotFound(f"the stream {name} does not exist in NATS") from error
-        if error.err_code in _NOT_ENABLED:
-            raise ConfigError("nats.servers", f"{error}. Enable JetStream for this account") from error
-        raise
+async def _info(connection: Connection, name: str, patience_s: float, *, expected: bool = True) -> Document:
+    # In a NATS cluster, a server may deny a stream that has only just been created, so ask again.
+    repeats = _NOT_FOUND_REPEATS if expected and _replicas(connection) > 1 else 0
+    while True:
+        try:
+            return await connection.api(f"STREAM.INFO.{name}", patience_s=patience_s)
+        except ApiError as error:
+            if error.err_code in _NOT_ENABLED:
+                raise ConfigError("nats.servers", f"{error}. Enable JetStream for this account") from error
+            if error.err_code != _NOT_FOUND:
+                raise
+            if not repeats:
+                raise NotFound(f"the stream {name} does not exist in NATS") from error
+        repeats -= 1
+        await asyncio.sleep(0.25)
 
 
 async def _create(connection: Connection, required: Document) -> Document:
