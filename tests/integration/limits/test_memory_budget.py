@@ -19,6 +19,7 @@ import pytest
 import shoal
 from shoal.http.protocol import budget as budget_module
 from shoal.http.protocol.budget import MemoryBudget, Share
+from shoal.storage.engine import readers
 from tests.support.fixtures.cluster import until
 from tests.support.fixtures.http_node import HttpNode, Reply, node_and_budget, running_node
 
@@ -230,13 +231,21 @@ async def test_a_refused_body_of_many_chunks_gets_its_response(
 
 
 @pytest.mark.slow
-async def test_many_reads_that_wait_for_memory_and_for_a_reader_get_whole_pages(tmp_path: Path) -> None:
+async def test_many_reads_that_wait_for_memory_and_for_a_reader_get_whole_pages(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with running_node(tmp_path, SETTINGS) as node:
         await send(
             node, "POST", "/v1/streams/s", encoded([{"event_type": "t", "data": TEXT[:400_000]}] * 5), JSON
         )
-    async with running_node(tmp_path, SETTINGS) as node:
-        replies = await asyncio.gather(*(node.call("GET", "/v1/streams/s") for _ in range(12)))
+    monkeypatch.setattr(readers, "HEAVY_READS", 1)
+    monkeypatch.setattr(readers, "BRIEF_MS", 10_000)
+    async with node_and_budget(tmp_path, SETTINGS | {"reader_pool_size": 4}) as (node, budget):
+        other = await use_up(budget)
+        reads = asyncio.gather(*(node.call("GET", "/v1/streams/s") for _ in range(12)))
+        await until(lambda: budget.waiting)
+        other.keep(0)
+        replies = await reads
         assert [len(reply.json.get("events", ())) for reply in replies] == [5] * 12
 
 
