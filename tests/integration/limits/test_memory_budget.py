@@ -236,7 +236,7 @@ async def test_many_reads_that_wait_for_memory_and_for_a_reader_get_whole_pages(
 ) -> None:
     async with running_node(tmp_path, SETTINGS) as node:
         await send(
-            node, "POST", "/v1/streams/s", encoded([{"event_type": "t", "data": TEXT[:400_000]}] * 5), JSON
+            node, "POST", "/v1/streams/s", encoded([{"event_type": "t", "data": TEXT[:1_100_000]}] * 2), JSON
         )
     monkeypatch.setattr(readers, "HEAVY_READS", 1)
     monkeypatch.setattr(readers, "BRIEF_MS", 10_000)
@@ -246,7 +246,7 @@ async def test_many_reads_that_wait_for_memory_and_for_a_reader_get_whole_pages(
         await until(lambda: budget.waiting)
         other.keep(0)
         replies = await reads
-        assert [len(reply.json.get("events", ())) for reply in replies] == [5] * 12
+        assert [len(reply.json.get("events", ())) for reply in replies] == [2] * 12
 
 
 async def test_a_body_holds_memory_only_while_it_is_really_sent(tmp_path: Path) -> None:
