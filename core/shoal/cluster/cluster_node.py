@@ -300,6 +300,11 @@ class ClusterNode:
                 return
             await self._moved.wait()
 
+    def may_lack_tokens(self) -> bool:
+        """Return whether this node is receiving a history that may have tokens which its `tokens.json` still lacks."""
+        is_behind = self.node.shared_tokens.index > self._tokens.index
+        return self._driver.leader is not None and (is_behind or not self.monitor.has_caught_up())
+
     def http_context(self) -> ssl.SSLContext:
         """The TLS context for HTTP requests to the peer port of another node."""
         return self.transport.identity.http

@@ -232,13 +232,13 @@ class ClusterMonitor:
         if (lag_ms := self.lag_ms) > LAG_MS_MAX:
             late = f"this node is catching up with the leader and is {lag_ms / 1000:.0f} s behind"
             return Unavailable(late + (_STUCK if lag_ms > LONG_MS else ""), lag_ms=lag_ms)
-        if not self._is_current():
+        if not self.has_caught_up():
             return Unavailable("this node is catching up with the leader")
         if not (self._node.stores or self._driver.is_witness):
             return Unavailable("the first store is being created: try again in a moment")
         return None
 
-    def _is_current(self) -> bool:
+    def has_caught_up(self) -> bool:
         """Whether this node has caught up at least once since it started."""
         missing = self._driver.core.known_commit - self._applied()
         if not self._was_current:

@@ -90,6 +90,7 @@ class _Mode(NamedTuple):
     join: Callable[[], Awaitable[None]]
     why_tokens_unavailable: Callable[[], ShoalError | None] = lambda: None
     problems: Callable[[], Sequence[str]] = tuple
+    may_lack_tokens: Callable[[], bool] = lambda: False
 
 
 class Shoald:
@@ -185,7 +186,9 @@ class Shoald:
             lan = await enter(await ClusterNode.open(config, dependencies=dependencies, clock=clock))
             self._cluster, self._node = lan, lan.node
             self._diagnostics.certificates["cluster"] = lambda: lan.transport.identity.certificate
-            return _Mode(TlsSessions(lan), partial(self._join_cluster, lan, clock))
+            return _Mode(
+                TlsSessions(lan), partial(self._join_cluster, lan, clock), may_lack_tokens=lan.may_lack_tokens
+            )
         if config.mode == "jetstream":
             from shoal.jetstream.service import JetStreamNode
             from shoal.jetstream.sessions import TunnelSessions
@@ -273,6 +276,7 @@ class Shoald:
 
         context = self._service.context
         context.authenticator.why_unavailable, context.problems = mode.why_tokens_unavailable, mode.problems
+        context.authenticator.may_lack_tokens = mode.may_lack_tokens
         proxy = context.leader_proxy = LeaderProxy(cluster, mode.sessions)
         self._stack.push_async_callback(mode.sessions.close)
         forwarded = Connections(

@@ -421,3 +421,29 @@ def test_a_cluster_node_on_a_public_address_starts_without_tokens(
     assert f"shoal tokens create --role admin --data-dir {tmp_path}" in caplog.text
     with pytest.raises(ConfigError, match="there are no access tokens"):
         require_tokens(Config(data_dir=tmp_path, listen="0.0.0.0:4589"), tokens)
+
+
+@pytest.mark.slow
+async def test_a_node_that_is_catching_up_does_not_call_a_valid_token_unknown(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = await cluster.grow(1)
+    new = await cluster.start("n2")
+    new.shoald._service.context.authenticator._always_requires_token = True  # as on a LAN
+    released = asyncio.Event()
+    catch_up = new.node._tokens._catch_up
+
+    async def slowly() -> None:
+        await released.wait()
+        await catch_up()
+
+    monkeypatch.setattr(new.node._tokens, "_catch_up", slowly)
+    await leader.change("join", address=cluster.peer_address("n2"))
+    token = await add(place(leader), "read")
+    await until(lambda: new.node.node.shared_tokens.tokens)
+    assert (await new.http.call("GET", INFO, headers=bearer(token))).status == 503
+    released.set()
+    await until(lambda: not new.node.may_lack_tokens())
+    await asyncio.sleep(0.05)  # The node reloads its tokens at most every 20 ms.
+    assert (await new.http.call("GET", INFO, headers=bearer(token))).status == 200
+    assert (await new.http.call("GET", INFO, headers=bearer("wrong"))).status == 401

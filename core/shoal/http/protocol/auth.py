@@ -13,7 +13,7 @@ from typing import Final, Protocol
 import msgspec
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.errors import Forbidden, InvalidRequest, ShoalError, Unauthorized
+from shoal.errors import Forbidden, InvalidRequest, ShoalError, Unauthorized, Unavailable
 from shoal.security.tokens import Role, Token, find
 
 _log = logging.getLogger(__name__)
@@ -136,6 +136,8 @@ class Authenticator:
 
         While it returns an error, all requests are refused with that error.
         """
+        self.may_lack_tokens: Callable[[], bool] = lambda: False
+        """A callback that says whether the cluster may have tokens that this node has not received yet."""
 
     async def allows_anyone(self) -> bool:
         """Whether requests need no token now."""
@@ -150,10 +152,22 @@ class Authenticator:
         try:
             return self.authorize_cached(role, authorization)
         except Unauthorized:
-            if authorization is None or self._now_s() - self._loaded_at <= NEW_S:
+            if authorization is None:
                 raise
-        await self.refresh()
-        return self.authorize_cached(role, authorization)
+        may_lack = (
+            self.may_lack_tokens()
+        )  # asked first, so that a token which arrives meanwhile is not missed
+        if self._now_s() - self._loaded_at > NEW_S:
+            await self.refresh()
+        try:
+            return self.authorize_cached(role, authorization)
+        except Unauthorized as error:
+            if not may_lack:
+                raise
+            # A client gives up after a 401, but tries another node after this error.
+            raise Unavailable(
+                "this node is catching up, and does not know the token yet: try again"
+            ) from error
 
     def authorize_cached(self, role: Role, authorization: str | None) -> Access:
         """Return the streams that a request may use, according to the cached tokens.
