@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import time
 from typing import Any
 
@@ -126,9 +125,8 @@ def check_outsiders(cluster: Cluster) -> None:
         role = cluster.roles[name]
         member.stop()
         replace_directory(keys, member.tls)
-        for file in ("key.pem", "cert.pem"):
-            shutil.copy(cluster.home / cluster.retired_keys[name] / file, member.tls)
-        member.trusts = cluster.home / cluster.retired_keys[name] / "ca.pem"
+        replace_directory(member.tls, cluster.home / cluster.retired_keys[name])
+        member.trusts = member.tls / "ca.pem"
         cluster.start(member)
         del cluster.roles[name]
         _check_kept_out(cluster, [*outsiders, member])
