@@ -61,8 +61,8 @@ def _of_stream(info: Document) -> Replicas:
 def _has_new_leader(info: Document) -> bool:
     """Whether the stream's leader was elected so recently that it need not have heard from every server."""
     since, now = info["cluster"].get("leader_since"), info.get("ts")
-    if not since or not now:
-        return False
+    if not since or not now:  # a follower has responded, which NATS allows only around an election
+        return True
     return (datetime.fromisoformat(now) - datetime.fromisoformat(since)).total_seconds() < SILENT_NS / 1e9
 
 

@@ -12,7 +12,8 @@ WELL = {"name": "b", "current": True, "active": 10**8}
 
 
 def stream(servers: int, *peers: dict[str, object], leader: str = "a") -> dict[str, object]:
-    return {"config": {"num_replicas": servers}, "cluster": {"leader": leader, "replicas": peers}}
+    cluster = {"leader": leader, "leader_since": "2026-01-01T00:00:00.123456789Z", "replicas": peers}
+    return {"config": {"num_replicas": servers}, "cluster": cluster, "ts": "2026-01-01T01:00:00Z"}
 
 
 @pytest.mark.parametrize(
@@ -41,8 +42,7 @@ def test_a_single_server_a_removed_one_and_a_stream_without_a_leader() -> None:
 @pytest.mark.parametrize(("second", "margin"), [("01", 1), ("09", 0)])
 def test_a_new_leader_gets_time_to_hear_from_each_server(second: str, margin: int) -> None:
     info = stream(3, WELL, {"name": "c", "current": False, "active": 0})
-    info["cluster"]["leader_since"], info["ts"] = (
-        "2026-01-01T00:00:00.123456789Z",
-        f"2026-01-01T00:00:{second}Z",
-    )
+    info["ts"] = f"2026-01-01T00:00:{second}Z"
     assert replicas_of([info]).margin == margin
+    del info["cluster"]["leader_since"]
+    assert replicas_of([info]).margin == 1
