@@ -19,6 +19,8 @@ MAX_VERSION: Final = 2**53 - 1
 JSON: Final = "application/json"
 CBOR: Final = "application/cbor"
 BINARY: Final = "application/octet-stream"
+LOST_MARK: Final = "lost"
+"""The stored `metadata_type` of a placeholder for a lost event (shoal.model.lost). It is not a media type."""
 
 # The indexes of the last two fields of a stored row. Copied from `shoal.model.rows`, because this module must not
 # import from a higher layer.
@@ -166,7 +168,12 @@ class Event(_Clocked):  # noqa: PLW1641 - events are mutable, so they are not ha
     @property
     def metadata_content_type(self) -> str:
         """The media type of the metadata."""
-        return self.metadata_type or JSON
+        return JSON if self.lost else self.metadata_type or JSON
+
+    @property
+    def lost(self) -> bool:
+        """Whether this is a placeholder that `shoal salvage` stored for a destroyed event. No append can set it."""
+        return self.metadata_type == LOST_MARK
 
     @property
     def timestamp(self) -> str:

@@ -15,7 +15,7 @@ import msgspec
 from shoal.errors import InvalidRequest, StorageError
 
 FIRST_LEVEL: Final = 1
-LATEST_LEVEL: Final = 3
+LATEST_LEVEL: Final = 4
 
 CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     2: (
@@ -54,6 +54,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "Inputs store MQTT messages, and outputs send events to other systems (`shoal input`, `shoal output`).",
         "The dashboard of the web page is kept in the store, so that every browser shows it.",
     ),
+    4: ("A store can hold placeholders for events that damage has destroyed (`shoal salvage`).",),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
 
@@ -99,6 +100,9 @@ CONNECTORS: Final = 3
 
 DASHBOARDS: Final = 3
 """From this level on, a store can have a dashboard."""
+
+PLACEHOLDERS: Final = 4
+"""From this level on, a store can hold placeholders for lost events (shoal.model.lost)."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

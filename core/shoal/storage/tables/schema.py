@@ -163,6 +163,8 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     "",
     # Feature level 3 changes no catalogue table. The empty migration makes older releases refuse the file.
     "",
+    # Feature level 4 changes no table either. Older releases would take its placeholders for ordinary events.
+    "",
 )
 
 TOKENS: Final = "tokens"
@@ -180,7 +182,12 @@ class Schemas(NamedTuple):
     store: int
 
 
-SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4), 3: Schemas(3, 5)}
+SCHEMAS: Final[Mapping[int, Schemas]] = {
+    1: Schemas(1, 2),
+    2: Schemas(2, 4),
+    3: Schemas(3, 5),
+    4: Schemas(4, 5),
+}
 """The schema versions of the catalogue and of a store's database at each feature level.
 
 A schema version is the number of migrations applied.
