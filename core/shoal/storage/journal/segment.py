@@ -33,7 +33,7 @@ HEADER_BYTES = 4096
 RECORD_MAGIC = b"SREC"
 RECORD_HEAD = struct.Struct("<4sIQQQQQ")
 _SUM = struct.Struct("<Q")
-_HEADER_LEAD = struct.Struct("<8sHHIQ")
+HEADER_LEAD = struct.Struct("<8sHHIQ")
 RECORD_OVERHEAD = RECORD_HEAD.size + _SUM.size
 ALIGNMENT = 8
 
@@ -104,7 +104,7 @@ def encode_head(head: SegmentHead) -> tuple[bytes, int]:
     """Return the encoded header and its checksum, which seeds the checksums of the segment's records."""
     body = _encode(head)
     checksum = xxh3_64(body)
-    lead = _HEADER_LEAD.pack(MAGIC, FORMAT, 0, len(body), checksum)
+    lead = HEADER_LEAD.pack(MAGIC, FORMAT, 0, len(body), checksum)
     block = lead + body
     if len(block) > HEADER_BYTES:
         raise SegmentError(f"configuration of {len(body)} bytes does not fit a segment header")
@@ -115,12 +115,12 @@ def decode_head(block: bytes | memoryview) -> tuple[SegmentHead, int]:
     """Decode a header block, and return the header and its checksum. Raises SegmentError if the block is invalid."""
     if len(block) < HEADER_BYTES:
         raise SegmentError("segment is shorter than its header")
-    magic, version, _, length, checksum = _HEADER_LEAD.unpack_from(block)
+    magic, version, _, length, checksum = HEADER_LEAD.unpack_from(block)
     if magic != MAGIC:
         raise SegmentError("not a journal segment")
     if version != FORMAT:
         raise SegmentError(f"segment has format {version}, but this release reads format {FORMAT}")
-    body = bytes(block[_HEADER_LEAD.size : _HEADER_LEAD.size + min(length, HEADER_BYTES)])
+    body = bytes(block[HEADER_LEAD.size : HEADER_LEAD.size + min(length, HEADER_BYTES)])
     if len(body) != length or xxh3_64(body) != checksum:
         raise SegmentError("segment header is damaged")
     try:
@@ -161,7 +161,7 @@ def _record_at(data: memoryview, offset: int, salt: int) -> tuple[Record, int] |
     return Record(Kind(kind), index, term, payload, offset, end, synced_to, checksum), chain
 
 
-def _valid_after(data: bytes, offset: int, salt: int) -> Iterator[Record]:
+def valid_records(data: bytes, offset: int, salt: int) -> Iterator[Record]:
     """Yield every record after `offset` that has a valid checksum, even if it does not chain to its predecessor."""
     view = memoryview(data)
     at = data.find(RECORD_MAGIC, offset)
@@ -197,7 +197,7 @@ def scan(data: bytes, *, last: bool) -> Scan:
         records.append(record)
         offset, chain = record.end, record.checksum
     written = data[offset:] != bytes(len(data) - offset)
-    proof = any(record.synced_to > offset for record in _valid_after(data, offset, salt))
+    proof = any(record.synced_to > offset for record in valid_records(data, offset, salt))
     corrupt = proof or (written and not last)
     return Scan(head, salt, records, offset, chain, written and not corrupt, offset if corrupt else None)
 

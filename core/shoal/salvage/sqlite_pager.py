@@ -1,0 +1,96 @@
+"""The pages of a SQLite file with its write-ahead log laid over it, and what the file says about their use.
+
+The header, the freelist and the pointer map are described in sections 1.3, 1.5 and 1.8 of
+https://www.sqlite.org/fileformat2.html.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+from shoal.salvage.sources import Source, read_around_errors
+from shoal.salvage.sqlite_cells import FILE_HEADER_BYTES
+from shoal.salvage.sqlite_wal import PAGE_SIZES, Wal
+
+ROOT_PAGE, FREE_PAGE, CHILD_PAGE = 1, 2, 5
+"""Types of entries in the pointer map. Types 3 and 4 are overflow pages."""
+
+_MAGIC: Final = b"SQLite format 3\0"
+_LOCK_OFFSET: Final = 2**30
+"""SQLite never uses the page that contains this byte."""
+_MOST_PAGES: Final = 2**28
+
+
+class Pager:
+    """Reads pages by their number, which starts at 1."""
+
+    def __init__(self, file: Source, log: Source, wal: Wal) -> None:
+        self._file, self._log, self._wal = file, log, wal
+        self._map: tuple[int, bytes] = (0, b"")
+        self.pages_read = 0
+        self.read_errors = 0
+        source, offset = (log, wal.offsets[1]) if 1 in wal.offsets else (file, 0)
+        self._header = read_around_errors(source, offset, FILE_HEADER_BYTES)[0].ljust(
+            FILE_HEADER_BYTES, b"\0"
+        )
+        self.has_header = self._header.startswith(_MAGIC)
+        stated = int.from_bytes(self._header[16:18])
+        stated = 65536 if stated == 1 else stated
+        usable = self.has_header and stated in PAGE_SIZES and not wal.offsets
+        self.page_bytes = stated if usable else wal.page_bytes
+        self.page_count = min(max([-(-file.size // self.page_bytes), *wal.offsets]), _MOST_PAGES)
+        """The number of the last page that exists."""
+        self.stated_pages = wal.page_count or self._field(28)
+        self.user_version = self._field(60)
+
+    def _field(self, offset: int) -> int:
+        return int.from_bytes(self._header[offset : offset + 4]) if self.has_header else 0
+
+    def page(self, number: int) -> bytes | None:
+        """Return a page, or None if none of it can be read. Zeros stand for a part that cannot be read."""
+        if not 1 <= number <= self.page_count:
+            return None
+        self.pages_read += 1
+        offset = self._wal.offsets.get(number)
+        source, at = (self._file, (number - 1) * self.page_bytes) if offset is None else (self._log, offset)
+        data, errors = read_around_errors(source, at, self.page_bytes)
+        self.read_errors += len(errors)
+        return (
+            data.ljust(self.page_bytes, b"\0") if data.count(0) < len(data) or (data and not errors) else None
+        )
+
+    def is_cut_off(self, number: int) -> bool:
+        """Whether the last commit shortened the database so that this page is no longer part of it."""
+        return 0 < self._wal.page_count < number
+
+    def map_page_of(self, number: int) -> int:
+        """Return the number of the pointer-map page that describes a page. Only files with auto-vacuum have those."""
+        span = self.page_bytes // 5 + 1
+        found = (number - 2) // span * span + 2
+        return found + 1 if found == _LOCK_OFFSET // self.page_bytes + 1 else found
+
+    def map_entry(self, number: int) -> tuple[int, int]:
+        """Return the type and the parent of a page according to the pointer map. The type is 0 if it is unknown."""
+        holder = self.map_page_of(number)
+        if not 2 <= holder < number <= self.page_count:
+            return 0, 0
+        if self._map[0] != holder:
+            self._map = holder, self.page(holder) or bytes(self.page_bytes)
+        kind, parent = struct.unpack_from(">BI", self._map[1], 5 * (number - holder - 1))
+        valid = ROOT_PAGE <= kind <= CHILD_PAGE and (parent == 0) == (kind <= FREE_PAGE)
+        return (kind, parent) if valid else (0, 0)
+
+    def freelist(self) -> tuple[bytearray, bool]:
+        """Return a flag for each page that is on the freelist, and whether the whole list could be read."""
+        free = bytearray(self.page_count + 1)
+        trunk = self._field(32)
+        while trunk and (data := self.page(trunk)) is not None and not free[trunk]:
+            free[trunk] = 1
+            trunk, count = struct.unpack_from(">II", data)
+            if count > self.page_bytes // 4 - 2:
+                return free, False
+            for leaf in struct.unpack_from(f">{count}I", data, 8):
+                if 1 < leaf <= self.page_count:
+                    free[leaf] = 1
+        return free, self.has_header and not trunk and free.count(1) == self._field(36)

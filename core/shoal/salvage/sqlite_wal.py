@@ -1,0 +1,80 @@
+"""Finds the committed pages in SQLite's write-ahead log (section 4 of https://www.sqlite.org/fileformat2.html)."""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+import msgspec
+
+from shoal.salvage.sources import Source, read_around_errors
+
+PAGE_SIZES: Final = frozenset(2**power for power in range(9, 17))
+DEFAULT_PAGE_BYTES: Final = 4096
+_HEADER = struct.Struct(">IIII8sII")
+_FRAME = struct.Struct(">II8sII")
+_MAGIC: Final = 0x377F0682
+"""Its lowest bit is set if the checksums treat the data as big-endian words."""
+
+_Sum = tuple[int, int]
+
+
+class Wal(msgspec.Struct, frozen=True):
+    """The state at the last commit that no damage precedes.
+
+    - `offsets` says where the log has the newest content of each page.
+    - `page_count` is the size of the database after that commit, or 0 if there is no such commit.
+    - `hides_commits` says that the log has a later commit, which cannot be used because a frame is damaged.
+    """
+
+    page_bytes: int = DEFAULT_PAGE_BYTES
+    offsets: dict[int, int] = {}
+    page_count: int = 0
+    hides_commits: bool = False
+
+
+def _checksum(data: bytes, seed: _Sum, order: str) -> _Sum:
+    first, second = seed
+    for even, odd in struct.iter_unpack(order + "II", data):
+        first = (first + even + second) & 0xFFFFFFFF
+        second = (second + odd + first) & 0xFFFFFFFF
+    return first, second
+
+
+def read_wal(source: Source) -> Wal:
+    """Return the commits that SQLite would recover from the log, and whether damage hides further ones."""
+    header, _ = read_around_errors(source, 0, _HEADER.size)
+    if len(header) < _HEADER.size:
+        return Wal()
+    magic, _, page_bytes, _, salt, *stored = _HEADER.unpack(header)
+    order = ">" if magic & 1 else "<"
+    running = _checksum(header[:24], (0, 0), order)
+    if magic & ~1 != _MAGIC or page_bytes not in PAGE_SIZES or list(running) != stored:
+        return Wal(hides_commits=_has_commit(source, _HEADER.size, DEFAULT_PAGE_BYTES, None))
+    frame_bytes = _FRAME.size + page_bytes
+    offsets: dict[int, int] = {}
+    pending: dict[int, int] = {}
+    page_count, at = 0, _HEADER.size
+    while at + frame_bytes <= source.size:
+        frame = read_around_errors(source, at, frame_bytes)[0].ljust(frame_bytes, b"\0")
+        page, pages_after, frame_salt, *stored = _FRAME.unpack_from(frame)
+        running = _checksum(frame[:8] + frame[_FRAME.size :], running, order)
+        if not page or frame_salt != salt or list(running) != stored:
+            break
+        pending[page] = at + _FRAME.size
+        if pages_after:
+            offsets.update(pending)
+            pending.clear()
+            page_count = pages_after
+        at += frame_bytes
+    return Wal(page_bytes, offsets, page_count, _has_commit(source, at, page_bytes, salt))
+
+
+def _has_commit(source: Source, start: int, page_bytes: int, salt: bytes | None) -> bool:
+    """Whether a frame from `start` on claims to end a transaction. Frames with another salt are from an older log."""
+    for at in range(start, source.size - _FRAME.size + 1, _FRAME.size + page_bytes):
+        head = read_around_errors(source, at, _FRAME.size)[0].ljust(_FRAME.size, b"\0")
+        page, pages_after, frame_salt, _, _ = _FRAME.unpack(head)
+        if page and pages_after and salt in (None, frame_salt):
+            return True
+    return False
