@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from contextlib import closing
 from pathlib import Path
 
@@ -13,22 +13,38 @@ from shoal.errors import StorageError
 from shoal.raft.log import Configuration, Kind
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.disk.generation import CURRENT, DataLayout, require_restored
+from shoal.storage.disk.page_cache import forget_cached
 from shoal.storage.engine.engine import CATALOG, CHECKED_BYTES, STORES_DIGEST, store_file
 from shoal.storage.journal.segment import Scan, SegmentError, scan
 from shoal.storage.journal.segment_files import SegmentFiles
 from shoal.storage.recovery import Lock
-from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.database import open_connection, read_transaction
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS
-from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta, check_structure
+from shoal.storage.tables.verify_store import (
+    FAILS,
+    Bookmark,
+    Effect,
+    Findings,
+    StoreVerifier,
+    Verification,
+    check_meta,
+    check_structure,
+)
 from shoal.storage.transfer.install import pending_install
 
-__all__ = ["Verification", "verify", "verify_file"]
+__all__ = ["Effect", "Findings", "GradualCheck", "Verification", "verify", "verify_catalogue", "verify_file"]
 
 Progress = Callable[[str, int], None]
 """A callback that receives the kind of item being verified and the count so far. It may raise to cancel."""
 
-_UNREADABLE = (apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
+STEP_ROWS = 128
+"""The rows in one step of a `GradualCheck`, which takes a few milliseconds."""
+STEP_CACHE_BYTES = 256 * 1024
+
+_DAMAGED = (apsw.CorruptError, apsw.NotADBError, apsw.SQLError, ValueError, TypeError)
+"""ValueError and TypeError occur if damage has turned a stored value into one of another type."""
+_UNREADABLE = (*_DAMAGED, apsw.CantOpenError)
 
 
 def _ignore_progress(_what: str, _count: int) -> None:
@@ -46,7 +62,7 @@ def verify(data_dir: Path, *, progress: Progress = _ignore_progress) -> Verifica
         name = current.read_text(encoding="utf-8", errors="replace").strip()
         require_restored(name, data_dir)
         directory = data_dir / "db" / (name if install is None else install.generation)
-        stores = _verify_catalogue(directory / CATALOG, found)
+        stores = verify_catalogue(directory / CATALOG, found)
         if install is None:
             _verify_journal(data_dir / "journal", _applied(directory, stores), found)
         else:
@@ -65,23 +81,25 @@ def verify(data_dir: Path, *, progress: Progress = _ignore_progress) -> Verifica
         return found
 
 
-def _verify_catalogue(path: Path, found: Verification) -> list[tuple[str, int]]:
+def verify_catalogue(path: Path, found: Verification, vfs: str | None = None) -> list[tuple[str, int]]:
     """Verify the catalogue, and return each store's name and the index of the entry that created the store."""
     try:
-        with closing(open_connection(path, cache_bytes=64 * 1024, read_only=True)) as connection:
-            check_structure(connection, "the catalogue", found, len(CATALOG_MIGRATIONS))
-            check_meta(connection, "the catalogue", found)
-            stores = sorted(
-                (str(name), int(index)) for name, index in connection.execute("SELECT * FROM store")
-            )
-            kept = connection.execute("SELECT value FROM meta WHERE key=?", (STORES_DIGEST,)).fetchone()
-            if kept is not None and kept[0] != row_digest(stores):
-                found.add("the catalogue", "the list of stores does not match its digest")
-            return stores
-    # ValueError and TypeError occur if damage has turned a stored number into a value of another type.
-    except (*_UNREADABLE, ValueError, TypeError) as error:
-        found.add(str(path), f"the file cannot be read: {error}")
+        with closing(open_connection(path, cache_bytes=64 * 1024, vfs=vfs, read_only=True)) as connection:
+            return _check_catalogue(connection, found)
+    except _UNREADABLE as error:
+        found.add(str(path), f"the file cannot be read: {error}", FAILS)
         return []
+
+
+def _check_catalogue(connection: apsw.Connection, found: Verification) -> list[tuple[str, int]]:
+    with read_transaction(connection):
+        check_structure(connection, "the catalogue", found, len(CATALOG_MIGRATIONS))
+        check_meta(connection, "the catalogue", found)
+        stores = sorted((str(name), int(index)) for name, index in connection.execute("SELECT * FROM store"))
+        kept = connection.execute("SELECT value FROM meta WHERE key=?", (STORES_DIGEST,)).fetchone()
+    if kept is not None and kept[0] != row_digest(stores):
+        found.add("the catalogue", "the list of stores does not match its digest")
+    return stores
 
 
 def _applied(directory: Path, stores: list[tuple[str, int]]) -> list[int]:
@@ -95,7 +113,7 @@ def _applied(directory: Path, stores: list[tuple[str, int]]) -> list[int]:
             with closing(open_connection(path, cache_bytes=64 * 1024, read_only=True)) as connection:
                 row = connection.execute("SELECT value FROM meta WHERE key='applied_index'").fetchone()
                 applied.append(max(begins_after, int(row[0]) if row else 0))
-        except (*_UNREADABLE, apsw.SQLError, ValueError, TypeError):
+        except _UNREADABLE:
             continue  # skip an unreadable database; a separate check reports it
     return applied
 
@@ -123,7 +141,51 @@ def verify_file(
             )
             verifier.verify(structure=not running or path.stat().st_size <= CHECKED_BYTES)
     except (*_UNREADABLE, FileNotFoundError) as error:
-        found.add(str(path), f"SQLite cannot read the file: {error}")
+        found.add(str(path), f"SQLite cannot read the file: {error}", FAILS)
+
+
+class GradualCheck:
+    """Verifies the file of `store`, or the catalogue if that is empty, in small steps while the node uses the file.
+
+    It begins at `bookmark`, and advances it. Between steps no transaction is open.
+    """
+
+    def __init__(self, path: Path, store: str, bookmark: Bookmark, vfs: str | None) -> None:
+        self._path = path
+        self._where = f"store {store}" if store else "the catalogue"
+        self._found = Findings()
+        self._steps = self._run(bookmark, vfs, is_catalogue=not store)
+
+    def step(self) -> tuple[list[tuple[str, Effect]], bool]:
+        """Take the next step. Returns the description and effect of each new problem, and whether the file is finished.
+
+        Blocks. Raises OSError or apsw.Error for trouble that is not damage, such as too many open files.
+        """
+        finished = next(self._steps, True)
+        effects, self._found.effects = self._found.effects, []
+        return effects, finished
+
+    def close(self) -> None:
+        """Close the file."""
+        self._steps.close()
+
+    def _run(self, bookmark: Bookmark, vfs: str | None, *, is_catalogue: bool) -> Generator[bool]:
+        path, found = self._path, self._found
+        try:
+            forget_cached(path)
+            with closing(
+                open_connection(path, cache_bytes=STEP_CACHE_BYTES, vfs=vfs, read_only=True)
+            ) as connection:
+                if is_catalogue:
+                    _check_catalogue(connection, found)
+                    return
+                verifier = StoreVerifier(
+                    connection, self._where, found, bookmark=bookmark, slice_rows=STEP_ROWS
+                )
+                for _ in verifier.steps(structure=path.stat().st_size <= CHECKED_BYTES):
+                    yield False
+        except (*_DAMAGED, FileNotFoundError) as error:
+            found.add(self._where, f"the file cannot be read: {error}", FAILS)
 
 
 # -- the journal -----------------------------------------------------------------------------------

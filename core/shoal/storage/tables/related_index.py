@@ -72,15 +72,14 @@ def index_keys(metadata: bytes | None, media_type: str | None) -> list[bytes]:
     return [index_key(key, value) for key, value in related_ids(metadata, media_type).items()]
 
 
-def _execute(connection: apsw.Connection, sql: str, events: Iterable[Described]) -> list[Any]:
+def _execute(connection: apsw.Connection, sql: str, events: Iterable[Described]) -> None:
     """Run `sql` once, passing all index entries of `events` in one JSON parameter.
 
     Running one statement per entry would be slower, because the thread must reacquire the GIL after every statement.
     """
     entries = [(key.hex(), at) for at, metadata, media in events for key in index_keys(metadata, media)]
-    if not entries or not has_related(connection):
-        return []
-    return connection.execute(sql, (json.dumps(entries),)).fetchall()
+    if entries and has_related(connection):
+        connection.execute(sql, (json.dumps(entries),))
 
 
 def _insert(connection: apsw.Connection, events: Iterable[Described]) -> None:
@@ -97,15 +96,6 @@ def unindex(connection: apsw.Connection, condition: str, values: tuple[Any, ...]
     sql = f"SELECT position, metadata, metadata_type FROM event WHERE {condition} AND metadata NOT NULL"  # noqa: S608 - constants
     events: Iterable[Any] = connection.execute(sql, values)
     _execute(connection, f"DELETE FROM related WHERE (id, position) IN ({_ENTRIES})", events)  # noqa: S608 - a constant
-
-
-def missing_from_index(connection: apsw.Connection, events: Iterable[Described]) -> list[int]:
-    """Return the positions of the `events` that lack an index entry."""
-    sql = (
-        "SELECT DISTINCT value ->> 1 FROM json_each(?) WHERE NOT EXISTS "
-        "(SELECT 1 FROM related r WHERE r.id = unhex(value ->> 0) AND r.position = value ->> 1)"
-    )
-    return [position for (position,) in _execute(connection, sql, events)]
 
 
 def index_older(connection: apsw.Connection) -> None:

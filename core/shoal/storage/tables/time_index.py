@@ -60,14 +60,9 @@ _HIGHEST_US: Final = _corrected("highest_us", "max(c.value ->> 3, 0)", *_ENDS)
 _MAY_HAVE: Final = f"{_HIGHEST_US} >= :since AND {_LOWEST_US} <= :until"
 _LIES_IN: Final = f"{_LOWEST_US} >= :since AND {_HIGHEST_US} <= :until"
 
-_OF_BLOCK: Final = (
-    f"FROM event e WHERE e.position BETWEEN b.block * {BLOCK} AND b.block * {BLOCK} + {BLOCK - 1}"
-)
-COMPARED_BLOCKS: Final = (
-    f"SELECT b.*, (SELECT min({_RECORDED_US}) {_OF_BLOCK}), (SELECT max({_RECORDED_US}) {_OF_BLOCK}) "  # noqa: S608
-    "FROM clock_block b WHERE b.block > ? ORDER BY b.block LIMIT 10"
-)
-"""SQL that verifies the time index. It reads the next 10 index rows, with the real time range of their events."""
+BLOCK_OF_EVENT: Final = f"LEFT JOIN clock_block b ON b.block = e.position / {BLOCK}"
+COVERS_EVENT: Final = f"b.block IS NULL OR {_RECORDED_US} BETWEEN b.lowest_us AND b.highest_us"
+"""SQL that verifies the time index: whether the block that `BLOCK_OF_EVENT` joins to an event covers its time."""
 
 
 class PositionRange(NamedTuple):

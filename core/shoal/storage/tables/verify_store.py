@@ -1,37 +1,59 @@
 """Verifies one store's file by recomputing its hash chains, digests, indexes, counts and positions.
 
-The file is read in slices, each in its own transaction, so that a long verification does not pin the WAL. Events that
-are appended meanwhile are left to the next verification.
+Every table and index is read in its own order, so that each page is read about once. The file is read in slices, each
+in its own transaction, so that a long verification does not pin the WAL. A problem is reported only if one transaction
+shows it, or if no removal could explain it. Events that are appended meanwhile are left to the next verification.
 """
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final, Literal
 
 import apsw
 import msgspec
 
-from shoal.accel.hash import xxh3_64
-from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.machine.subscriptions import SubscriptionState
-from shoal.model.rows import EPOCH_US, POSITION, TAGS
+from shoal.storage.tables import deletions_db, related_index, time_index
 from shoal.storage.tables.database import meta_digest, read_meta, read_transaction
 from shoal.storage.tables.deletions_db import deletion_table, has_deletions
 from shoal.storage.tables.hash_chain import GENESIS, link, row_digest, stream_digest
-from shoal.storage.tables.related_index import has_related, index_keys, missing_from_index, unindexed_through
+from shoal.storage.tables.related_index import has_related, unindexed_through
 from shoal.storage.tables.schema import STORE_MIGRATIONS, SUBSCRIPTIONS_SINCE, schema_of
+from shoal.storage.tables.slices import UNREADABLE, Key, Scan, Tree, read_slice
 from shoal.storage.tables.subscriptions_db import PARKED_COLUMNS, SUBSCRIPTION_COLUMNS, state_of
-from shoal.storage.tables.time_index import BLOCK, COMPARED_BLOCKS, has_times
+from shoal.storage.tables.time_index import BLOCK, BLOCK_OF_EVENT, COVERS_EVENT, has_times
+from shoal.storage.tables.verify_indexes import (
+    EVENT_INDEXES,
+    EVENTS,
+    INDEXED,
+    OTHER_INDEXES,
+    PARKED,
+    Checksums,
+    IndexScans,
+)
+from shoal.types import MAX_VERSION
 
 MAX_PROBLEMS = 1_000
 SLICE_ROWS = 10_000
-_SUMS = (1 << 64) - 1
-_STORED_HEAD = "(SELECT value FROM meta WHERE key = 'position')"
+ROW_BYTES: Final = 2_048
+"""A large row counts as one more row of a slice for each ROW_BYTES."""
+COUNTED_ROWS: Final = 32
+"""Counting this many index entries counts as one row of a slice."""
+FOLLOWED_STREAMS = 5_000
+"""For how many streams the last hash is kept in memory. For the others, the preceding event is looked up."""
 _DAMAGED_VALUE = (UnicodeDecodeError, msgspec.MsgspecError, TypeError, ValueError)
 """The errors that decoding a damaged text, number or list can raise."""
+_WITHOUT_DIGESTS: Final = (
+    ("reclaim", ("stream",), 1),
+    ("stream_size", ("stream", "block"), deletions_db.SINCE),
+    ("clock_block", ("block",), time_index.SINCE),
+    ("related_backlog", ("position",), related_index.SINCE),
+)
+"""The tables of which only the structure can be checked, with their keys and the migrations that created them."""
+
+_Part = Callable[[], Iterator[None]]
 
 
 class Problem(msgspec.Struct, frozen=True):
@@ -39,6 +61,18 @@ class Problem(msgspec.Struct, frozen=True):
 
     where: str
     what: str
+
+
+class Effect(msgspec.Struct, frozen=True):
+    """What a problem does to a running node. The fields are those of `shoal.storage.engine.damage.Damage`."""
+
+    kind: Literal["unreadable", "altered", "misleading"]
+    positions: tuple[int, int] | None = None
+    snapshot: tuple[str, int] | None = None
+
+
+FAILS: Final = Effect("unreadable")
+MISLEADS: Final = Effect("misleading")
 
 
 class Verification(msgspec.Struct):
@@ -73,337 +107,478 @@ class Verification(msgspec.Struct):
         for problem in part.problems:
             self.add(problem.where, problem.what)
 
-    def add(self, where: str, what: str) -> None:
-        """Record a problem, unless MAX_PROBLEMS have been recorded."""
-        if len(self.problems) < MAX_PROBLEMS:
-            self.problems.append(Problem(where, what))
+    def add(self, where: str, what: str, effect: Effect = MISLEADS) -> None:  # noqa: ARG002 - for `Findings`
+        """Record a problem, unless it repeats the last one or MAX_PROBLEMS have been recorded."""
+        problem = Problem(where, what)
+        if len(self.problems) < MAX_PROBLEMS and problem not in self.problems[-1:]:
+            self.problems.append(problem)
+
+
+class Findings(Verification):
+    """A verification that also lists what each problem does to a running node. The caller empties `effects`."""
+
+    effects: list[tuple[str, Effect]] = msgspec.field(default_factory=list)
+
+    def add(self, where: str, what: str, effect: Effect = MISLEADS) -> None:
+        """Record a problem and its effect. Beyond the limit, an altered event can no longer be told from the others."""
+        super().add(where, what)
+        if len(self.effects) <= MAX_PROBLEMS:
+            self.effects.append((what, effect))
+        elif effect.kind != "unreadable":
+            self.effects[-1] = f"there are more than {MAX_PROBLEMS:,} problems", MISLEADS
+
+
+class Bookmark(msgspec.Struct):
+    """How far the verification of a file has come. Another process can continue from a copy made between two steps."""
+
+    part: str = ""
+    after: Key = ()
+    sums: Checksums = msgspec.field(default_factory=Checksums)
+    damaged: bool = False
+    altered: set[int] = msgspec.field(default_factory=set)
+    """The positions of up to MAX_PROBLEMS altered events. That an index disagrees with them is no further damage."""
 
 
 class StoreVerifier:
-    """Checks one store's database for damage. `pause` is called between batches of rows, and may raise to cancel."""
+    """Checks one store's database for damage. `pause` is called between slices, and may raise to cancel."""
 
     def __init__(
-        self, connection: apsw.Connection, where: str, found: Verification, pause: Callable[[], None]
+        self,
+        connection: apsw.Connection,
+        where: str,
+        found: Verification,
+        pause: Callable[[], None] = lambda: None,
+        *,
+        bookmark: Bookmark | None = None,
+        slice_rows: int | None = None,
     ) -> None:
         self._connection = connection
         self._where = where
         self._found = found
         self._pause = pause
-        self._head = 0
-        self._tag_sum = 0
-        self._deletion = deletion_table(connection)
+        self._at = bookmark or Bookmark()
+        self._slice_rows = slice_rows or SLICE_ROWS
+        self._indexes = IndexScans(connection, self._at.sums, self._look_up, self._report, self._at.altered)
+        self._last_of_stream: dict[int, tuple[int, bytes]] = {}
+        self._recomputed: dict[bytes, bytes] = {}
+        self._last_position = 0
+        self._uncovered_block = -1
+        self._has_removals = False
 
     def verify(self, *, structure: bool) -> None:
         """Run all checks. If `structure` is set, also run SQLite's integrity check, which is one long read."""
-        if structure:
-            check_structure(self._connection, self._where, self._found, len(STORE_MIGRATIONS))
-        self._run(
-            self._meta,
-            self._streams,
-            self._deletions,
-            self._snapshots,
-            self._counts,
-            self._positions,
-            self._events,
-            self._times,
-            self._tags,
-            self._related,
-            self._subscriptions,
-            self._parked,
-        )
+        self._finish(self.steps(structure=structure))
 
     def verify_all_but_events(self) -> None:
         """Check streams, snapshots and subscriptions. The event table needs only the last event of each stream."""
-        self._run(self._streams, self._deletions, self._snapshots, self._subscriptions, self._parked)
+        self._finish(self._run(self._parts_with_digests()))
 
-    def _run(self, *parts: Callable[[], None]) -> None:
-        found = self._found
-        found.stores += 1
-        for part in parts:
+    def steps(self, *, structure: bool) -> Iterator[None]:
+        """Do what `verify` does, from the bookmark on. Yields after each slice, when no transaction is open."""
+        parts: dict[str, _Part] = {
+            "structure": partial(self._structure, wanted=structure),
+            "meta": self._meta,
+        }
+        parts |= self._parts_with_digests()
+        scans: dict[str, Callable[[], Scan | None]] = {"events": self._events}
+        for index in EVENT_INDEXES:
+            scans[index.title] = partial(lambda each: self._indexes.summing(each, self._head()), index)
+            scans[f"surplus in {index.title}"] = partial(self._indexes.surplus, index)
+        for other in OTHER_INDEXES:
+            scans[other.name] = partial(self._indexes.other, other, from_rows=False)
+            scans[f"rows of {other.name}"] = partial(self._indexes.other, other, from_rows=True)
+        for table, key, since in _WITHOUT_DIGESTS:
+            scans[table] = partial(self._readable, table, key, since)
+        parts |= {name: partial(self._scan, make) for name, make in scans.items()}
+        parts["missing entries"] = self._missing_entries
+        parts["types"] = partial(self._counts, "type", Tree("event", "event_by_type"))
+        parts["tags"] = partial(self._counts, "tag", Tree("tagged"))
+        parts["last position"] = self._last_event
+        return self._run(parts)
+
+    def _parts_with_digests(self) -> dict[str, _Part]:
+        scans = {
+            "streams": self._streams,
+            "deletions": self._deletions,
+            "removed": self._removed,
+            "snapshots": self._snapshots,
+            "subscriptions": self._subscriptions,
+            "parked": self._parked,
+        }
+        return {name: partial(self._scan, make) for name, make in scans.items()}
+
+    def _finish(self, steps: Iterator[None]) -> None:
+        self._found.stores += 1
+        self._pause()
+        for _ in steps:
+            self._pause()
+
+    def _run(self, parts: dict[str, _Part]) -> Iterator[None]:
+        names, at = list(parts), self._at
+        for name in names[names.index(at.part) if at.part in parts else 0 :]:
+            if at.part != name:
+                at.part, at.after = name, ()
             try:
-                part()
+                yield from parts[name]()
             except _DAMAGED_VALUE as error:
-                found.add(self._where, f"a stored value has the wrong type: {error}")
+                self._report("", f"a stored value has the wrong type: {error}")
+            except UNREADABLE as error:
+                self._report("", f"SQLite cannot read the file: {error}", FAILS)
             except apsw.SQLError as error:
                 # This error reveals damage that SQLite's integrity check misses, such as a corrupted column name.
-                found.add(self._where, f"the definition of a table is damaged: {error}")
+                self._report("", f"the definition of a table is damaged: {error}")
 
-    @contextmanager
-    def _snapshot(self) -> Iterator[Callable[..., Any]]:
-        self._pause()
+    def _scan(self, make: Callable[[], Scan | None]) -> Iterator[None]:
+        while (after := self._slice(make)) is not None:
+            self._at.after = after
+            yield
+
+    def _slice(self, make: Callable[[], Scan | None]) -> Key | None:
+        """Check the next slice. Its scan is made anew, because a new feature level may have changed the schema."""
         with read_transaction(self._connection):
-            yield self._connection.execute
+            scan = make()
+            if scan is None:
+                return None
+            place, check = str(scan.tree), scan.check
 
-    def _rows(self, sql: str, *first: Any) -> Iterator[tuple[Any, ...]]:
-        """Yield the rows of `_slices` one by one."""
-        return itertools.chain.from_iterable(self._slices(sql, *first))
+            def check_tolerantly(row: Sequence[Any]) -> int | None:
+                try:
+                    return check(row)
+                except _DAMAGED_VALUE as error:
+                    self._report(place, f"a stored value has the wrong type: {error}")
+                    return None
 
-    def _slices(self, sql: str, *first: Any) -> Iterator[list[tuple[Any, ...]]]:
-        """Yield the rows of `sql` in batches, using keyset pagination.
+            tolerant, report = scan._replace(check=check_tolerantly), partial(self._bad_tree, scan.tree)
+            return read_slice(self._connection, tolerant, self._at.after, self._slice_rows, report)
 
-        `sql` takes two kinds of parameters: the last key read, then a row limit. Each row must begin with its key
-        columns. The first batch starts after the key `first`.
+    def _bad_tree(self, tree: Tree, what: str, unreadable: tuple[Key, Key | None] | None) -> None:
+        effect = MISLEADS if unreadable is None else FAILS
+        if unreadable is not None and tree == EVENTS:
+            (before,), (last,) = unreadable[0] or (0,), unreadable[1] or (self._head(),)
+            effect = Effect("unreadable", (before + 1, max(before + 1, last)))
+        self._report(str(tree), what, effect)
+
+    def _report(self, place: str, what: str, effect: Effect = MISLEADS) -> None:
+        self._at.damaged = True
+        self._found.add(f"{self._where}, {place}" if place else self._where, what, effect)
+
+    def _look_up(self, sql: str, values: Sequence[Any] = ()) -> list[Any] | None:
+        """Return the rows of a query, or None if they cannot be read.
+
+        The scan of the damaged tree says which rows are affected, so the failure is reported only if it is the first.
         """
-        after = first
-        while True:
-            with self._snapshot() as execute:
-                rows = execute(sql, (*after, SLICE_ROWS)).fetchall()
-            yield rows
-            if len(rows) < SLICE_ROWS:
-                return
-            after = rows[-1][: len(first)]
+        try:
+            return self._connection.execute(sql, values).fetchall()
+        except UNREADABLE as error:
+            if not self._at.damaged:
+                self._report("", f"SQLite cannot read the file: {error}", FAILS)
+            return None
+
+    def _head(self) -> int:
+        """Return the store's last position, or MAX_VERSION if damage hides it."""
+        match self._look_up("SELECT value FROM meta WHERE key = 'position'"):
+            case []:
+                return 0
+            case [(int(position),)]:
+                return position
+        return MAX_VERSION
 
     # -- parts -----------------------------------------------------------------------------------
 
-    def _meta(self) -> None:
-        with self._snapshot():
+    def _structure(self, *, wanted: bool) -> Iterator[None]:
+        if wanted:
+            check_structure(self._connection, self._where, self._found, len(STORE_MIGRATIONS))
+            yield
+
+    def _meta(self) -> Iterator[None]:
+        with read_transaction(self._connection):
+            self._at.sums.head = self._head()
             check_meta(self._connection, self._where, self._found)
-            self._head = _head(self._connection)
+        yield
 
-    def _streams(self) -> None:
+    def _readable(self, table: str, key: Sequence[str], since: int) -> Scan | None:
+        return Scan(Tree(table), key, "e.*", lambda _: None) if schema_of(self._connection) >= since else None
+
+    def _streams(self) -> Scan:
         sql = (
-            "SELECT s.id, name, version, visible_from, tombstoned, chain, digest, "  # noqa: S608 - a constant
-            "coalesce((SELECT chain FROM event e WHERE e.stream = s.id AND e.version = s.version), "
-            f"(SELECT chain FROM {self._deletion} d WHERE d.stream = s.id AND d.version = s.version)) "
-            "FROM stream s WHERE s.id > ? ORDER BY s.id LIMIT ?"
+            "SELECT chain, position FROM event WHERE stream = ?1 AND version = ?2 UNION ALL "  # noqa: S608 - a constant
+            f"SELECT chain, NULL FROM {deletion_table(self._connection)} WHERE stream = ?1 AND version = ?2 LIMIT 1"
         )
-        for _, name, version, visible_from, tombstoned, chain, digest, last in self._rows(sql, -1):
+
+        def check(row: Sequence[Any]) -> None:
+            number, name, version, visible_from, tombstoned, chain, digest = row
             self._found.streams += 1
-            place = f"{self._where}, stream {name!r}"
             if stream_digest(name, version, visible_from, tombstoned, chain) != digest:
-                self._found.add(place, "the stream's head is not what was stored")
-            if not tombstoned and version >= 0 and last != chain:
-                self._found.add(place, f"its last event, version {version}, is missing or changed")
+                self._report(f"stream {name!r}", "the stream's head is not what was stored")
+            if (
+                not tombstoned
+                and version >= 0
+                and (found := self._look_up(sql, (number, version))) is not None
+            ):
+                last, position = found[0] if found else (None, None)
+                if last != chain:
+                    effect = MISLEADS if position is None else Effect("altered", (position, position))
+                    what = f"its last event, version {version}, is missing or changed"
+                    self._report(f"stream {name!r}", what, effect)
 
-    def _deletions(self) -> None:
-        if not has_deletions(self._connection):
-            return
-        sql = (
-            "SELECT d.*, (SELECT name FROM stream WHERE id = d.stream) FROM deletion d "
-            "WHERE d.stream > ? ORDER BY d.stream LIMIT ?"
+        return Scan(
+            Tree("stream"), ("id",), "id, name, version, visible_from, tombstoned, chain, digest", check
         )
-        for *fields, digest, name in self._rows(sql, -1):
+
+    def _deletions(self) -> Scan | None:
+        def check(row: Sequence[Any]) -> None:
+            *fields, digest, name = row
             if row_digest(fields) != digest:
-                self._found.add(f"{self._where}, stream {name!r}", "its deletion is not what was stored")
+                self._report(f"stream {name!r}", "its deletion is not what was stored")
 
-        marks = (
-            "SELECT kind, name, position, digest FROM removed WHERE (kind, name) > (?, ?) "
-            "ORDER BY kind, name LIMIT ?"
+        columns = "e.*, (SELECT name FROM stream WHERE id = e.stream)"
+        return (
+            Scan(Tree("deletion"), ("stream",), columns, check) if has_deletions(self._connection) else None
         )
-        for kind, name, position, digest in self._rows(marks, "", ""):
+
+    def _removed(self) -> Scan | None:
+        def check(row: Sequence[Any]) -> None:
+            kind, name, position, digest = row
             if row_digest((kind, name, position)) != digest:
-                place = f"{self._where}, {kind} {name!r}"
-                self._found.add(place, "the last removed position is not what was stored")
+                self._report(f"{kind} {name!r}", "the last removed position is not what was stored")
 
-    def _snapshots(self) -> None:
-        after: tuple[Any, ...] = ("", -1)
-        sql = "SELECT * FROM snapshot WHERE (stream, version) > (?, ?) ORDER BY stream, version LIMIT 1"
-        while True:
-            with self._snapshot() as execute:
-                row = execute(sql, after).fetchone()
-            if row is None:
-                return
-            stream_id, version, *fields, digest = row
+        scan = Scan(Tree("removed"), ("kind", "name"), "kind, name, position, digest", check)
+        return scan if has_deletions(self._connection) else None
+
+    def _snapshots(self) -> Scan:
+        def check(row: Sequence[Any]) -> int:
+            stream_id, version, _, data, *_, digest = row
             self._found.snapshots += 1
-            if row_digest((stream_id, version, *fields)) != digest:
-                place = f"{self._where}, snapshot of {stream_id!r} at {version}"
-                self._found.add(place, "it is not what was stored")
-            after = (stream_id, version)
+            if row_digest(row[:-1]) != digest:
+                # The key of a snapshot may itself be altered, and then a read returns it under that key.
+                effect = Effect("altered", snapshot=(str(stream_id), int(version)))
+                self._report(f"snapshot of {stream_id!r} at {version}", "it is not what was stored", effect)
+            return len(data) // ROW_BYTES
 
-    def _counts(self) -> None:
-        for table, counted in (
-            ("type", "SELECT count(*) FROM event e WHERE e.type = n.id"),
-            ("tag", "SELECT count(*) FROM tagged x WHERE x.tag = n.id"),
-        ):
-            sql = f"SELECT id, name, events, ({counted}) FROM {table} n WHERE id > ? ORDER BY id LIMIT ?"  # noqa: S608
-            for _, name, kept, real in self._rows(sql, -1):
-                if kept != real:
-                    place = f"{self._where}, {table} {name!r}"
-                    self._found.add(place, f"{real} events have this {table}, but the stored count is {kept}")
+        return Scan(Tree("snapshot"), ("stream", "version"), "e.*", check)
 
-    def _positions(self) -> None:
-        with self._snapshot() as execute:
-            head = _head(self._connection)
-            (last, removable) = execute(
-                "SELECT (SELECT coalesce(max(position), 0) FROM event), "  # noqa: S608 - a constant
-                f"(SELECT count(*) FROM stream WHERE tombstoned) + (SELECT count(*) FROM {self._deletion})"
-            ).fetchone()
-        if last > head or (last < head and not removable):
-            self._found.add(
-                self._where, f"the last event is at position {last}, but the stored head is {head}"
-            )
-        if removable:
-            # Skip the check for gaps, because removing events legitimately leaves gaps in the positions.
-            return
-        sql = "SELECT position FROM event WHERE position > ? ORDER BY position LIMIT ?"
-        for expected, (position,) in enumerate(self._rows(sql, 0), start=1):
-            if position != expected:
-                self._found.add(f"{self._where}, position {position}", "the previous position is missing")
-                return
+    def _subscriptions(self) -> Scan | None:
+        head = self._head()
 
-    def _events(self) -> None:
-        number, previous, expected = -1, GENESIS, 0
-        occurred_us = "e.occurred_us" if has_times(self._connection) else "NULL"
-        sql = (
-            "SELECT e.stream, e.version, s.name, e.position, e.event_id, t.name, e.epoch_us, e.data, "  # noqa: S608
-            "e.content_type, e.metadata, e.metadata_type, e.tags, e.own_id, e.reading_us, e.chain, s.tombstoned, "
-            f"{occurred_us}, d.version, d.chain "
-            "FROM event e LEFT JOIN stream s ON s.id = e.stream LEFT JOIN type t ON t.id = e.type "
-            f"LEFT JOIN {self._deletion} d ON d.stream = e.stream "
-            "WHERE (e.stream, e.version) > (?, ?) ORDER BY e.stream, e.version LIMIT ?"
-        )
-        for stream, version, name, *rest in self._rows(sql, -1, -1):
-            *fields, own_id, reading, chain, tombstoned, occurred, deleted, base = rest
-            if tombstoned or (deleted is not None and version <= deleted):
-                continue  # the event is deleted, but its row has not been removed yet
-            if stream != number:
-                number, previous, expected = stream, GENESIS, 0
-            if deleted is not None and expected <= deleted:
-                previous, expected = base, deleted + 1
-            place = f"{self._where}, stream {name!r}, version {version}"
-            if version != expected:
-                self._found.add(place, f"version {expected} is missing before it")
-            row = (name, version, *fields)
-            reading_us = row[EPOCH_US] if reading is None else reading
-            if link(previous, row, bool(own_id), reading_us, occurred) != chain:
-                self._found.add(place, "the event is not what was stored")
-            self._sum_tags(row[POSITION], _tags_of(row[TAGS]))
-            previous, expected = chain, version + 1
-            self._found.events += 1
-
-    def _times(self) -> None:
-        """Check that the time index covers every event's time. A query by time would miss an uncovered event."""
-        block, rows = -1, [()] if has_times(self._connection) else []
-        while rows:
-            with self._snapshot() as execute:
-                rows = execute(COMPARED_BLOCKS, (block,)).fetchall()
-            for block, lowest, highest, first, last in rows:
-                if first is not None and (
-                    None in (lowest, highest) or not lowest <= first <= last <= highest
-                ):
-                    place = f"{self._where}, positions from {block * BLOCK} on"
-                    self._found.add(place, "the time index does not agree with the events")
-
-    def _sum_tags(self, position: int, tags: Iterable[str]) -> None:
-        if position <= self._head:
-            for tag in tags:
-                self._tag_sum = self._tag_sum + _pair_hash(tag, position) & _SUMS
-
-    def _tags(self) -> None:
-        """Check the tag index against the events, by checksum first and row by row only on a mismatch."""
-        total = 0
-        sql = (
-            "SELECT x.tag, x.position, g.name FROM tagged x LEFT JOIN tag g ON g.id = x.tag "
-            "WHERE (x.tag, x.position) > (?, ?) ORDER BY x.tag, x.position LIMIT ?"
-        )
-        for _, position, name in self._rows(sql, -1, -1):
-            if position <= self._head:
-                total = total + _pair_hash(name, position) & _SUMS
-        if total != self._tag_sum:
-            self._find_wrong_tags()
-
-    def _find_wrong_tags(self) -> None:
-        """Report each (tag, position) pair that is in the events but not in the tag index, or the reverse."""
-        events = "SELECT e.position, e.tags FROM event e WHERE e.position > ? AND e.tags IS NOT NULL ORDER BY 1 LIMIT ?"
-        for rows in self._slices(events, 0):
-            with self._snapshot() as execute:
-                for position, raw in rows:
-                    indexed = "SELECT 1 FROM tagged WHERE position = ? AND tag = (SELECT id FROM tag WHERE name = ?)"
-                    here = "SELECT 1 FROM event WHERE position = ?"
-                    missing = [
-                        tag for tag in _tags_of(raw) if not execute(indexed, (position, tag)).fetchone()
-                    ]
-                    if missing and execute(here, (position,)).fetchone():
-                        self._wrong_tag(position)
-        index = (
-            "SELECT x.tag, x.position, g.name, e.tags, e.position FROM tagged x LEFT JOIN tag g ON g.id = x.tag "
-            "LEFT JOIN event e ON e.position = x.position "
-            "WHERE (x.tag, x.position) > (?, ?) ORDER BY x.tag, x.position LIMIT ?"
-        )
-        for _, position, name, raw, there in self._rows(index, -1, -1):
-            if there is None or name not in _tags_of(raw):
-                self._wrong_tag(position)
-
-    def _wrong_tag(self, position: int) -> None:
-        place = f"{self._where}, position {position}"
-        self._found.add(place, "the tag index does not agree with the event")
-
-    def _related(self) -> None:
-        """Check that the index of causation and correlation ids has exactly the ids of the events that it covers."""
-        if not has_related(self._connection):
-            return
-        wrong = "the index of causation and correlation ids does not agree with the event"
-        after = unindexed_through(self._connection)
-        while after < self._head:
-            with self._snapshot() as execute:
-                events = execute(
-                    "SELECT position, metadata, metadata_type FROM event "
-                    "WHERE position > ? AND position <= ? AND metadata NOT NULL",
-                    (after, after + SLICE_ROWS),
-                )
-                for position in missing_from_index(self._connection, events):
-                    self._found.add(f"{self._where}, position {position}", wrong)
-                sql = "SELECT min(position) - 1 FROM event WHERE position > ?"
-                after = execute(sql, (after + SLICE_ROWS,)).get or self._head
-        sql = (
-            "SELECT r.id, r.position, e.metadata, e.metadata_type FROM related r "
-            "LEFT JOIN event e ON e.position = r.position WHERE (r.id, r.position) > (?, ?) ORDER BY 1, 2 LIMIT ?"
-        )
-        for key, position, metadata, media_type in self._rows(sql, b"", -1):
-            if key not in index_keys(metadata, media_type):
-                self._found.add(f"{self._where}, position {position}", wrong)
-
-    def _subscriptions(self) -> None:
-        if (
-            schema_of(self._connection) < SUBSCRIPTIONS_SINCE
-        ):  # an older schema, which has no subscriptions yet
-            return
-        # `_rows` pages by a two-column key, so add a constant 0 as the second column. Starting after ("", -1) then also
-        # finds a row whose name was corrupted to "".
-        sql = (
-            f"SELECT name, 0, {SUBSCRIPTION_COLUMNS}, digest, {_STORED_HEAD} FROM subscription "  # noqa: S608 - constants
-            "WHERE (name, 0) > (?, ?) ORDER BY name LIMIT ?"
-        )
-        for name, _, *fields, digest, head in self._rows(sql, "", -1):
+        def check(row: Sequence[Any]) -> None:
+            name, *fields, digest = row
             self._found.subscriptions += 1
-            place = f"{self._where}, subscription {name!r}"
             if row_digest(fields) != digest:
-                self._found.add(place, "it is not what was stored")
+                self._report(f"subscription {name!r}", "it is not what was stored")
             else:
-                self._check_settled(place, state_of(fields), head)
+                self._check_settled(f"subscription {name!r}", state_of(fields), head)
+
+        scan = Scan(Tree("subscription"), ("name",), f"name, {SUBSCRIPTION_COLUMNS}, digest", check)
+        return scan if schema_of(self._connection) >= SUBSCRIPTIONS_SINCE else None
 
     def _check_settled(self, place: str, state: SubscriptionState, head: int) -> None:
         if state.checkpoint > head:
-            self._found.add(place, f"its checkpoint is {state.checkpoint}, the head says {head}")
+            self._report(place, f"its checkpoint is {state.checkpoint}, the head says {head}")
         before = state.checkpoint
         for position in state.settled:
             if not before < position <= head:
-                self._found.add(place, f"position {position} cannot be settled after {before}")
+                self._report(place, f"position {position} cannot be settled after {before}")
             before = position
 
-    def _parked(self) -> None:
-        if schema_of(self._connection) < SUBSCRIPTIONS_SINCE:
-            return
-        sql = (
-            f"SELECT {PARKED_COLUMNS}, digest, {_STORED_HEAD}, "  # noqa: S608 - constants
-            "EXISTS (SELECT 1 FROM subscription WHERE name = p.subscription) FROM parked p "
-            "WHERE (subscription, position) > (?, ?) ORDER BY subscription, position LIMIT ?"
-        )
-        for name, position, *fields, digest, head, owned in self._rows(sql, "", -1):
-            place = f"{self._where}, subscription {name!r}, parked position {position}"
+    def _parked(self) -> Scan | None:
+        head = self._head()
+
+        def check(row: Sequence[Any]) -> None:
+            name, position, *fields, digest, owned = row
+            place = f"subscription {name!r}, parked position {position}"
             if row_digest((name, position, *fields)) != digest:
-                self._found.add(place, "it is not what was stored")
+                self._report(place, "it is not what was stored")
             if not owned:
-                self._found.add(place, "there is no such subscription")
+                self._report(place, "there is no such subscription")
             if not 0 < position <= head:
-                self._found.add(place, f"there is no such event: the head says {head}")
+                self._report(place, f"there is no such event: the head says {head}")
+
+        columns = f"{PARKED_COLUMNS}, digest, EXISTS (SELECT 1 FROM subscription WHERE name = e.subscription)"  # noqa: S608 - constants
+        scan = Scan(PARKED, ("subscription", "position"), columns, check)
+        return scan if schema_of(self._connection) >= SUBSCRIPTIONS_SINCE else None
+
+    def _events(self) -> Scan:
+        times, first_head, head = has_times(self._connection), self._at.sums.head, self._head()
+        columns = (
+            f"{INDEXED}, s.name, t.name, e.epoch_us, e.data, e.content_type, e.own_id, e.reading_us, e.chain, "
+            f"s.tombstoned, d.version, d.chain, {f'e.occurred_us, {COVERS_EVENT}' if times else 'NULL, 1'}"
+        )
+        joins = (
+            "LEFT JOIN stream s ON s.id = e.stream LEFT JOIN type t ON t.id = e.type "
+            f"LEFT JOIN {deletion_table(self._connection)} d ON d.stream = e.stream {BLOCK_OF_EVENT if times else ''}"
+        )
+        self._last_position = self._at.after[0] if self._at.after else 0
+        backlog = self._look_up("SELECT * FROM related_backlog") if has_related(self._connection) else []
+        check = partial(self._event, MAX_VERSION if backlog is None else unindexed_through(self._connection))
+        return Scan(
+            EVENTS, ("position",), columns, check, joins, ends=lambda key: first_head < key[0] <= head
+        )
+
+    def _event(self, unindexed: int, row: Sequence[Any]) -> int:
+        position, _, version, _, _, _, metadata, _, name, _, _, data, *_, covered = row
+        follows, self._last_position = position - 1 == self._last_position, position
+        if not follows and not self._may_have_gaps():
+            self._report(f"position {position}", "the previous position is missing")
+        try:
+            intact, size = self._follows_chain(row), len(data) + len(metadata or b"")
+            self._at.sums.toggle_event(row[:8], unindexed)
+        except _DAMAGED_VALUE:
+            intact, size = False, 0
+        if not intact:
+            if len(self._at.altered) < MAX_PROBLEMS:
+                self._at.altered.add(position)
+            effect = Effect("altered", (position, position))
+            self._report(f"stream {name!r}, version {version}", "the event is not what was stored", effect)
+        elif not covered and position // BLOCK != self._uncovered_block:
+            self._uncovered_block = position // BLOCK
+            place = f"positions from {self._uncovered_block * BLOCK} on"
+            self._report(place, "the time index does not agree with the events")
+        return size // ROW_BYTES
+
+    def _follows_chain(self, row: Sequence[Any]) -> bool:
+        """Return False if the event's hash shows that it was altered."""
+        position, stream, version, event_id, _, tags, metadata, metadata_type = row[:8]
+        name, kind, epoch_us, data, content_type, own_id, reading_us, chain = row[8:16]
+        tombstoned, deleted, base, occurred_us, _ = row[16:]
+        if tombstoned or (deleted is not None and version <= deleted):
+            return True  # the event is deleted, but its row has not been removed yet
+        self._found.events += 1
+        before = self._before(stream, version, (-1, GENESIS) if deleted is None else (deleted, base))
+        self._last_of_stream[stream] = version, chain
+        if before is None:
+            return True
+        if before[0] != version - 1:
+            # Unless the index has the event under this version, it is the version that was altered.
+            sql = "SELECT position FROM event WHERE stream = ? AND version = ?"
+            if self._look_up(sql, (stream, version)) == [(position,)]:
+                what = f"version {before[0] + 1} is missing before it"
+                self._report(f"stream {name!r}, version {version}", what)
+        fields = (
+            name,
+            version,
+            position,
+            event_id,
+            kind,
+            epoch_us,
+            data,
+            content_type,
+            metadata,
+            metadata_type,
+            tags,
+        )
+        hashed = fields, bool(own_id), epoch_us if reading_us is None else reading_us, occurred_us
+        if (recomputed := link(before[1], *hashed)) == chain:
+            return True
+        # If only the hash of the preceding event was altered, this event still follows what that hash should have been.
+        if (repaired := self._recomputed.pop(before[1], None)) is not None and link(
+            repaired, *hashed
+        ) == chain:
+            return True
+        if len(self._recomputed) < MAX_PROBLEMS:
+            self._recomputed[chain] = recomputed
+        return False
+
+    def _before(self, stream: int, version: int, base: tuple[int, bytes]) -> tuple[int, bytes] | None:
+        """Return the version and hash that precede an event, or None if they cannot be read.
+
+        `base` precedes the first event that the stream still has.
+        """
+        last = self._last_of_stream.get(stream)
+        if last is None and len(self._last_of_stream) >= FOLLOWED_STREAMS:
+            self._last_of_stream.clear()
+        if base[0] == version - 1:
+            return base
+        if last is not None and last[0] == version - 1:
+            return last
+        found = self._look_up(
+            "SELECT version, chain FROM event WHERE stream = ? AND version > ? AND version < ? "
+            "ORDER BY version DESC LIMIT 1",
+            (stream, base[0], version),
+        )
+        return None if found is None else next(iter(found), base)
+
+    def _may_have_gaps(self) -> bool:
+        """Whether events were removed, which leaves gaps in the positions. Once that is true, it stays true."""
+        if not self._has_removals:
+            sql = f"SELECT 1 FROM {deletion_table(self._connection)} UNION ALL SELECT 1 FROM stream WHERE tombstoned"  # noqa: S608 - a constant
+            self._has_removals = self._look_up(f"{sql} LIMIT 1") != []
+        return self._has_removals
+
+    def _last_event(self) -> Iterator[None]:
+        with read_transaction(self._connection):
+            head = self._head()
+            for (last,) in self._look_up("SELECT coalesce(max(position), 0) FROM event") or ():
+                if last > head or (last < head and not self._may_have_gaps()):
+                    self._report("", f"the last event is at position {last}, but the stored head is {head}")
+        yield
+
+    def _missing_entries(self) -> Iterator[None]:
+        for before, last in self._at.sums.differing():
+            self._at.after = max(self._at.after, (before,))
+            yield from self._scan(partial(self._indexes.missing, last))
+
+    def _counts(self, table: str, entries: Tree) -> Iterator[None]:
+        """Compare the stored number of events of each type or tag with its index."""
+        most = self._slice_rows * COUNTED_ROWS
+        sql = (
+            "SELECT count(*), count(*) FILTER (WHERE position <= ?3), max(position) FROM (SELECT position "  # noqa: S608 - constants
+            f"FROM {entries.named('e')} WHERE {table} = ?1 AND position > ?2 ORDER BY position LIMIT {most})"
+        )
+        large: list[Sequence[Any]] = []
+
+        def check(row: Sequence[Any]) -> int:
+            number, name, kept = row
+            for real, _, _ in self._look_up(sql, (number, 0, 0)) or ():
+                if real == most:
+                    large.append((number, name, kept, self._head()))
+                elif real != kept:
+                    self._wrong_count(table, name, real, kept)
+                return int(real) // COUNTED_ROWS
+            return 0
+
+        after: Key | None = self._at.after
+        while after is not None:
+            self._at.after = after
+            after = self._slice(lambda: Scan(Tree(table), ("id",), "id, name, events", check))
+            yield
+            while large:
+                yield from self._count_in_slices(table, sql, most, large.pop())
+
+    def _count_in_slices(self, table: str, sql: str, most: int, row: Sequence[Any]) -> Iterator[None]:
+        """Check a count that takes several transactions, between which events may be appended and removed.
+
+        Of the events up to the first head, no more can be seen than were counted then. Of all events, no fewer can be
+        seen than are counted at the end. Without removals, the two rules demand the exact number.
+        """
+        number, name, first_kept, first_head = row
+        seen = seen_old = after = 0
+        while True:
+            with read_transaction(self._connection):
+                found = self._look_up(sql, (number, after, first_head))
+                kept = self._connection.execute(f"SELECT events FROM {table} WHERE id = ?", (number,)).get  # noqa: S608 - a constant
+            if found is None:
+                return
+            count, old, last = found[0]
+            seen, seen_old = seen + count, seen_old + old
+            if count < most or last <= after:
+                break
+            after = last
+            yield
+        if seen_old > first_kept:
+            self._wrong_count(table, name, seen_old, first_kept)
+        elif seen < kept:
+            self._wrong_count(table, name, seen, kept)
+
+    def _wrong_count(self, table: str, name: str, real: int, kept: int) -> None:
+        what = f"{real} events have this {table}, but the stored count is {kept}"
+        self._report(f"{table} {name!r}", what, FAILS)  # the counts only inform, and decide nothing
 
 
 def check_structure(connection: apsw.Connection, where: str, found: Verification, schema: int) -> None:
     """Run SQLite's integrity check, and check that this release supports the schema."""
     for (line,) in connection.execute("PRAGMA integrity_check(100)"):
         if line != "ok":
-            found.add(where, f"SQLite: {line}")
+            found.add(where, f"SQLite: {line}", FAILS)  # the other checks tell whether it also misleads
     if (version := schema_of(connection)) > schema:
         found.add(where, f"the file has schema {version}, but this release supports up to {schema}")
 
@@ -413,18 +588,3 @@ def check_meta(connection: apsw.Connection, where: str, found: Verification) -> 
     meta = read_meta(connection)
     if meta.keys() - {"digest"} and meta.get("digest") != meta_digest(meta):
         found.add(where, "the meta table does not match its digest")
-
-
-def _head(connection: apsw.Connection) -> int:
-    return int(read_meta(connection).get("position", 0))
-
-
-def _tags_of(raw: bytes | None) -> set[str]:
-    try:
-        return set() if raw is None else set(decode_tags(raw))
-    except msgspec.MsgspecError:
-        return set()  # the hash chain check has already reported these damaged tags
-
-
-def _pair_hash(tag: str | None, position: int) -> int:
-    return xxh3_64(f"{position}\0{tag}".encode("utf-8", "surrogatepass"))

@@ -1,0 +1,229 @@
+"""Verifies a node's databases in the background, about once a month, so that damage is found before a read meets it.
+
+The work is done in steps of a few milliseconds, with much longer rests between them. How far it has come is saved in
+a small file, which applies only to this board and is neither replicated nor backed up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import apsw
+import msgspec
+
+from shoal.node.scrub_schedule import Schedule, finished_at
+from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.engine.engine import Engine
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.verify_store import Bookmark, Effect
+from shoal.storage.verify import GradualCheck
+from shoal.system.durable import write_durably
+from shoal.system.heap import trim_heap
+
+PROGRESS_FILE: Final = "verification.progress"
+START_S: Final = 60.0
+"""The delay after a start, which leaves the disk to recovery and gives the clock time to be set."""
+LOOK_S: Final = 3_600.0
+"""How often a waiting node looks whether a verification is due."""
+REST_RATIO: Final = 19
+"""Each step is followed by a rest that is this many times as long, but within `REST_S`."""
+REST_S: Final = (0.01, 10.0)
+SAVE_WAITING_MS: Final = 6 * 3_600_000
+SAVE_WORKING_MS: Final = 10 * 60_000
+"""The longest intervals between saves. They begin at `START_S` and double, for boards that run only briefly."""
+
+_log: Final = logging.getLogger("shoal.node")
+
+
+class _Place(msgspec.Struct):
+    """Where a verification stands. `store` is empty for the catalogue, and `bookmark` applies only to `file`."""
+
+    store: str = ""
+    file: str = ""
+    bookmark: Bookmark = msgspec.field(default_factory=Bookmark)
+
+
+class _Progress(msgspec.Struct):
+    """The content of the progress file. `place` is None between verifications."""
+
+    incarnation: bytes
+    schedule: Schedule = msgspec.field(default_factory=Schedule)
+    place: _Place | None = None
+
+
+class Scrub:
+    """The background verification of one node.
+
+    `damaged` receives the name of a store, which is empty for the catalogue, and what is wrong with it. `files_lock`
+    keeps the databases from being replaced, and is held for one step at a time.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        data_dir: Path,
+        dependencies: Dependencies,
+        *,
+        helper: Worker,
+        files_lock: asyncio.Lock,
+        has_databases: Callable[[], bool],
+        damaged: Callable[[str, str, Effect], None],
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        self._engine = engine
+        self._path = data_dir / PROGRESS_FILE
+        self._dependencies = dependencies
+        self._clock = dependencies.clock
+        self._helper = helper
+        self._files_lock = files_lock
+        self._has_databases = has_databases
+        self._damaged = damaged
+        self._failed = failed
+        self._progress = _Progress(engine.identity.incarnation)
+        self._observed_ms = self._saved_ms = self._clock.monotonic_ms()
+        self._save_after_ms = 0
+        self._task: asyncio.Task[None] | None = None
+        self._check: GradualCheck | None = None
+        self._has_looked = self._is_stepping = self._closed = False
+
+    @property
+    def finished_us(self) -> int | None:
+        """When the last verification finished, or None if none has."""
+        return self._progress.schedule.finished_us
+
+    async def start(self, sleep: Callable[[float], Awaitable[None]] = asyncio.sleep) -> None:
+        """Load the saved progress, and continue in the background."""
+        saved = await run_job(self._helper, partial(_read, self._path))
+        if saved is not None and saved.incarnation == self._progress.incarnation:
+            self._progress = saved
+        self._task = asyncio.create_task(self._run(sleep))
+
+    async def close(self) -> None:
+        """Stop, and save the progress. The `helper` thread must still be running."""
+        self._closed = True
+        if self._task is not None:
+            if not self._is_stepping:  # a step is awaited, because what it finds must still be reported
+                self._task.cancel()
+            await asyncio.wait({self._task})
+        if self._has_looked:
+            self._observe()
+            self._save()
+
+    async def _run(self, sleep: Callable[[float], Awaitable[None]]) -> None:
+        try:
+            await sleep(START_S)
+            while not self._closed:
+                if self._has_databases():
+                    await self._verify_if_due(sleep)
+                if not self._closed:
+                    await sleep(LOOK_S)
+        except Exception as error:  # noqa: BLE001 - reported to the node, which stops
+            self._failed(error)
+
+    async def _verify_if_due(self, sleep: Callable[[float], Awaitable[None]]) -> None:
+        progress = self._progress
+        self._observe()
+        if progress.place is None and not progress.schedule.is_due(self._clock.wall()):
+            self._save_if_due(SAVE_WAITING_MS)
+            return
+        progress.place = progress.place or _Place()
+        worker = self._dependencies.workers("verify", 1)
+        try:
+            while progress.place is not None and not self._closed:
+                rest_s = await self._timed_step(worker, progress.place)
+                self._observe()
+                if progress.place is None:
+                    progress.schedule = finished_at(self._clock.wall())
+                    self._save()
+                elif not self._closed:
+                    self._save_if_due(SAVE_WORKING_MS)
+                    await sleep(rest_s)
+        except (OSError, apsw.CantOpenError, apsw.BusyError, apsw.IOError, apsw.ProtocolError) as error:
+            _log.warning("the background verification cannot read now, and continues in an hour: %s", error)
+        finally:
+            self._is_stepping = True
+            await self._end_check(worker)
+            await run_job(worker, trim_heap)
+            await run_job(self._helper, worker.close)
+            self._is_stepping = False
+
+    async def _timed_step(self, worker: Worker, place: _Place) -> float:
+        """Take one step, and return for how many seconds to rest."""
+        async with self._files_lock:
+            began_ms, self._is_stepping = self._clock.monotonic_ms(), True
+            await self._step(worker, place)
+            self._is_stepping = False
+        return min(max(REST_RATIO * (self._clock.monotonic_ms() - began_ms) / 1000, REST_S[0]), REST_S[1])
+
+    async def _step(self, worker: Worker, place: _Place) -> None:
+        path = self._files().get(place.store)
+        if path is not None:
+            # A compaction or a copy from another node makes a new generation, whose rows may have other keys.
+            file = f"{self._engine.directory.name}/{path.name}"
+            if file != place.file:
+                await self._end_check(worker)
+                place.file, place.bookmark = file, Bookmark()
+            if self._check is None:
+                self._check = GradualCheck(path, place.store, place.bookmark, self._dependencies.vfs)
+            problems, finished = await run_job(worker, self._check.step)
+            if self._files().get(place.store) != path:
+                return  # the store was dropped during the step
+            for what, effect in problems:
+                self._damaged(place.store, what, effect)
+            if not finished:
+                return
+        await self._end_check(worker)
+        later = min((name for name in self._files() if name > place.store), default=None)
+        self._progress.place = None if later is None else _Place(later)
+
+    def _files(self) -> dict[str, Path]:
+        stores = tuple(self._engine.stores.items())  # a copy, since the writer's thread may add a store
+        return {"": self._engine.catalog.path} | {name: store.db.path for name, store in stores}
+
+    async def _end_check(self, worker: Worker) -> None:
+        check, self._check = self._check, None
+        if check is not None:
+            await run_job(worker, check.close)
+
+    def _observe(self) -> None:
+        now_ms = self._clock.monotonic_ms()
+        elapsed_ms, self._observed_ms = now_ms - self._observed_ms, now_ms
+        self._progress.schedule.observe(elapsed_ms, self._clock.wall(), started=not self._has_looked)
+        self._has_looked = True
+
+    def _save_if_due(self, longest_ms: int) -> None:
+        if self._observed_ms - self._saved_ms >= min(self._save_after_ms, longest_ms):
+            self._save_after_ms = min(max(2 * self._save_after_ms, int(START_S * 1000)), SAVE_WAITING_MS)
+            self._save()
+
+    def _save(self) -> None:
+        self._saved_ms = self._observed_ms
+        self._helper.submit(partial(_write, self._path, msgspec.msgpack.encode(self._progress)))
+
+
+def _read(path: Path) -> _Progress | None:
+    try:
+        content, digest = msgspec.msgpack.decode(path.read_bytes(), type=tuple[bytes, bytes])
+        if row_digest([content]) == digest:
+            progress: _Progress = msgspec.msgpack.decode(content, type=_Progress)
+            return progress
+        reason = "it does not match its digest"
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError) as error:
+        reason = str(error)
+    _log.warning("%s cannot be read, so the background verification begins anew: %s", path, reason)
+    return None
+
+
+def _write(path: Path, content: bytes) -> None:
+    try:
+        write_durably(path, msgspec.msgpack.encode((content, row_digest([content]))))
+    except OSError as error:
+        _log.warning("%s cannot be saved, so a restart repeats some background verification: %s", path, error)

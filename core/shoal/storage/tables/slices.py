@@ -1,0 +1,148 @@
+"""Reads a table or an index in key order, one slice at a time, and continues behind the parts that cannot be read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+Key = tuple[Any, ...]
+"""Where a scan stands: behind all rows whose key begins with these values. The empty key is the beginning."""
+
+Report = Callable[[str, tuple[Key, Key | None] | None], None]
+"""Receives what is wrong with a tree. For rows that cannot be read, it also gets the keys between which they lie."""
+
+UNREADABLE: Final = (apsw.CorruptError, apsw.NotADBError, apsw.TooBigError, UnicodeDecodeError)
+"""The errors of reading a damaged row. SQLite also reports a read that fails with EIO as corruption."""
+_LARGEST: Final = 2**63 - 1
+_RANKS: Final = {type(None): 0, int: 1, float: 1, str: 2, bytes: 3}
+"""SQLite sorts values of different types in this order."""
+
+
+class Scan(NamedTuple):
+    """What to read, and what to do with each row.
+
+    - `tree` is the table, with the index to use if any. SQL in the other fields calls it `e`.
+    - `key` names the columns by which that tree is sorted. Together they are unique.
+    - `check` receives the `columns` of a row. If the row was expensive, it returns how many more rows it counts as.
+    - `only` is the condition of a partial index.
+    - `ends` says that a row's key is behind the wanted range.
+    """
+
+    tree: Tree
+    key: Sequence[str]
+    columns: str
+    check: Callable[[Sequence[Any]], int | None]
+    joins: str = ""
+    only: str = "1"
+    ends: Callable[[Key], bool] | None = None
+
+
+class Tree(NamedTuple):
+    """One of SQLite's B-trees: the rows of `table`, or an `index` of it."""
+
+    table: str
+    index: str = ""
+
+    def named(self, alias: str) -> str:
+        """Return the SQL that reads this tree, and no other, under the name `alias`."""
+        return f"{self.table} {alias} " + (f"INDEXED BY {self.index}" if self.index else "NOT INDEXED")
+
+    def __str__(self) -> str:
+        is_table = not self.index or self.index.startswith("sqlite_")
+        return f"table {self.table}" if is_table else f"index {self.index}"
+
+
+def read_slice(connection: apsw.Connection, scan: Scan, after: Key, rows: int, report: Report) -> Key | None:
+    """Check about `rows` rows behind `after`. Returns the key to continue from, or None at the end.
+
+    Damage to the tree is passed to `report`. The returned key always lies behind `after`, so every scan ends.
+    """
+    width, reached, start = len(scan.key), after, _order(after)
+    try:
+        with closing(connection.execute(_select(scan, len(after)), after)) as cursor:
+            for row in cursor:
+                key, can_be_found = row[:width], row[width]
+                if can_be_found and scan.ends is not None and scan.ends(key):
+                    return None
+                rows -= 1 + (scan.check(row[width + 1 :]) or 0)
+                if not can_be_found:
+                    report(f"the row at {_shown(scan, key)} is out of order, so a search misses it", None)
+                    continue
+                reached = key
+                if rows <= 0 and _order(key) > start:
+                    return key
+    except UNREADABLE as error:
+        reached = max(reached, after, key=_order)
+        resumed = _skip(connection, scan, reached)
+        begin = f"after {_shown(scan, reached)}" if reached else "from the beginning"
+        end = f"up to {_shown(scan, resumed)}" if resumed else "to the end"
+        report(f"the rows {begin} {end} cannot be read: {error}", (reached, resumed))
+        return resumed
+    return after[:-1] or None
+
+
+def _select(scan: Scan, known: int) -> str:
+    """Return the query for the rows that share all but the last of `known` key values, and exceed the last.
+
+    A comparison of row values would be shorter, but SQLite cannot seek by one that includes the row id.
+    """
+    key = ", ".join(f"e.{column}" for column in scan.key)
+    behind = [f"e.{column} {'=' if n < known else '>'} ?" for n, column in enumerate(scan.key[:known], 1)]
+    # A scan passes by the keys in inner pages, so each row is also searched for, as a read would do it.
+    same = " AND ".join(f"y.{column} = e.{column}" for column in scan.key)
+    return (
+        f"SELECT {key}, EXISTS (SELECT 1 FROM {scan.tree.named('y')} WHERE {same} AND {scan.only}), "  # noqa: S608 - constants
+        f"{scan.columns} FROM {scan.tree.named('e')} {scan.joins} "
+        f"WHERE {' AND '.join([scan.only, *behind])} ORDER BY {key}"
+    )
+
+
+def _skip(connection: apsw.Connection, scan: Scan, failed: Key) -> Key | None:
+    """Return a key close behind `failed` from which the scan can continue, or None if none is found."""
+
+    def can_continue(key: Key) -> bool:
+        try:
+            connection.execute(f"{_select(scan, len(key))} LIMIT 1", key).fetchall()
+        except UNREADABLE:
+            return False
+        return True
+
+    key = failed or (0,)
+    while key:
+        *same, bad = key
+        for good in _values_behind(bad):
+            if can_continue((*same, good)):
+                return (*same, _first(bad, good, lambda value: can_continue((*same, value))))  # noqa: B023 - called at once
+        key = key[:-1]
+    return None
+
+
+def _values_behind(value: Any) -> Iterator[Any]:
+    """Yield values that lie ever further behind `value`."""
+    if isinstance(value, int):
+        yield from (value + 2**n for n in range(63) if value + 2**n <= _LARGEST)
+    elif isinstance(value, str):
+        yield from (each for n in range(len(value), -1, -1) if (each := value[:n] + "\U0010ffff") > value)
+    elif isinstance(value, bytes):
+        yield from (raw for n in range(len(value), -1, -1) if (raw := value[:n] + b"\xff") > value)
+
+
+def _first(bad: Any, good: Any, is_good: Callable[[int], bool]) -> Any:
+    """Bisect for the first good number behind `bad`. Other values cannot be bisected, so `good` is returned."""
+    while isinstance(good, int) and good - bad > 1:
+        middle = (bad + good) // 2
+        bad, good = (bad, middle) if is_good(middle) else (middle, good)
+    return good
+
+
+def _order(key: Key) -> list[tuple[int, Any]]:
+    """Return a value that sorts as the place in a scan does. A shorter key lies behind the keys that it begins."""
+    return [*((_RANKS[type(value)], value) for value in key), (len(_RANKS), 0)] if key else []
+
+
+def _shown(scan: Scan, key: Key) -> str:
+    values = (value.hex() if isinstance(value, bytes) else repr(value) for value in key)
+    return ", ".join(f"{column} {value:.80}" for column, value in zip(scan.key, values, strict=False))
