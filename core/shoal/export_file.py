@@ -36,6 +36,7 @@ _CHECK: Final = b',"check":"%08x"}'
 _LINE: Final = b"%b" + _CHECK + b"\n"
 _CHECK_BYTES: Final = len(_CHECK % 0)
 _OWN_LINE: Final = b'{"shoal":'
+_PLACEHOLDER_LINE: Final = b'{"shoal":null,'
 
 
 class DamagedFile(StorageError):
@@ -104,7 +105,7 @@ class Writer:
                 fields = {"shoal": "beginning"} | msgspec.structs.asdict(item) | {"snapshot": snapshot}
                 self._lines.append(self._line(fields))
             else:
-                self._lines.append(self._line(_shown(item)))
+                self._lines.append(self._line(_placeholder(item) if item.lost else _shown(item)))
                 self.events += 1
         part, self._lines = b"".join(self._lines), []
         try:
@@ -136,6 +137,12 @@ def _shown(event: Event) -> event_json.RecordedEvent:
     """Return the event in the form that HTTP responses use, but always include its `clock_time`."""
     shown = event_json.event(event, JSON)
     return msgspec.structs.replace(shown, clock_time=shown.timestamp) if shown.clock_time is UNSET else shown
+
+
+def _placeholder(event: Event) -> dict[str, Any]:
+    """Return the fields of a placeholder's line. Releases that would take it for an event refuse its first field."""
+    fields = msgspec.structs.asdict(_shown(event))
+    return {"shoal": None} | {name: value for name, value in fields.items() if value is not UNSET}
 
 
 class Reader:
@@ -188,8 +195,9 @@ class Reader:
                 "does not match its checksum: it was changed or added, or lines before it were removed. Use an "
                 "unchanged copy of the file"
             )
+        is_own = line.startswith(_OWN_LINE) and not line.startswith(_PLACEHOLDER_LINE)
         try:
-            item: event_json.ReadEvent = (_decode_own if line.startswith(_OWN_LINE) else _decode_event)(line)
+            item: event_json.ReadEvent = (_decode_own if is_own else _decode_event)(line)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise self._damaged(f"is not valid ({error}): use an unchanged copy of the file") from error
         return item

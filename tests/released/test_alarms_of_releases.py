@@ -13,6 +13,7 @@ import pytest
 import shoal
 from shoal.alarms.rules import AlarmRule
 from shoal.errors import InvalidRequest
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.processes.shoald import Shoald
@@ -74,7 +75,7 @@ async def test_alarms_survive_an_update_a_rollback_and_the_confirmation(level_2,
         async with released_node(data_dir, level_2) as node:
             assert await firing(node) == before
         async with running_node(data_dir) as node:
-            assert (await node.call("POST", "/v1/cluster/confirm", {"level": 3})).status == 200
+            assert (await node.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})).status == 200
             assert (await set_alarm(node, "leak", LEAK))["condition"] == LEAK
         hook.status = 200
         async with running_node(data_dir) as node:

@@ -13,6 +13,7 @@ from shoal.errors import InvalidRequest
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.provisioning import Provisioning
 from shoal.firmware.status import ServiceStatus
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal_device import broker_input
 from shoal_device.broker_input import BrokerInput
 from shoal_device.init.broker import Broker
@@ -78,7 +79,7 @@ async def test_the_input_waits_for_the_operator_and_the_board_says_so(level_2, t
     async with released_node(paths.store, level_2) as node:
         assert len((await node.call("GET", "/v1/streams/meter")).json["events"]) == 1
     async with running_node(paths.store) as node:
-        assert (await node.call("POST", "/v1/cluster/confirm", {"level": 3})).status == 200
+        assert (await node.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})).status == 200
         await BrokerInput(paths, {"SHOAL_URL": node.url}).ensure()
         assert (await node.call("GET", "/v1/inputs/mqtt-localhost")).status == 200
         assert await reported() == ()

@@ -104,7 +104,9 @@ class RemoteTail:
         self._transport.record_position(event.position)
         return (
             event
-            if self._matches is None or self._matches(event.stream_id, event.event_type, event.tags)
+            if self._matches is None
+            or event.lost
+            or self._matches(event.stream_id, event.event_type, event.tags)
             else None
         )
 

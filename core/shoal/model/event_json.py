@@ -16,7 +16,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 
 from shoal.base.decimals import exact_value
 from shoal.base.ids import unpack
-from shoal.types import CBOR, JSON, Event, Snapshot, timestamp
+from shoal.types import CBOR, JSON, LOST_MARK, Event, Snapshot, timestamp
 
 _LAZY_BYTES = 128
 _EMPTY_OBJECT = Raw(b"{}")
@@ -34,7 +34,7 @@ class RecordedEvent(msgspec.Struct, frozen=True):
 
     `epoch_us` (microseconds since 1970) and `timestamp` give the same time in two formats. That time never decreases
     from one position to the next. `clock_time` is the best estimate of when the event happened, and is omitted if it
-    equals `timestamp`.
+    equals `timestamp`. `lost` appears only on a placeholder for an event that damage has destroyed.
     """
 
     stream_id: str
@@ -52,6 +52,7 @@ class RecordedEvent(msgspec.Struct, frozen=True):
     metadata: Annotated[Any, Meta(extra_json_schema={"type": "object"})] = UNSET
     metadata_base64: str | UnsetType = UNSET
     clock_time: Annotated[str | UnsetType, Meta(extra_json_schema={"format": "date-time"})] = UNSET
+    lost: bool | UnsetType = UNSET
 
 
 class SavedSnapshot(msgspec.Struct, frozen=True):
@@ -83,6 +84,9 @@ def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
     if recorded.content_type is None and recorded.metadata_type is None and media != CBOR:
         data, data_base64, metadata_base64 = Raw(recorded.data_raw), UNSET, UNSET
         metadata = _EMPTY_OBJECT if recorded.metadata_raw is None else Raw(recorded.metadata_raw)
+    elif recorded.metadata_type == LOST_MARK:
+        unmarked = msgspec.structs.replace(recorded, metadata_type=None)
+        return event_as(shape, unmarked, media, lost=True, **more)
     else:
         data, data_base64 = _payload(recorded.data_raw, recorded.content_type, media)
         metadata, metadata_base64 = _metadata(recorded, media)
@@ -202,11 +206,12 @@ class ReadEvent(ReadPayload):
     clock_time: datetime | None = None
     """None if the server runs the first release of shoal, which does not send this field."""
     tags: Raw = _EMPTY_LIST
+    lost: bool = False
 
     def event(self) -> Event:
         """Convert to an `Event`, without decoding the payload."""
         plain = self.data_base64 is None and self.metadata_base64 is None and self.clock_time is None
-        if not (plain and self.data_content_type == self.metadata_content_type == JSON):
+        if self.lost or not (plain and self.data_content_type == self.metadata_content_type == JSON):
             return self._as(Event)
         # Fast path for plain JSON events: calling `_as(Event)` would take twice as long.
         return Event(
@@ -237,7 +242,7 @@ class ReadEvent(ReadPayload):
             data,
             content_type,
             metadata,
-            metadata_type,
+            LOST_MARK if self.lost else metadata_type,
             None if self.tags == _EMPTY_LIST else bytes(self.tags),
             **more,
         )
@@ -267,7 +272,7 @@ def microseconds(time: datetime) -> int:
 
 
 def event_fields(event: Event) -> dict[str, Any]:
-    """Return the event's fields for CLI output. `clock_time` is always included.
+    """Return the event's fields for CLI output. `clock_time` is always included, and `lost` only if it is true.
 
     A CBOR payload appears both decoded and in base64, because JSON cannot distinguish byte strings from text.
     """
@@ -289,6 +294,7 @@ def event_fields(event: Event) -> dict[str, Any]:
         "clock_time": event.clock_time,
         "data_content_type": event.data_content_type,
         "metadata_content_type": event.metadata_content_type,
+        **({"lost": True} if event.lost else {}),
     } | {
         name: b64encode(raw).decode() for name, raw, content_type in payloads if raw and content_type == CBOR
     }

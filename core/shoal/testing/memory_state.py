@@ -80,6 +80,9 @@ class Memory:
             None,
         )
 
+    def is_lost(self, position: int) -> bool:  # noqa: ARG002 - only a salvaged database has placeholders
+        return False
+
     def removed_match(self, query: Query, after: int) -> int | None:
         position = last_match(query, self.removed.last_of)
         return position if position > after else None
@@ -189,6 +192,9 @@ class MemoryLookups:
         for at, row in self._rows.items():
             if low <= at <= high and related_ids(row[METADATA], row[METADATA_TYPE]).get(key) == value:
                 yield row
+
+    def placeholders(self, low: int, high: int, count: int) -> list[Row]:  # noqa: ARG002 - a store in memory has none
+        return []
 
 
 def selected(matches: Callable[[str, str, Sequence[str]], bool], row: Row, when: Span = ALWAYS) -> bool:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from shoal import errors, sync
 from shoal.adapters.eventsourcing.shared_stores import SharedStores
 from shoal.client.environment import token_of, urls_of
+from shoal.model.lost import LOST_STREAM
 from shoal.model.reads.query import compile_filter
 from shoal.types import CaughtUp, Event, EventFilter, Limits
 
@@ -86,7 +87,14 @@ def _split(selection: EventFilter) -> tuple[EventFilter, Callable[[Event], bool]
     types = selection.types if len(selection.types) <= Limits().query_items else ()
     rest = compile_filter(EventFilter(selection.types, stream_pattern=selection.stream_pattern))
     sent = replace(selection, types=types, stream_pattern=None)
-    return sent, lambda event: rest(event.stream_id, event.event_type, ())
+    in_stream = compile_filter(EventFilter(stream_pattern=selection.stream_pattern))
+
+    def selects(event: Event) -> bool:
+        if event.lost:
+            return event.stream_id == LOST_STREAM or in_stream(event.stream_id, event.event_type, ())
+        return rest(event.stream_id, event.event_type, ())
+
+    return sent, selects
 
 
 class Datastore:

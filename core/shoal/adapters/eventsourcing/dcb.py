@@ -18,7 +18,7 @@ from eventsourcing.dcb.api import (
 from eventsourcing.persistence import ProgrammingError
 
 from shoal.adapters.eventsourcing.datastore import Datastore
-from shoal.adapters.eventsourcing.layout import Layout, payload
+from shoal.adapters.eventsourcing.layout import Layout, payload, require_survivor
 from shoal.sync import Tail
 from shoal.types import ANY_VERSION, Condition, Event, EventFilter, NewEvent, Query, QueryItem, StreamWrite
 
@@ -56,7 +56,8 @@ class ShoalDCBRecorder(DCBRecorder):
             return _ReadResponse(iter(events), events[-1].position if events else None)
         # Read only up to `head`, the current last position, and return `head` too. The caller can use it in an append
         # condition to detect matching events that arrived after this read.
-        head = self.datastore.last_position(self._layout.selection())
+        # It covers the placeholders of other streams too, because any later placeholder would fail that condition.
+        head = self.datastore.last_position(EventFilter(tags=(self._layout.tag,)))
         return _ReadResponse(self.datastore.read(self._selection(query), after or 0, head or 0, None), head)
 
     def subscribe(self, query: DCBQuery | None = None, *, after: int | None = None) -> DCBSubscription[Self]:
@@ -73,6 +74,7 @@ class ShoalDCBRecorder(DCBRecorder):
 
 
 def _sequenced(event: Event) -> DCBSequencedEvent:
+    require_survivor(event)
     return DCBSequencedEvent(DCBEvent(event.event_type, event.data_raw, event.tags[:-1]), event.position)
 
 

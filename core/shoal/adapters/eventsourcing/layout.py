@@ -45,17 +45,32 @@ class Layout:
         return NewEvent(stored.topic, payload(stored.state), metadata(stored), [self.tag])
 
     def stored_event(self, event: Event) -> StoredEvent:
-        """Convert a shoal event back to the `StoredEvent` of the eventsourcing library."""
+        """Convert a shoal event back to the `StoredEvent` of the eventsourcing library. Raises DataError."""
+        if event.lost:
+            raise DataError(
+                f"version {event.version} of stream {event.stream_id!r} was lost to damage, so the aggregate cannot be "
+                "rebuilt: salvage the store again with a backup that has the event, or save a later snapshot"
+            )
         return StoredEvent(*self._originator(event), event.event_type, event.data_raw)
 
     def notification(self, event: Event) -> Notification:
-        """Convert an event to a notification, whose id is the event's position."""
+        """Convert an event to a notification, whose id is the event's position. Raises DataError."""
+        require_survivor(event)
         return Notification(*self._originator(event), event.event_type, event.data_raw, event.position)
 
     def _originator(self, event: Event) -> tuple[UUID | str, int]:
         key = event.stream_id.removeprefix(self.stream(""))
         version = version_of(event)
         return key if _TEXT_ID in event.metadata else UUID(key), version
+
+
+def require_survivor(event: Event) -> None:
+    """Raise DataError if `event` is a placeholder, because the library has no way to show a gap."""
+    if event.lost:
+        raise DataError(
+            f"the event at position {event.position} was lost to damage: salvage the store again with a backup that "
+            f"has it, or do without it by reading up to position {event.position - 1}, and then after {event.position}"
+        )
 
 
 def payload(state: bytes) -> msgspec.Raw | bytes:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import count
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 from eventsourcing.persistence import (
     AggregateRecorder,
     ApplicationRecorder,
+    DataError,
     IntegrityError,
     Notification,
     ProcessRecorder,
@@ -24,6 +25,9 @@ from shoal.adapters.eventsourcing.layout import VERSION, Layout, metadata, paylo
 from shoal.errors import BeginningRemoved, NotFound, StreamNotFound, StreamTombstoned, WrongExpectedVersion
 from shoal.sync import Store
 from shoal.types import NO_STREAM, Event, NewEvent, Snapshot, StreamWrite
+
+_SEARCHED: Final = 100
+"""How many events are read at once in the search for one that was not lost."""
 
 
 class ShoalRecorder:
@@ -76,7 +80,9 @@ class ShoalRecorder:
         """
         first = events[0].originator_version
         last = None if assume_new and first <= 1 else _last_event(store, stream)
-        for expected, event in enumerate(events, first if last is None else version_of(last) + 1):
+        for expected, event in enumerate(
+            events, first if last is None else last.version + _offset(store, last) + 1
+        ):
             if event.originator_version != expected:
                 raise IntegrityError(
                     f"the next version of {stream!r} is {expected}, not {event.originator_version}: "
@@ -88,10 +94,10 @@ class ShoalRecorder:
     def _tracking_write(self, store: Store, tracking: Tracking) -> StreamWrite:
         stream = self._tracking.stream(tracking.application_name)
         last = _last_event(store, stream)
-        if last is not None and last.data["notification_id"] >= tracking.notification_id:
+        if last is not None and _processed(last) >= tracking.notification_id:
             raise IntegrityError(
                 f"notification {tracking.notification_id} of {tracking.application_name!r} is already processed: "
-                f"continue after {last.data['notification_id']}"
+                f"continue after {_processed(last)}"
             )
         event = NewEvent("notification_processed", {"notification_id": tracking.notification_id})
         return StreamWrite(stream, NO_STREAM if last is None else last.version, [event])
@@ -179,7 +185,7 @@ class ShoalTrackingRecorder(ShoalRecorder, TrackingRecorder):
     def max_tracking_id(self, application_name: str) -> int | None:
         with self.datastore.use() as store:
             last = _last_event(store, self._tracking.stream(application_name))
-        return None if last is None else int(last.data["notification_id"])
+        return None if last is None else _processed(last)
 
 
 class ShoalProcessRecorder(ShoalTrackingRecorder, ShoalApplicationRecorder, ProcessRecorder):
@@ -198,7 +204,7 @@ class ShoalSnapshotRecorder(ShoalRecorder, AggregateRecorder):
             for stored in stored_events:
                 stream = self._layout.stream(stored.originator_id)
                 last = _last_event(store, stream)
-                version = stored.originator_version - (0 if last is None else version_of(last) - last.version)
+                version = stored.originator_version - (0 if last is None else _offset(store, last))
                 if (stream, version) in new or _has_snapshot(store, stream, version):
                     raise IntegrityError(
                         f"{stream!r} already has a snapshot of version {stored.originator_version}"
@@ -245,6 +251,34 @@ def _last_event(store: Store, stream: str) -> Event | None:
         return None
 
 
+def _offset(store: Store, last: Event) -> int:
+    """Return by how much the library's versions exceed those of the stream that ends with `last`. Raises DataError."""
+    known = last
+    while known.lost:
+        earlier = (
+            store.streams.read(last.stream_id, known.version - 1, _SEARCHED, "backward")
+            if known.version
+            else []
+        )
+        if not earlier:
+            raise DataError(
+                f"all events of stream {last.stream_id!r} were lost to damage: salvage the store again with a backup "
+                "that has them, or delete the stream"
+            )
+        known = next((event for event in earlier if not event.lost), earlier[-1])
+    return version_of(known) - known.version
+
+
+def _processed(record: Event) -> int:
+    """Return the notification id in a tracking record. Raises DataError if the record was lost."""
+    if record.lost:
+        raise DataError(
+            f"the last tracking record in stream {record.stream_id!r} was lost to damage: append an event of the type "
+            'notification_processed with the data {"notification_id": N}, where N is the last processed notification'
+        )
+    return int(record.data["notification_id"])
+
+
 def _has_snapshot(store: Store, stream: str, version: int) -> bool:
     """Return whether the `eventsourcing` library saved a snapshot of this version.
 
@@ -268,7 +302,7 @@ def _read(
         last = _last_event(store, stream)
         if last is None:
             return []
-        offset = version_of(last) - last.version
+        offset = _offset(store, last)
         low = 0 if gt is None else max(gt + 1 - offset, 0)
         high = last.version if lte is None else min(lte - offset, last.version)
         start = high if desc else low
@@ -283,4 +317,4 @@ def _read(
             raise BeginningRemoved(stream, begins_at)
     # Filter by `lte` again. If the stream was deleted and recreated, its versions do not start at 0, so the read may
     # have returned events beyond `lte`.
-    return [event for event in events if lte is None or version_of(event) <= lte]
+    return [event for event in events if lte is None or event.lost or version_of(event) <= lte]

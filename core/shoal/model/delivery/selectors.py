@@ -22,6 +22,7 @@ import msgspec
 from shoal.model.delivery.definitions import OPERATOR_PREFIX, ORDERING, round_numbers
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.encoding.values import exact_value, plain_number
+from shoal.model.lost import is_lost
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.reads.query import compile_filter
@@ -51,6 +52,7 @@ class Selector(msgspec.Struct, frozen=True):
 
     - `matches` tests a row against the whole definition. It never raises for a malformed payload.
     - `stream_id` and `selection` are the parts that indexes can evaluate. `residual` tests the rest, if any.
+      Together they also select placeholders, which `matches` never sees, because none is ever held in memory.
     - `routes` is a prefilter of (kind, name) pairs, such as ("tag", "red"). A matching row has at least one of them.
     """
 
@@ -126,7 +128,7 @@ def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selecto
             raise
         except Exception:  # noqa: BLE001 - an undecodable payload never matches
             return False
-        return test(data)
+        return test(data) or is_lost(row)
 
     def matches(row: Row) -> bool:
         return selected(row[STREAM_ID], row[EVENT_TYPE], ()) and residual(row)

@@ -7,11 +7,14 @@ refuse an append although no single removed event matched the condition.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
 from shoal.types import Query
+
+ANY_EVENT: Final = ""
+"""The type under which a removed placeholder is recorded. The lost event could have matched any condition."""
 
 Kind = Literal["any", "type", "tag"]
 LastOf = Callable[[Kind, str], int]
@@ -54,8 +57,11 @@ def merge_removed(parts: Iterable[Removed]) -> Removed:
 
 def last_match(query: Query, last_of: LastOf) -> int:
     """Return the highest position at which a removed event may have matched `query`, or 0 if none can have matched."""
-    found = 0
+    of_any = last_of("any", "")
+    if not of_any:
+        return 0
+    found = last_of("type", ANY_EVENT)
     for item in query.items:
-        of_type = max((last_of("type", name) for name in item.types), default=last_of("any", ""))
+        of_type = max((last_of("type", name) for name in item.types), default=of_any)
         found = max(found, min([of_type, *(last_of("tag", name) for name in item.tags)]))
     return found

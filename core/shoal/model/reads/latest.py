@@ -55,7 +55,8 @@ class LatestStream(msgspec.Struct, frozen=True):
 
     `time` and `epoch_us` say when its latest event happened, and `first_epoch_us` says when its first event happened.
     `sampled` is true if the search was incomplete, because too many events were stored out of time order. The stream
-    may then have newer values than those shown.
+    may then have newer values than those shown. `lost` appears if damage has destroyed some of the stream's newest
+    events, and is their number.
     """
 
     stream_id: str
@@ -65,6 +66,7 @@ class LatestStream(msgspec.Struct, frozen=True):
     first_epoch_us: int
     fields: list[LatestField]
     sampled: bool = False
+    lost: int | msgspec.UnsetType = msgspec.UNSET
 
 
 def latest_fields(events: Iterable[tuple[int, str, Any]]) -> list[LatestField]:

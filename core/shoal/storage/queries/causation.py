@@ -16,8 +16,9 @@ from shoal.base.ids import pack
 from shoal.model.reads.related_ids import related_ids
 from shoal.model.rows import EVENT_ID, METADATA, METADATA_TYPE, POSITION, STREAM_ID, Row
 from shoal.storage.queries.filters import JOINS, READABLE, VISIBLE, fields, visible_arguments
+from shoal.storage.queries.placeholders import placeholders_in
 from shoal.storage.tables.related_index import index_key, unindexed_through
-from shoal.store.common.ports import ScanView
+from shoal.store.common.ports import Bounds, ScanView
 
 _BUCKETS: Final = 16_384
 
@@ -30,6 +31,7 @@ class StoreLookups:
 
     def __init__(self, connection: apsw.Connection, view: ScanView) -> None:
         self._execute = connection.execute
+        self._placeholders = partial(placeholders_in, connection, view)
         self._base = view.base
         self._visible = visible_arguments(view) | {"base": view.base}
         self._unindexed = min(unindexed_through(connection), view.base)
@@ -71,6 +73,10 @@ class StoreLookups:
         for row in self._rows_at(self._candidates(key, value, low, high)):
             if related_ids(row[METADATA], row[METADATA_TYPE]).get(key) == value:
                 yield row
+
+    def placeholders(self, low: int, high: int, count: int) -> list[Row]:
+        """Return the first `count` placeholders of lost events from position `low` to `high`."""
+        return [*self._placeholders(Bounds(low, high, "forward", count, 0))]
 
     def _rows_at(self, positions: Iterable[int]) -> Iterator[Row]:
         for position in positions:

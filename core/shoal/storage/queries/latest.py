@@ -15,7 +15,9 @@ from itertools import accumulate
 from typing import Final, NamedTuple
 
 import apsw
+from msgspec import UNSET
 
+from shoal.model.lost import is_lost
 from shoal.model.reads.latest import LatestStream, StreamSearch, latest_fields
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
 from shoal.model.time.timestamps import EARLIEST_US, Span, happened
@@ -30,7 +32,7 @@ from shoal.storage.queries.filters import (
 )
 from shoal.storage.tables import time_index
 from shoal.store.common.ports import ScanView
-from shoal.types import MAX_VERSION, decode_payload, timestamp
+from shoal.types import LOST_MARK, MAX_VERSION, decode_payload, timestamp
 
 RECENT_EVENTS: Final = 16
 SEARCHED_EVENTS: Final = 100_000
@@ -52,6 +54,7 @@ class _Event(NamedTuple):
     type: str
     content_type: str | None
     size: int
+    lost: bool
 
 
 class _Cursor(NamedTuple):
@@ -143,8 +146,9 @@ def latest(connection: apsw.Connection, view: ScanView, names: Sequence[str]) ->
             (each.clock_us, each.type, decode_payload(payloads[each.position], each.content_type))
             for each in decoded[name]
         )
+        lost = sum(each.lost for each in newest[name]) or UNSET
         found.append(
-            LatestStream(name, version, timestamp(last_us), last_us, first_us, fields, name in sampled)
+            LatestStream(name, version, timestamp(last_us), last_us, first_us, fields, name in sampled, lost)
         )
     return found
 
@@ -193,7 +197,9 @@ def _next_version(connection: apsw.Connection, name: str, window: _Window, after
 
 
 def _of_row(row: Row) -> _Event:
-    return _Event(happened(row), row[POSITION], row[EVENT_TYPE], row[CONTENT_TYPE], len(row[DATA]))
+    return _Event(
+        happened(row), row[POSITION], row[EVENT_TYPE], row[CONTENT_TYPE], len(row[DATA]), is_lost(row)
+    )
 
 
 def _windows(
@@ -216,7 +222,7 @@ def _windows(
     sql = f"""
         SELECT json_group_array(json_array(s.name, s.version, json(({first})), json(({earlier})), json((
             SELECT json_group_array(json_array(
-                {time}, e.position, t.name, e.content_type, length(e.data)
+                {time}, e.position, t.name, e.content_type, length(e.data), e.metadata_type IS '{LOST_MARK}'
             )) FROM event e JOIN type t ON t.id = e.type WHERE e.position IN (
                 SELECT position FROM (SELECT e.position, {time} AS time {backwards} LIMIT :size)
                 WHERE time >= s.since_us ORDER BY time DESC, position DESC LIMIT {RECENT_EVENTS}

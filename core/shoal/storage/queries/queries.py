@@ -18,11 +18,11 @@ import apsw
 
 from shoal.model.delivery.selectors import Selector
 from shoal.model.machine.head import Head
-from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match
+from shoal.model.machine.removed_positions import ANY_EVENT, NOTHING_REMOVED, Removed, last_match
 from shoal.model.machine.sizes import EVENT_ROW_BYTES
 from shoal.model.machine.stored_ids import StoredId, stored_id_of
 from shoal.model.reads.query import items_of, scope_of
-from shoal.model.rows import EVENT_ID, POSITION, Row
+from shoal.model.rows import EVENT_ID, POSITION, STREAM_ID, VERSION, Row
 from shoal.model.time.timestamps import Span, span_of
 from shoal.storage.queries.causation import causation_lookups as causation_lookups  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.filters import (
@@ -44,6 +44,9 @@ from shoal.storage.queries.filters import (
 from shoal.storage.queries.filters import version_after as version_after  # noqa: PLC0414 - re-exported for Queries
 from shoal.storage.queries.latest import latest as latest  # noqa: PLC0414 - re-exported for Queries
 from shoal.storage.queries.latest import stream_ids as stream_ids  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.placeholders import count_placeholders as count_placeholders  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.placeholders import has_placeholders, merged, placeholders
+from shoal.storage.queries.placeholders import is_placeholder as is_placeholder  # noqa: PLC0414 - for replays
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - re-exported for Queries
 from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries
 from shoal.storage.tables.deletions_db import deletion_of, has_deletions, last_removed, removed_event
@@ -51,7 +54,7 @@ from shoal.storage.tables.sizes_db import surplus as surplus  # noqa: PLC0414 - 
 from shoal.storage.tables.time_index import CLOCK_US, read_within
 from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds, Hit, Removable
-from shoal.types import CBOR, JSON, MAX_VERSION, EventFilter, Query, Snapshot, StreamInfo
+from shoal.types import CBOR, JSON, LOST_MARK, MAX_VERSION, EventFilter, Query, Snapshot, StreamInfo
 
 _SIZE = (  # SQL for `row_bytes`, but without the length of the stream id
     f"{EVENT_ROW_BYTES} + length(e.event_id) + length(t.name) + length(e.data) + "
@@ -172,7 +175,10 @@ def _stream_rows(
 def stream_rows_within(
     connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds, span: Span
 ) -> tuple[list[Row], int | None]:
-    """Like `stream_rows`, filtered by `span`. Also returns the version to continue from, or None at the end."""
+    """Like `stream_rows`, filtered by `span`. Also returns the version to continue from, or None at the end.
+
+    Placeholders are returned whatever their time.
+    """
     backward = bounds.direction == "backward"
     # Find the position of the first requested event, and start scanning there. Each page may scan only a limited number
     # of positions.
@@ -196,6 +202,12 @@ def stream_rows_within(
         return rows, part.low if backward else part.high
 
     rows, reached = read_within(connection, span, bounds, read)
+    if has_placeholders(connection):
+        part = _searched(bounds, reached)
+        lost = placeholders(connection, EventFilter(system=True), part, stream_id=stream_id)
+        rows, reached = page_of(
+            merged(rows, (row for row in lost if low <= row[VERSION] <= high), part), part
+        )
     if not backward and reached >= bounds.high:
         return rows, None
     following = after(reached - 1) - 1 if backward else after(reached)
@@ -210,11 +222,12 @@ def joined_payloads(
     The query returns a single row, so SQLite does all the work in one call, with the GIL released.
     """
     when, times = happened_in(connection, span)
+    lost = f" OR e.metadata_type = '{LOST_MARK}'" if has_placeholders(connection) else ""
     # The CASE tests the payload's length first, because SQLite knows the length without reading the payload.
     # `group_concat` keeps the order of the subquery's rows.
     count, joined = connection.execute(
         "SELECT count(item), CAST(group_concat(item, char(0)) AS BLOB) FROM ("  # noqa: S608 - constants
-        f"SELECT CASE WHEN length(e.data) > {PAYLOAD_BYTES} OR e.content_type = '{CBOR}' THEN NULL "
+        f"SELECT CASE WHEN length(e.data) > {PAYLOAD_BYTES} OR e.content_type = '{CBOR}'{lost} THEN NULL "
         f"WHEN ifnull(e.content_type, '{JSON}') = '{JSON}'{when} THEN e.data ELSE 'null' END AS item FROM event e "
         "WHERE e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version BETWEEN ? AND ? ORDER BY e.version)",
         (*times, stream_id, low, high),
@@ -227,14 +240,17 @@ def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) 
     """Summarise a stream's events with versions `low` to `high`, before they are removed.
 
     The result holds the total size and the highest position of these events. It also holds the highest position for
-    each event type and each tag.
+    each event type and each tag. Placeholders count under the type `ANY_EVENT`.
     """
     chosen = "e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version BETWEEN ? AND ?"
     arguments = (stream_id, low, high)
+    name, group = "t.name", "t.id"
+    if has_placeholders(connection):
+        name = group = f"iif(e.metadata_type = '{LOST_MARK}', '{ANY_EVENT}', t.name)"
     types: list[tuple[str, int, int]] = [
         *connection.execute(
-            f"SELECT t.name, max(e.position), sum({_SIZE}) FROM event e JOIN type t ON t.id = e.type "  # noqa: S608 - constants
-            f"WHERE {chosen} GROUP BY t.id",
+            f"SELECT {name}, max(e.position), sum({_SIZE}) FROM event e JOIN type t ON t.id = e.type "  # noqa: S608 - constants
+            f"WHERE {chosen} GROUP BY {group}",
             arguments,
         )
     ]
@@ -251,11 +267,24 @@ def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) 
 
 
 def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
-    """Return the matching readable events in the requested order, and the last position that was scanned."""
+    """Return the matching readable events in the requested order, and the last position that was scanned.
+
+    The result includes the placeholders of lost events that could have matched.
+    """
     span = span_of(selection)
-    if span is not None:
-        return read_within(connection, span, bounds, partial(_event_rows, connection, selection))
-    return _event_rows(connection, selection, bounds)
+    if span is None:
+        rows, reached = _event_rows(connection, selection, bounds)
+    else:
+        rows, reached = read_within(connection, span, bounds, partial(_event_rows, connection, selection))
+    if not has_placeholders(connection):
+        return rows, reached
+    part = _searched(bounds, reached)
+    return page_of(merged(rows, placeholders(connection, selection, part), part), part)
+
+
+def _searched(bounds: Bounds, reached: int) -> Bounds:
+    """Return the part of `bounds` that a read has covered when it stops at the position `reached`."""
+    return bounds._replace(low=reached) if bounds.direction == "backward" else bounds._replace(high=reached)
 
 
 def _event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
@@ -303,6 +332,8 @@ def first_match(
 ) -> Hit | None:
     """Return the first readable event from position `low` to `high` that matches `query`, or None.
 
+    A placeholder counts as a match, because the lost event could have had any type and tags.
+
     Removed events cannot be tested exactly. If no readable event matches but a removed event might have, the result is
     a `Hit` without a stream id.
 
@@ -311,6 +342,9 @@ def first_match(
     """
     selection = EventFilter(query=query, system=True)
     high = min(high, connection.execute("SELECT max(position) FROM event").get or 0)
+    lost = next(placeholders(connection, selection, Bounds(low, high, "forward", 1, 0), hidden), None)
+    if lost is not None:
+        high = lost[POSITION] - 1
     branches = all_branches(connection, selection)
     start, width = low, FIRST_RANGE
     while start <= high:
@@ -320,6 +354,8 @@ def first_match(
             return found
         start += width
         width *= 8
+    if lost is not None:
+        return Hit(lost[POSITION], lost[STREAM_ID], lost[VERSION], lost=True)
     position = removed_match(connection, query, low - 1, removed)
     return None if position is None else Hit(position, None, 0)
 
@@ -600,4 +636,6 @@ def matching_positions(
     for sql, arguments in statements:
         listed = connection.execute(f"SELECT json_group_array(position) FROM ({sql})", arguments).get  # noqa: S608 - constants
         found.update(json.loads(listed))
+    if stream_id is None:
+        found.update(row[POSITION] for row in placeholders(connection, selector.selection, bounds, hidden))
     return sorted(position for position in found if position <= bounds.high)[: bounds.limit]

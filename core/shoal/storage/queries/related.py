@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from itertools import chain, islice
+from itertools import chain
 from typing import Final
 
 import apsw
@@ -26,6 +26,7 @@ from shoal.storage.queries.filters import (
     scalar,
     visible_arguments,
 )
+from shoal.storage.queries.placeholders import merged, placeholders_in
 from shoal.storage.tables.related_index import index_key, unindexed_through
 from shoal.store.common.ports import Bounds, Relation, ScanView
 from shoal.types import MAX_VERSION, decode_payload
@@ -40,7 +41,10 @@ _IN_SCOPE: Final = f"(:globs = '[]' OR (SELECT {in_scope(':globs')} FROM stream 
 def related_rows(
     connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
 ) -> tuple[list[Row], int]:
-    """Return one page of the events with a given metadata value, and the last position that was scanned."""
+    """Return one page of the events with a given metadata value, and the last position that was scanned.
+
+    The page includes placeholders, because the metadata of a lost event is unknown.
+    """
     unindexed = unindexed_through(connection) if relation.key in KEYS else MAX_VERSION
     if (bounds.high if bounds.direction == "backward" else bounds.low) > unindexed:
         bounds = bounds._replace(low=max(bounds.low, unindexed + 1))
@@ -50,7 +54,8 @@ def related_rows(
         stored = _likely_rows(connection, view, relation, bounds)
     in_tail = [row for row in view.tail if bounds.low <= row[POSITION] <= bounds.high]
     rows = chain(reversed(in_tail), stored) if bounds.direction == "backward" else chain(stored, in_tail)
-    return page_of(islice((row for row in rows if _is_related(row, relation)), bounds.limit), bounds)
+    related = (row for row in rows if _is_related(row, relation))
+    return page_of(merged(related, placeholders_in(connection, view, bounds), bounds), bounds)
 
 
 def _indexed_rows(

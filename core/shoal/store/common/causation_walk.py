@@ -70,6 +70,8 @@ class Edge(msgspec.Struct, frozen=True):
 class Graph(msgspec.Struct, frozen=True):
     """A causation graph: `nodes` are events in position order, and `edges` lead from causes to effects.
 
+    A lost event could have belonged to any graph, so `nodes` includes the store's placeholders, without edges.
+
     `root` is the id of the first cause. The other fields mean the same as in `Chain`.
     """
 
@@ -92,6 +94,9 @@ class Lookups(Protocol):
 
     def related(self, key: str, value: str, low: int, high: int) -> Iterator[Row]:
         """Yield the events from position `low` to `high` whose metadata has `value` under `key`, in order."""
+
+    def placeholders(self, low: int, high: int, count: int) -> list[Row]:
+        """Return the first `count` placeholders of lost events from position `low` to `high`."""
 
 
 def find(lookups: Lookups, event_id: str, stream_id: str | None) -> Row:

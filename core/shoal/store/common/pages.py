@@ -48,6 +48,20 @@ async def follow(
     return found
 
 
+async def first_survivor(read: Callable[[int], Awaitable[list[Event]]]) -> Event | None:
+    """Return the first event of a read that is not a placeholder. `read(count)` returns the read's first events.
+
+    This serves searches by time, which get every placeholder although its time is unknown.
+    """
+    count = 1
+    while True:
+        events = await read(count)
+        found = next((event for event in events if not event.lost), None)
+        if found is not None or len(events) < count:
+            return found
+        count *= 2
+
+
 def following(page: EventsPage, direction: Direction) -> int | None:
     """Return the `after` argument for the page that follows `page`, or None if `page` is the last."""
     done = page.next <= 1 if direction == "backward" else page.next >= page.head

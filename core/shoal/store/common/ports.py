@@ -220,12 +220,13 @@ class Hit(NamedTuple):
     """The first event that matches an append condition.
 
     If `stream_id` is None, no event was actually found. Instead, events up to `position` have been removed, and one of
-    them may have matched.
+    them may have matched. If `lost` is true, the event is a placeholder, and the lost event may have matched.
     """
 
     position: int
     stream_id: str | None
     version: int
+    lost: bool = False
 
 
 class Fetcher(Protocol):
@@ -395,6 +396,11 @@ class Queries(Protocol):
 
     def series(self, connection: Any, view: ScanView, query: SeriesQuery) -> Series:
         """Return the values of a field over time. If there are too many events to read, use only a sample of them."""
+
+    def count_placeholders(
+        self, connection: Any, view: ScanView, stream_id: str | None, pattern: str | None
+    ) -> int:
+        """Count the lost events that a scan of one stream, of a stream pattern or of all streams could have read."""
 
     def stream_ids(self, connection: Any, view: ScanView, search: StreamSearch, count: int) -> list[str]:
         """Return the ids of the first `count` readable streams that match `search`, in ascending order."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Protocol
 
 from shoal.model.reads.query import scoped
 from shoal.model.time.timestamps import YEAR_US, is_doubtful_bound, parse_timestamp, wrong_unit
-from shoal.store.common.pages import follow, following
+from shoal.store.common.pages import first_survivor, follow, following
 from shoal.types import Consistency, Direction, Event, EventFilter, EventsPage, Moment
 
 
@@ -49,9 +50,16 @@ async def _has_events_of_1970(
     streams: ReadsEvents, consistency: Consistency | None, patterns: tuple[str, ...]
 ) -> bool:
     selection = scoped(EventFilter(system=True, since=-YEAR_US, until=YEAR_US), patterns)
+    return await first_selected(streams, selection, "forward", consistency) is not None
 
-    async def read(after: int, count: int) -> tuple[list[Event], int | None]:
-        page = await streams.read_events(selection, after, count, consistency=consistency)
-        return page.events, following(page, "forward")
 
-    return bool(await follow(read, 0, 1))
+async def first_selected(
+    streams: ReadsEvents, selection: EventFilter, direction: Direction, consistency: Consistency | None
+) -> Event | None:
+    """Return the first event in `direction` that is known to match `selection`, so never a placeholder."""
+
+    async def read(after: int | None, count: int) -> tuple[list[Event], int | None]:
+        page = await streams.read_events(selection, after, count, direction, consistency=consistency)
+        return page.events, following(page, direction)
+
+    return await first_survivor(partial(follow, read, None))

@@ -6,8 +6,12 @@ from abc import abstractmethod
 from collections.abc import Callable
 from copy import copy
 from functools import partial
+from heapq import merge
 from itertools import islice
+from operator import attrgetter, itemgetter
 from typing import Final, Self, TypeVar
+
+from msgspec.structs import replace
 
 from shoal.errors import NotFound
 from shoal.model.encoding.names import check_event_id, check_stream_id, check_text
@@ -138,7 +142,9 @@ class InProcessCausation(Causation):
         self._check(event_id, stream_id)
         walk = self._walk(limit)
         await self._read_barrier(consistency)
-        return await self._read(lambda lookups: walk(lookups).graph(event_id, stream_id))
+        return await self._read(
+            lambda lookups: _with_placeholders(walk(lookups).graph(event_id, stream_id), lookups, limit)
+        )
 
     def _check(self, event_id: str, stream_id: str | None) -> None:
         check_event_id(event_id, self._limits)
@@ -150,9 +156,22 @@ class InProcessCausation(Causation):
         return partial(Walk, limit=limit, max_bytes=self._limits.page_bytes)
 
     def _page(self, lookups: Lookups, relation: Relation, low: int, high: int, count: int) -> Page:
-        found = lookups.related(relation.key, relation.value, low, high)
+        related = lookups.related(relation.key, relation.value, low, high)
+        found = iter(merge(related, lookups.placeholders(low, high, count + 1), key=itemgetter(POSITION)))
         rows, _ = take(islice(found, count), self._limits.page_bytes)
         return [Event.of_row(row) for row in rows], None if next(found, None) is None else rows[-1][POSITION]
+
+
+def _with_placeholders(graph: Graph, lookups: Lookups, limit: int) -> Graph:
+    """Add the placeholders of lost events to the graph's nodes, as far as `limit` allows."""
+    room = max(0, min(limit, MAX_EVENTS) - len(graph.nodes))
+    rows = lookups.placeholders(1, MAX_VERSION, room + 1)
+    if not rows:
+        return graph
+    known = {node.position for node in graph.nodes}
+    lost = [TracedEvent.of_row(row) for row in rows[:room] if row[POSITION] not in known]
+    nodes = sorted([*graph.nodes, *lost], key=attrgetter("position"))
+    return replace(graph, nodes=nodes, truncated=graph.truncated or len(rows) > room)
 
 
 class LocalCausation(InProcessCausation):

@@ -92,6 +92,12 @@ class LocalScans:
             end_us = since_us
         return found
 
+    async def lost(self, scope: Scope, stream_id: str | None, pattern: str | None) -> int:
+        """Count the lost events that could have had values of a series. Raises Timeout."""
+        context = self._context
+        view = ScanView(scope, context.memory.base, dict(context.memory.hidden()), [])
+        return await context.reader.run(context.queries.count_placeholders, view, stream_id, pattern)
+
     async def stream_ids(self, search: StreamSearch, scope: Scope, count: int) -> list[str]:
         """Return the ids of the first `count` streams that match `search`. Raises Timeout."""
         context = self._context

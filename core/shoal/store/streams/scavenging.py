@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import filterfalse
 from typing import Final
 
 from shoal.errors import StreamNotFound, Unavailable
+from shoal.model.lost import is_lost
 from shoal.model.machine.commands import CutStream
 from shoal.model.machine.feature_levels import ARCHIVES, require_level
 from shoal.model.machine.head import Head
 from shoal.model.machine.removed_positions import merge_removed
+from shoal.model.rows import VERSION
 from shoal.model.time.timestamps import Span
 from shoal.store.common.archives import Archived
 from shoal.store.common.ports import Bounds, Removable
@@ -34,19 +37,26 @@ ARCHIVING_MS: Final = 3_000
 
 
 async def first_retained(context: StoreContext, stream_id: str, head: Head, before_us: int) -> int | None:
-    """Return the version of the stream's first event that happened at or after `before_us`, or None."""
-    count = 1
+    """Return the version of the stream's first event that happened at or after `before_us`, or None.
+
+    A lost event counts as having happened with the next event that survived, so its placeholder stays as long.
+    """
+    count, gap = 1, range(0)
     at: int | None = head.visible_from
     while at is not None:
         bounds = Bounds(0, context.memory.state.position, "forward", count, context.limits.page_bytes)
         rows, at = await context.read_applied(
             context.queries.stream_rows_within, stream_id, at, head.version, bounds, Span(before_us)
         )
-        if (found := first_recent(rows, before_us, context.clock_state())) is not None:
-            return found
+        found = first_recent(filterfalse(is_lost, rows), before_us, context.clock_state())
+        for version in (row[VERSION] for row in rows if is_lost(row)):
+            if found is None or version < found:
+                gap = range(gap.start if gap and gap.stop == version else version, version + 1)
+        if found is not None:
+            return gap.start if gap and gap.stop == found else found
         # Double the page size. It starts at one row, because the first row nearly always qualifies.
         count = min(2 * count, context.limits.page_events)
-    return None
+    return gap.start if gap and gap.stop > head.version else None
 
 
 async def size_before(context: StoreContext, stream_id: str, head: Head, end: int) -> int:

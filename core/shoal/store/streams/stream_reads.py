@@ -167,7 +167,8 @@ async def tail_stream(
         page.events[:] = [
             event
             for event in page.events
-            if event.position > at and (matches is None or matches(stream_id, event.event_type, event.tags))
+            if event.position > at
+            and (matches is None or event.lost or matches(stream_id, event.event_type, event.tags))
         ]
         version = max(version or 0, page.version + 1) if page.next is None else page.next
         yield page.events, head if page.next is None else None

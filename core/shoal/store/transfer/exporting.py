@@ -67,7 +67,11 @@ class Export:
             )
             items: list[Event | Beginning] = []
             for event in page.events:
-                if event.position > self.head or event.stream_id.startswith(SYSTEM_PREFIX):
+                if event.position > self.head:
+                    continue
+                if event.stream_id.startswith(SYSTEM_PREFIX):
+                    if event.lost:  # the lost event could have been in any of the exported streams
+                        items.append(event)
                     continue
                 last = self._last_versions.get(event.stream_id)
                 if last is None and event.version > 0 and (beginning := await self._beginning(event)):

@@ -45,7 +45,8 @@ class Import:
     """Imports files into `store`, and counts the results. A stream that cannot be imported does not stop the others.
 
     - `keep_order` preserves the order of events across streams, which needs many small appends.
-    - `require_snapshot=False` accepts a stream whose oldest events were removed, even without a snapshot of them.
+    - `require_snapshot=False` accepts a stream whose oldest events were removed, even without a snapshot of them. It
+      also accepts placeholders of lost events. No append can make a placeholder, so they become ordinary events.
     - `reuse_ids` imports events even if they belonged to a stream that was deleted from the store.
     """
 
@@ -101,6 +102,9 @@ class Import:
         beginning, self._beginning = self._beginning, None
         if beginning is not None and not stream_id.startswith(SYSTEM_PREFIX):
             await self._begin(beginning, event)
+        if event.lost and self._require_snapshot:
+            await self._flush()
+            self._refuse(event, _why_not_lost(event))
         if stream_id in batch:
             if stream_id != next(reversed(batch)) and (self._keep_order or self._precedes_cause(event)):
                 await self._flush()
@@ -309,6 +313,15 @@ def _batches(reader: Reader) -> Iterator[list[_Line]]:
             lines, size = [], reader.size
         lines.append((reader.line, item))
     yield lines
+
+
+def _why_not_lost(placeholder: Event) -> str:
+    """Return why a stream is imported only up to `placeholder`, and what to do."""
+    return (
+        f"version {placeholder.version} is a placeholder for a lost event, which an import cannot store. Use `shoal "
+        "backup` and `shoal restore` to keep the gap, or pass --no-snapshot to import the rest anyway: placeholders "
+        "then become ordinary events, and aggregates ignore the gap"
+    )
 
 
 def _why_uncovered(beginning: Beginning) -> str | None:

@@ -71,6 +71,9 @@ class FakeStore:
                 return row[2]
         return None
 
+    def is_lost(self, position):
+        return False
+
     def removed_match(self, query, after):
         position = last_match(query, self.removed.last_of)
         return position if position > after else None

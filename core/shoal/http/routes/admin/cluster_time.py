@@ -16,6 +16,7 @@ from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.time.event_time import APART_US
 from shoal.model.time.shared_time import BoardTime, TimeSource
+from shoal.store.common.time_bounds import first_selected
 from shoal.store.local import LocalStore
 from shoal.types import EventFilter, timestamp
 
@@ -124,10 +125,10 @@ async def _events_ahead(stores: Mapping[str, LocalStore], now_us: int) -> list[E
     found = []
     selection = EventFilter(since=now_us + APART_US, system=True)
     for name, store in sorted(stores.items()):
-        read = partial(store.streams.read_events, selection, None, 1, consistency="local")
-        if last := (await read("backward")).events:
-            first = (await read("forward")).events or last
-            found.append(EventsAhead(name, first[0].position, last[0].position, last[0].clock_time))
+        read = partial(first_selected, store.streams, selection, consistency="local")
+        if last := await read("backward"):
+            first = await read("forward") or last
+            found.append(EventsAhead(name, first.position, last.position, last.clock_time))
     return found
 
 

@@ -110,7 +110,8 @@ class PreviousValue(msgspec.Struct, frozen=True):
 class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
     """A time series, with a point for each interval that has values.
 
-    If `sampled` is true, only a sample of the events was read.
+    If `sampled` is true, only a sample of the events was read. `lost` appears if damage has destroyed events that
+    could have had values, and is their number.
 
     With `stream_pattern`, `series` replaces `points`. `series` has an item with `stream_id` and `points` for each
     stream that has values, and all items have the same intervals. To get the next page, pass `next` as `after`. On the
@@ -129,6 +130,7 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
     next: str | UnsetType | None = UNSET
     events_without_value: int | UnsetType = UNSET
     numeric_fields: tuple[str, ...] | UnsetType = UNSET
+    lost: int | UnsetType = UNSET
 
 
 class LatestRead(ReadQuery, frozen=True, kw_only=True):
@@ -185,10 +187,11 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     call.check_stream(query.stream)
     scope = Scope(call.access.patterns, call.access.names_system(query.stream or query.stream_pattern))
     in_csv = call.media == CSV or query.format == "csv"
+    lost = await call.store.scans.lost(scope, query.stream, query.stream_pattern) or UNSET
     if query.stream_pattern is None:
-        one = await _series(call, checked, scope, previous=query.previous)
+        one = msgspec.structs.replace(await _series(call, checked, scope, previous=query.previous), lost=lost)
         return await _csv(call, [one], query.stream, {}) if in_csv else call.respond_with_data(one)
-    page = await _series_of_streams(call, query, checked, scope)
+    page = msgspec.structs.replace(await _series_of_streams(call, query, checked, scope), lost=lost)
     headers = {"Link": _next_link(call, page.next)} if page.next else {}
     if not in_csv:
         return call.respond_with_data(page, headers=headers)
