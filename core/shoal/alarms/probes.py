@@ -111,7 +111,10 @@ class AwayProbe(Probe[AwayCondition]):
 
 
 class DiskProbe(Probe[DiskCondition]):
-    """Asks each member how full its disk is."""
+    """Asks each member how full its disk is, and this node whether its data is damaged.
+
+    The other members need not be asked about damage, because they stop and repair themselves.
+    """
 
     interval_s = 10.0
 
@@ -120,8 +123,11 @@ class DiskProbe(Probe[DiskCondition]):
         used = await asyncio.gather(*map(self._members.disk_percent, members))
         missing = [node_id for node_id, percent in zip(members, used, strict=True) if percent is None]
         self.warning = f"could not check the disk of {', '.join(missing)}" if missing else None
+        damage = self._store.node_damage()
         for node_id, percent in zip(members, used, strict=True):
-            if percent is not None:
+            if node_id in damage:
+                self._observe_now(node_id, f"needs `shoal salvage`, because {damage[node_id]}", holds=True)
+            elif percent is not None:
                 self._observe_now(
                     node_id, f"uses {percent:.1f} % of its disk", holds=percent > self._condition.above
                 )

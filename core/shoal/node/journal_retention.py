@@ -1,6 +1,7 @@
 """Deletes the journal segments that are no longer needed.
 
 A segment is deleted once its entries are durable in the databases and no other member is likely to need them.
+While the databases are damaged, all segments stay, because they may hold the only good copy of an event.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ class JournalRetention:
         journal_worker: Worker,
         helper: Worker,
         failed: Callable[[BaseException], None],
+        is_damaged: Callable[[], bool],
     ) -> None:
         self._journal = journal
         self._writer = writer
@@ -40,6 +42,7 @@ class JournalRetention:
         self._journal_worker = journal_worker
         self._helper = helper
         self._failed = failed
+        self._is_damaged = is_damaged
         self._preparing = self._dropping = False
         self.closed = False
 
@@ -59,6 +62,8 @@ class JournalRetention:
             self._helper.submit(self._journal.prepare_spare, self._prepared)
 
     def _not_needed_through(self, index: int) -> int:
+        if self._is_damaged():
+            return 0
         surplus = 0 if self._consensus.is_witness else self._journal.surplus_through(SEGMENTS_KEPT)
         return min(index, max(self._consensus.replicated_index, surplus))
 

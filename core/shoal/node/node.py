@@ -28,6 +28,7 @@ from shoal.node.feature_level import FeatureLevel
 from shoal.node.journal_only import JournalOnly
 from shoal.node.journal_retention import JournalRetention
 from shoal.node.leadership import NodeLeadership
+from shoal.node.node_damage import NodeDamage
 from shoal.node.resources import Resources, open_raft
 from shoal.node.shared_clock import SharedClock
 from shoal.node.stores import Stores
@@ -38,9 +39,9 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.free_space import FreeSpace, Reserve, is_disk_full
 from shoal.storage.disk.generation import layout_of
 from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.engine.damage import Damage, is_corrupt
 from shoal.storage.engine.engine import Engine, Report
 from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
-from shoal.storage.engine.store_db import is_corrupt
 from shoal.storage.engine.writer import Writer
 from shoal.storage.journal.cache import JournalCache
 from shoal.storage.recovery import Lock, Opened, for_operator, mark_damaged, mark_diverged, recover
@@ -138,6 +139,7 @@ class Node:
         )
         self._opened, self.notes = opened, opened.notes
         self._journal, self._engine = opened.journal, opened.engine
+        self._damage = NodeDamage(config, self._engine, self._journal, self._threads.writer, self.fail)
         await self._clock_watch.load()
         self.random = Random(int.from_bytes(self.dependencies.entropy(8)))  # noqa: S311 - only for jitter
         release_reserve, journal_worker = self._free_space.release_reserve, self._threads.journal
@@ -202,6 +204,8 @@ class Node:
             failed=self.fail,
             full=self._free_space.mark_full,
             release_reserve=self._reserve.release,
+            damaged=self._damage.respond_to,
+            repairs_itself=self._damage.repairs_itself,
         )
         self._retention = JournalRetention(
             self._journal,
@@ -210,6 +214,7 @@ class Node:
             journal_worker=self._threads.journal,
             helper=self.helper,
             failed=self.fail,
+            is_damaged=lambda: bool(self._damage.known),
         )
         self._compaction = Compaction(
             self.dependencies.files,
@@ -289,7 +294,10 @@ class Node:
             archives=self.archives,
             failed=self.fail,
             history=lambda made: history_id(self.consensus.configuration, cluster_id, made),
+            damage=self._damage,
         )
+        self.sequencer.repairs_itself = self._damage.repairs_itself
+        self.sequencer.is_damaged = lambda: bool(self._damage.known)
         self.leadership.begin(self._stores)
         self.leadership.on_change.append(self._transfer_if_full)
 
@@ -339,7 +347,9 @@ class Node:
             self._journal.floor_bytes = self._reserve.floor_bytes
             self.sequencer.committed(report.index, report.positions)
             self._retention.committed(report)
-            self._compaction.committed()
+            self._damage.save()
+            if not self._damage.known:
+                self._compaction.committed()
 
     def _refuse_appends(self, full: DiskFull | None) -> None:
         self.sequencer.disk_full = full
@@ -351,13 +361,22 @@ class Node:
         if self.sequencer.disk_full is not None:
             self.consensus.transfer_if_full()
 
+    def report_damage(self, damage: Damage) -> None:
+        """Tell the node about damage in its databases. Repeated reports are ignored.
+
+        The node remembers the damage and shows it in its health. It stops if it can repair itself, or if it cannot
+        safely continue.
+        """
+        if not self._closed:
+            self._damage.report(damage)
+
     def fail(self, error: BaseException) -> None:
         """Stop serving because of an error that the node cannot recover from, and report it in `failed`."""
         if isinstance(error, StateDiverged):
             self.helper.submit(partial(mark_diverged, self.dependencies.files, self._engine.directory))
         elif is_corrupt(error):
             self.helper.submit(partial(mark_damaged, self._engine.directory))
-        error = for_operator(error, self._engine.directory)
+        error = for_operator(error, self._engine.directory, self._damage.advice)
         self.sequencer.abort(error)
         fail(self.failed, error)
 
@@ -435,6 +454,7 @@ class Node:
             "clock": {"quality": quality, "disagreement": self.clock.event_time.disagreement},
             "applied_index": self.journal_only.applied_index,
             "disk_full": self.sequencer.disk_full is not None or self.journal_only.full,
+            "damage": self._damage.problems(),
             "uptime_s": round(time.monotonic() - self._started_at, 3),
         }
 

@@ -17,8 +17,9 @@ from shoal.model.machine.commands import CatalogCommand, ChangeTokens, CreateSto
 from shoal.model.time.steady_time import ClockState
 from shoal.storage.disk.files import stores_that_fit
 from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.engine.damage import describe
 from shoal.storage.engine.engine import Engine
-from shoal.storage.engine.readers import StoreReaders
+from shoal.storage.engine.readers import DamageReports, StoreReaders
 from shoal.storage.engine.summaries import StoreSummaries
 from shoal.storage.engine.writer import Writer
 from shoal.storage.queries import queries
@@ -57,6 +58,7 @@ class Stores:
         archives: Archives,
         failed: Callable[[BaseException], None],
         history: Callable[[int], str],
+        damage: DamageReports,
     ) -> None:
         self._config = config
         self._engine = engine
@@ -75,6 +77,7 @@ class Stores:
         self._archives = archives
         self._failed = failed
         self._history = history
+        self._damage = damage
         self._open: dict[str, LocalStore] = {}
         self._contexts: dict[str, StoreContext] = {}
         self._making: Counter[str] = Counter()
@@ -222,13 +225,14 @@ class Stores:
         """Open an existing store. `created_index` is the index of the log entry that created it."""
         settings = self._config.store(name)
         readers = StoreReaders(
+            name,
             self._engine.file_of(name, created_index),
             pool=self._reader_worker,
             pool_size=settings.reader_pool_size,
             writer=self._writer,
             store=partial(self._engine.stores.get, name),
             timeout_ms=settings.timeout_ms,
-            failed=self._failed,
+            damage=self._damage,
             vfs=self._vfs,
         )
         context = StoreContext(
@@ -247,6 +251,7 @@ class Stores:
             history=partial(self._history, created_index),
             archives=self._archives,
             clock_state=self._clock_state,
+            damage=lambda: describe(self._damage.known),
         )
         self._readers[name], self._contexts[name] = readers, context
         self._summaries[name] = StoreSummaries(

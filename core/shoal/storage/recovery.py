@@ -7,6 +7,7 @@ reserve                   a preallocated file, deleted to free space when the di
 journal/0000000000000001.seg ...  spare
 db/CURRENT                name of the generation in use
 db/g1/catalog.db  main-2.db ...   (a store's own `data_dir` holds its file instead)
+db/g1/DAMAGE              the damaged parts of these databases, if any are known
 db/g2/                    a generation that is being received as a Raft snapshot
 db/INSTALL                intent record for switching to that generation
 db/quarantine-1/          a damaged generation, kept for inspection
@@ -29,15 +30,24 @@ import msgspec
 
 from shoal.base.processes import own
 from shoal.config import Config
-from shoal.errors import ConfigError, DatabaseCorrupt, DataDirLocked, DiskFull, ShoalError, StorageError
+from shoal.errors import (
+    ConfigError,
+    DatabaseCorrupt,
+    DataDirLocked,
+    DiskFull,
+    JournalCorrupt,
+    ShoalError,
+    StorageError,
+)
 from shoal.model.machine.feature_levels import LATEST_LEVEL, require_supported
 from shoal.raft.log import level_at
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files, RealFiles, make_directory
 from shoal.storage.disk.free_space import Reserve, is_disk_full
 from shoal.storage.disk.generation import DataLayout, current_generation, next_generation, write_atomically
+from shoal.storage.engine.damage import describe, is_corrupt, salvage_advice
 from shoal.storage.engine.engine import CATALOG, Engine, Settings, open_engine, remove_database
-from shoal.storage.engine.store_db import is_corrupt
+from shoal.storage.engine.soundness import check_ends
 from shoal.storage.journal.journal import Journal, open_journal
 from shoal.storage.journal.segment import Identity
 from shoal.storage.tables.database import open_connection, read_meta
@@ -151,6 +161,9 @@ def recover(config: Config, dependencies: Dependencies, layout: DataLayout, rese
                 raise
             reserve.release()
             return attempt()
+    except JournalCorrupt as error:
+        advice = salvage_advice(config.data_dir)
+        raise JournalCorrupt(f"{error.detail}, or salvage it. {advice}", **error.facts) from error
     except Exception as error:
         if not is_disk_full(error):
             raise
@@ -285,8 +298,8 @@ def open_storage(
         else:
             journal.close()
             raise DatabaseCorrupt(
-                f"{error.detail}. The journal no longer holds everything needed to rebuild the database: "
-                "restore the data directory from a backup, or remove this node and add it again"
+                f"{error.detail}. The node can neither work safely with this damage nor repair it. "
+                f"{salvage_advice(layout.data_dir)}"
             ) from error
         engine = open_databases(files, journal, layout, generation, settings, bare=rebuilding)
     except BaseException:
@@ -329,6 +342,11 @@ def _notes_of_level(journal: Journal, engine: Engine) -> list[str]:
     return [f"{back}; once you are sure that the update works, confirm it with `shoal cluster confirm`"]
 
 
+def can_repair(journal: Journal) -> bool:
+    """Return whether damaged databases could be rebuilt from the journal, or copied from another member."""
+    return journal.first_index == 1 or _has_full_peer(journal)
+
+
 def _has_full_peer(journal: Journal) -> bool:
     """Return whether another voter has databases that this node could copy. Witnesses have none."""
     own = journal.identity.node_id
@@ -355,14 +373,18 @@ def open_databases(
     Unless `bare` is set, also replay the journal. Raises StorageError.
     """
     directory = layout.directory(generation)
-    check_everything = (directory / SUSPECT).exists()
     engine = open_engine(
         directory, settings, journal.identity, lambda name: layout.of_store(generation, name), files
     )
     try:
         if not bare:
             cached = (layout.data_dir / CACHE).exists()
-            _catch_up(journal, engine, directory, check_everything=check_everything, cached=cached)
+            keeps_damage = not cached and not can_repair(journal)
+            _check(engine, keeps_damage=keeps_damage)
+            _require_fit(journal, engine, layout.data_dir)
+            _catch_up(journal, engine, cached=cached, keeps_damage=keeps_damage)
+            engine.save_damage()
+            engine.notes += [f"{each}. {salvage_advice(layout.data_dir)}" for each in describe(engine.damage)]
             remove_orphans(files, engine, layout.others(generation))
     except BaseException as error:
         engine.close()
@@ -374,29 +396,57 @@ def open_databases(
     return engine
 
 
-def _catch_up(
-    journal: Journal, engine: Engine, directory: Path, *, check_everything: bool, cached: bool
-) -> None:
-    """Check the databases, and replay the committed journal entries that they lack.
+def _check(engine: Engine, *, keeps_damage: bool) -> None:
+    """Look for damage. Raises DatabaseCorrupt, unless the node `keeps_damage` and can safely work with it."""
+    suspect = engine.directory / SUSPECT
+    engine.check(everything=suspect.exists())
+    for damage in engine.damage:
+        if not keeps_damage or damage.kind == "misleading":
+            raise DatabaseCorrupt(f"{engine.directory}: {describe([damage])[0]} ({damage.what})")
+    if keeps_damage:
+        for store in engine.stores.values():
+            check_ends(store.db.connection)
+    engine.save_damage()
+    suspect.unlink(missing_ok=True)
 
-    `cached` means that the journal only caches a JetStream log, so all its entries are committed.
-    """
-    engine.quick_check(everything=check_everything)
-    (directory / SUSPECT).unlink(missing_ok=True)
+
+def _require_fit(journal: Journal, engine: Engine, data_dir: Path) -> None:
+    """Raise StorageError unless the journal continues where the databases end."""
+    directory, advice = engine.directory, f"or salvage it. {salvage_advice(data_dir)}"
     if engine.newest_applied > journal.last_index:
         raise StorageError(
             f"{directory}: the database has entry {engine.newest_applied}, but the journal ends at "
-            f"{journal.last_index}; restore the data directory as a whole"
+            f"{journal.last_index}; restore the data directory as a whole, {advice}"
         )
     if journal.first_index > engine.oldest_applied + 1:
         raise StorageError(
             f"{directory}: the journal begins at entry {journal.first_index}, but the database ends at "
-            f"{engine.oldest_applied}; restore the data directory as a whole"
+            f"{engine.oldest_applied}; restore the data directory as a whole, {advice}"
         )
+
+
+def _catch_up(journal: Journal, engine: Engine, *, cached: bool, keeps_damage: bool) -> None:
+    """Replay the committed journal entries that the databases lack.
+
+    `cached` means that the journal only caches a JetStream log, so all its entries are committed.
+    """
     through = journal.last_index if cached else _committed(journal, engine)
     # Record the feature level in the database files before replaying. If the replay is interrupted, an older release
     # then refuses to open them.
     engine.raise_file_level(level_at(journal.configurations, through))
+    try:
+        _replay(journal, engine, through)
+    except Exception as error:
+        damage = engine.damage_of(error)
+        if not keeps_damage or damage is None or damage.kind != "unreadable" or not damage.store:
+            raise
+        # The write that failed may be one that a damaged store does without, such as the removal of deleted rows.
+        engine.note_damage(damage)
+        engine.rollback()
+        _replay(journal, engine, through)
+
+
+def _replay(journal: Journal, engine: Engine, through: int) -> None:
     records = journal.read(engine.oldest_applied)
     level = level_at(journal.configurations, engine.oldest_applied)
     if engine.replay((record for record in records if record.index <= through), level):
@@ -468,16 +518,16 @@ def mark_diverged(files: Files, directory: Path) -> None:
     write_atomically(files, directory / DIVERGED, b"")
 
 
-def for_operator(error: BaseException, directory: Path) -> BaseException:
+def for_operator(error: BaseException, directory: Path, damage_advice: str) -> BaseException:
     """Convert a fatal error to one that tells the operator what to do. The traceback of a bug is logged."""
+    if (is_corrupt(error) or isinstance(error, apsw.ConstraintError)) and damage_advice not in str(error):
+        return DatabaseCorrupt(f"{directory}: {error}. {damage_advice}")
     if isinstance(error, ShoalError | OSError):
         return error
     if is_disk_full(error):
         return DiskFull(
             "the disk is full, and the emergency space is used up: free some space, then start again"
         )
-    if is_corrupt(error):
-        return DatabaseCorrupt(f"{directory}: {error}. Restart the node to rebuild the file, if possible")
     if isinstance(error, apsw.Error):
         return StorageError(f"{directory}: {error}")
     _log.critical("a defect in shoal stops the node; please report it with this traceback", exc_info=error)

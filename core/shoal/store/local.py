@@ -66,6 +66,12 @@ class LocalStore:
         """The feature level that applies to commands proposed now."""
         return self._context.leadership.feature_level
 
+    def node_damage(self) -> dict[str, str]:
+        """Map the leader's id to a description of its damaged stores. Empty on other nodes and without damage."""
+        leadership, sentences = self._context.leadership, self._context.damage()
+        leader = leadership.leader if leadership.serves else None
+        return {leader: "; ".join(sentences)} if sentences and leader is not None else {}
+
     def private_document(self, name: str) -> PrivateDocument:
         """Return a replicated document for the leader's internal state. It is writable only in the current term."""
         return PrivateDocument(self._context, name)

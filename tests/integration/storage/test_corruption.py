@@ -146,7 +146,7 @@ async def test_a_damaged_database_with_a_truncated_journal_prevents_startup(tmp_
     assert segments(tmp_path / "journal")[0].name != "0000000000000001.seg"
     damage(database(tmp_path))
     before = {path.name: path.read_bytes() for path in (tmp_path / "db" / "g1").iterdir()}
-    with pytest.raises((DatabaseCorrupt, StorageError), match="restore the data directory"):
+    with pytest.raises((DatabaseCorrupt, StorageError), match="shoal salvage --data-dir"):
         await Node.open(small(tmp_path), dependencies=inline_dependencies())
     if damage not in {empty, gone}:
         after = {path.name: path.read_bytes() for path in (tmp_path / "db" / "g1").iterdir()}

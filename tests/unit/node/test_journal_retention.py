@@ -41,6 +41,7 @@ class Harness:
             journal_worker=self.journal_worker,
             helper=self.helper,
             failed=pytest.fail,
+            is_damaged=lambda: False,
         )
 
     def fill(self, segments):

@@ -10,6 +10,7 @@ crash safe:
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -32,6 +33,8 @@ from shoal.model.machine.machine import Change, StoreState, decide
 from shoal.model.machine.shared_tokens import SharedTokens, change, decode_shared, encode_shared
 from shoal.raft.log import Kind, feature_level_of
 from shoal.storage.disk.files import Files, make_directory
+from shoal.storage.engine.damage import Damage, is_corrupt, load_damage, save_damage, with_damage
+from shoal.storage.engine.soundness import Misleading, check_file
 from shoal.storage.engine.sql_view import SqlView, fetch_one
 from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.journal.segment import Identity, Record
@@ -118,6 +121,11 @@ class Engine:
         self._dropped: list[_Dropped] = []
         self.notes: list[str] = []
         """Messages for the operator about problems that were found and repaired at startup."""
+        self.damage: tuple[Damage, ...] = ()
+        """The known damage. Safe to read from any thread."""
+        self._damage_lock = threading.Lock()
+        self._in_use = ""
+        """The store that was used last, and so the one that an error of SQLite concerns. Empty for the catalogue."""
         try:
             self._check_identity(self.catalog)
             self.created = self._read_created()
@@ -127,6 +135,9 @@ class Engine:
                 if not self.path_of(name).exists():
                     self.notes.append(f"{self.path_of(name)} was missing; it is rebuilt from the journal")
                 self.stores[name] = self._open_store(name)
+            self._saved_damage = (directory, load_damage(files, directory))
+            for damage in self._saved_damage[1]:
+                self.note_damage(damage)
             self.indexing = any(has_backlog(store.db.connection) for store in self.stores.values())
             """Whether the next commit should add older events to a store's causation and correlation index."""
         except BaseException:
@@ -218,14 +229,12 @@ class Engine:
         """The highest log index that has been applied and committed to any of the SQLite databases."""
         return max(database.applied_index for database in self.databases())
 
-    def quick_check(self, *, everything: bool) -> None:
-        """Run SQLite's quick check, skipping large files unless `everything` is set. Raises DatabaseCorrupt."""
-        for database in self.databases():
-            if not everything and database.path.stat().st_size > CHECKED_BYTES:
-                continue
-            for (line,) in database.connection.execute("PRAGMA quick_check(1)"):
-                if line != "ok":
-                    raise DatabaseCorrupt(f"{database.path}: {line}")
+    def check(self, *, everything: bool) -> None:
+        """Add what SQLite's checks find to `damage`. Large files are read whole only if `everything` is set."""
+        for name, database in zip(("", *self.stores), self.databases(), strict=True):
+            every_page = everything or database.path.stat().st_size <= CHECKED_BYTES
+            if (found := check_file(database.connection, name, every_page=every_page)) is not None:
+                self.note_damage(found)
 
     def replay(self, records: Iterable[Record], level: int = FIRST_LEVEL) -> int:
         """Apply the journal entries that the databases lack, and return the number of entries.
@@ -275,15 +284,59 @@ class Engine:
             store = self.stores.get(command.store)
             if store is None or index <= store.db.applied_index:
                 continue
-            state = store.state
+            state, self._in_use = store.state, command.store
             try:
                 decision = decide(
                     state, SqlView(store), command, proposal.clock_us, proposal.reading_us, level=level
                 )
+            except DatabaseCorrupt:
+                raise
             except ShoalError:
                 continue  # the command also failed when it was first applied, so it changed nothing
             if decision.change is not None:
                 self._apply_changes(store, [decision.change], state)
+
+    # -- damage ----------------------------------------------------------------------------------
+
+    def note_damage(self, damage: Damage) -> bool:
+        """Add to `damage`, and return whether the finding is new. Safe to call from any thread."""
+        with self._damage_lock:
+            if (store := self.stores.get(damage.store)) is not None:
+                store.damaged = True
+            elif damage.store:  # the store was dropped
+                return False
+            before, self.damage = self.damage, with_damage(self.damage, damage)
+            return self.damage != before
+
+    def damage_of(self, error: BaseException) -> Damage | None:
+        """Return the damage that a failed write has shown, or None if the error has another cause."""
+        # A constraint fails only if a lookup has missed a row that the database has.
+        if isinstance(error, apsw.ConstraintError | Misleading):
+            return Damage(self._in_use, "misleading", str(error))
+        return Damage(self._in_use, "unreadable", str(error)) if is_corrupt(error) else None
+
+    @property
+    def has_unsaved_damage(self) -> bool:
+        """Whether the directory lacks the current list of damage. Safe to read from any thread."""
+        directory, saved = self._saved_damage
+        return self.damage != (saved if directory == self.directory else ())
+
+    def save_damage(self) -> None:
+        """Remember the damage for the next start. A failure is logged, as a full disk must not stop the reads too."""
+        if self._closed or not self.has_unsaved_damage:
+            return
+        known = self.damage
+        try:
+            save_damage(self._files, self.directory, known)
+        except OSError as error:
+            _log.error("the list of damaged parts cannot be saved, and a restart would forget it: %s", error)
+        else:
+            self._saved_damage = (self.directory, known)
+
+    @property
+    def sound_stores(self) -> list[StoreDb]:
+        """The stores without known damage. Only these are vacuumed and indexed in the background."""
+        return [store for store in self.stores.values() if not store.damaged]
 
     # -- applying --------------------------------------------------------------------------------
 
@@ -333,6 +386,7 @@ class Engine:
         for part in together.values():
             store = self.stores.get(part.store)
             if store is not None:  # None means that the same entry dropped the store
+                self._in_use = part.store
                 self._apply_changes(store, part.changes, part.state)
         together.clear()
 
@@ -349,6 +403,7 @@ class Engine:
         self.applied_term = term
 
     def _change_catalog(self, index: int, command: CatalogCommand) -> None:
+        self._in_use = ""
         self.catalog.begin()
         self.rows_pending += 1
         if isinstance(command, ChangeTokens):
@@ -362,7 +417,9 @@ class Engine:
                 self.stores[name] = self._open_store(name)
         elif name in self.created:
             self.catalog.connection.execute("DELETE FROM store WHERE name=?", (name,))
-            store = self.stores.pop(name)
+            with self._damage_lock:
+                store = self.stores.pop(name)
+                self.damage = tuple(each for each in self.damage if each.store != name)
             self._dropped.append(_Dropped(self.path_of(name), store.db.durable_index))
             store.close()
             del self.created[name]
@@ -382,12 +439,14 @@ class Engine:
         self.write_ahead()
         self._put_identity()
         self._index_older()
-        for store in self.stores.values():
-            if store.reclaiming:
+        for name, store in self.stores.items():
+            self._in_use = name
+            if store.reclaiming and not store.damaged:
                 store.reclaim()
-            if not store.reclaiming:
+            if not store.reclaiming and not store.damaged:
                 store.db.release_free_pages()
             store.commit(self.applied_index, self.applied_term)
+        self._in_use = ""
         self.catalog.commit(self.applied_index, self.applied_term)
         self.rows_pending = self.bytes_pending = 0
         self.commits += 1
@@ -401,12 +460,13 @@ class Engine:
 
     def _index_older(self) -> None:
         """Add a batch of not yet indexed events to one store's causation index, if its disk has enough space."""
-        lacking = [store.db for store in self.stores.values() if has_backlog(store.db.connection)]
+        lacking = [store.db for store in self.sound_stores if has_backlog(store.db.connection)]
         chosen = next(
             (db for db in lacking if self._files.free_bytes(db.path.parent) >= INDEXING_FREE_BYTES), None
         )
         self.indexing = chosen is not None
         if chosen is not None:
+            self._in_use = next(name for name, store in self.stores.items() if store.db is chosen)
             chosen.begin()
             index_older(chosen.connection)
         elif lacking and not self._indexing_paused:
@@ -461,7 +521,8 @@ class Engine:
 
     def flush(self) -> None:
         """Write the buffered rows to the open transactions, so that reads on the writer's connections see them."""
-        for store in self.stores.values():
+        for name, store in self.stores.items():
+            self._in_use = name
             store.flush()
 
     def make_durable(self) -> Report:
@@ -495,6 +556,8 @@ class Engine:
         self.directory, self._store_directory = copy.directory, copy._store_directory
         self.catalog = copy.catalog
         self.stores.update(copy.stores)  # updated in place, because readers share this dict
+        for name, store in self.stores.items():
+            store.damaged = any(each.store == name for each in self.damage)
         for database in replaced:
             database.close_replaced()
 

@@ -20,16 +20,19 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, TypeVarTuple, cast
+from typing import Any, Protocol, TypeVar, TypeVarTuple, cast
 
 import apsw
 
 from shoal.errors import DatabaseCorrupt, NotFound, ShoalError, ShuttingDown, Timeout
 from shoal.model.machine.sizes import row_bytes
 from shoal.storage.disk.workers import Submits, Worker, run_job
+from shoal.storage.engine.damage import Damage, is_corrupt
+from shoal.storage.engine.damaged_reads import Part, Unreadable, read_checked
 from shoal.storage.engine.engine import Engine
+from shoal.storage.engine.soundness import Misleading
 from shoal.storage.engine.sql_view import fetch_one
-from shoal.storage.engine.store_db import StoreDb, is_corrupt
+from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.queries import queries
 from shoal.storage.tables.database import open_connection, read_transaction
 from shoal.store.common.ports import Bounds, Hit, Need, ReadSet, Search
@@ -49,6 +52,21 @@ BRIEF_STEPS = 20_000
 """The number of SQLite virtual machine steps between clock checks, about half a millisecond."""
 LONG_STEPS = 4_000_000
 """The number of SQLite steps, about 100 ms, between checks for cancellation. Each check acquires the GIL."""
+
+
+class DamageReports(Protocol):
+    """The node's knowledge of damage."""
+
+    @property
+    def known(self) -> Sequence[Damage]:
+        """The damage that has not been repaired. Safe to read from any thread."""
+
+    @property
+    def advice(self) -> str:
+        """The sentence that tells the operator what to do."""
+
+    def report(self, damage: Damage) -> None:
+        """Tell the node about damage."""
 
 
 class _Running:
@@ -89,6 +107,7 @@ class StoreReaders:
 
     def __init__(
         self,
+        name: str,
         path: Path,
         *,
         pool: Worker,
@@ -96,7 +115,7 @@ class StoreReaders:
         writer: Submits,
         store: Callable[[], StoreDb | None],
         timeout_ms: int,
-        failed: Callable[[BaseException], None],
+        damage: DamageReports,
         vfs: str | None = None,
     ) -> None:
         self._path = path
@@ -104,7 +123,8 @@ class StoreReaders:
         self._writer = writer
         self._store = store
         self._timeout_ms = timeout_ms
-        self._failed = failed
+        self._name = name
+        self._damage = damage
         self._vfs = vfs
         self._slots = asyncio.Semaphore(pool_size)
         self._heavy = asyncio.Semaphore(max(HEAVY_READS, pool_size // 3))
@@ -119,9 +139,21 @@ class StoreReaders:
         """Run a query on a read connection, which sees committed data. Raises Timeout.
 
         The query may run twice. Under load it is first tried with small time and size limits, and is repeated if it
-        exceeds them. Also raises TooBusy, if the task has an account that gets no memory.
+        exceeds them. Also raises DatabaseCorrupt, and TooBusy if the task has an account that gets no memory.
         """
-        return await _charged(self._run, query, arguments)
+        tried: Sequence[Any] = arguments
+        while True:
+            try:
+                return await _charged(self._run, self._checked(query), tried)
+            except DatabaseCorrupt as error:
+                bounds = _bounds_in(tried)
+                if bounds is None or (shorter := _before_damage(bounds, error)) is None:
+                    raise
+                tried = [shorter if each is bounds else each for each in tried]
+
+    def _checked(self, query: Callable[..., T]) -> Callable[..., T]:
+        known = [each for each in self._damage.known if each.store == self._name]
+        return lambda connection, *arguments: read_checked(connection, query, arguments, known)
 
     async def _run(self, query: Callable[..., T], arguments: Sequence[Any]) -> T:
         async with self._with_timeout() as running:
@@ -144,12 +176,12 @@ class StoreReaders:
         """
         async with self._with_timeout() as running:
             return await self._await(
-                worker, partial(self._read, running, query, arguments, budget_ms=budget_ms)
+                worker, partial(self._read, running, self._checked(query), arguments, budget_ms=budget_ms)
             )
 
     async def run_on_writer(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
         """Run a query on the writer's connection, which also sees uncommitted data. Like `run`, it may run twice."""
-        return await _charged(self._run_on_writer, query, arguments)
+        return await _charged(self._run_on_writer, self._checked(query), arguments)
 
     async def _run_on_writer(self, query: Callable[..., T], arguments: Sequence[Any]) -> T:
         async with self._with_timeout() as running:
@@ -177,16 +209,25 @@ class StoreReaders:
         self.reads += 1
         try:
             return await run_job(worker, job)
-        except apsw.Error as error:
+        except (apsw.Error, DatabaseCorrupt) as error:
             if self._closed or self._store() is None:  # the store's files were removed during the read
                 raise self._gone() from error
             if not is_corrupt(error):
                 raise
-            damaged = DatabaseCorrupt(
-                f"{self._path}: {error}. Restart the node: it rebuilds the file if it can"
-            )
-            self._failed(damaged)
-            raise damaged from error
+            raise self.reported(error) from error
+
+    def reported(self, error: BaseException) -> DatabaseCorrupt:
+        """Tell the node about the damage that a read has met, and return the error for the read's caller."""
+        part = error.part if isinstance(error, Unreadable) else Part()
+        if isinstance(error, Misleading):
+            self._damage.report(Damage(self._name, "misleading", str(error)))
+        elif not (isinstance(error, Unreadable) and error.is_known):
+            self._damage.report(Damage(self._name, "unreadable", str(error), part.positions))
+        return DatabaseCorrupt(
+            f"store {self._name!r} is damaged: {part} cannot be read ({error}). {self._damage.advice}",
+            store=self._name,
+            **part.facts(),
+        )
 
     def _require_open(self) -> None:
         if self._closed:
@@ -266,7 +307,7 @@ class StoreReaders:
         connection, idle = self._take()
         try:
             with read_transaction(connection):
-                return fetch_one(connection, need)
+                return self._checked(fetch_one)(connection, need)
         finally:
             self._put_back(connection, idle)
 
@@ -309,6 +350,17 @@ async def _charged(
 
 def _bounds_in(arguments: Sequence[Any]) -> Bounds | None:
     return next((each for each in arguments if isinstance(each, Bounds)), None)
+
+
+def _before_damage(bounds: Bounds, error: DatabaseCorrupt) -> Bounds | None:
+    """Return narrower bounds with which a failed read may end before the damage, or None if it is to fail."""
+    if not bounds.until_damage:
+        return None
+    first = error.facts.get("first_position", 0)
+    if "stream_id" not in error.facts and bounds.low < first <= bounds.high:
+        return bounds._replace(high=first - 1)
+    # Even a read that ends before the damage may look at the following row, unless its limit is reached.
+    return bounds._replace(limit=bounds.limit // 2) if bounds.limit > 1 else None
 
 
 def _shortened(arguments: Sequence[Any], max_bytes: int) -> list[Any]:
@@ -409,9 +461,21 @@ class ReadSetFetcher:
         if any(need.store not in self._readers for need in needs):
             self._writer.submit(lambda: self._engine.fetch(needs), done)
         else:
-            self._pool.submit(
-                lambda: {need.store: self._readers[need.store].fetch(need) for need in needs}, done
-            )
+            self._pool.submit(partial(self._fetch, needs), partial(self._fetched, done))
+
+    def _fetch(self, needs: Sequence[Need]) -> dict[str, ReadSet] | tuple[StoreReaders, DatabaseCorrupt]:
+        """Return the data by store, or else the readers of a damaged store and their error."""
+        found: dict[str, ReadSet] = {}
+        for need in needs:
+            readers = self._readers[need.store]
+            try:
+                found[need.store] = readers.fetch(need)
+            except DatabaseCorrupt as error:
+                return readers, error
+        return found
+
+    def _fetched(self, done: Callable[[dict[str, ReadSet] | BaseException], None], outcome: Any) -> None:
+        done(outcome[0].reported(outcome[1]) if isinstance(outcome, tuple) else outcome)
 
     async def first_match(self, search: Search) -> Hit | None:
         """Find the first committed event that matches an append condition. Raises NotFound or Timeout."""

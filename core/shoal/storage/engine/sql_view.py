@@ -7,6 +7,7 @@ import apsw
 from shoal.model.machine.head import Head
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.storage.engine.soundness import check_head
 from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.queries import queries
 from shoal.store.common.ports import Need, ReadSet
@@ -23,7 +24,7 @@ class SqlView:
         self._store = store
 
     def head(self, stream_id: str) -> Head | None:
-        return queries.head(self._store.connection, stream_id)
+        return _head(self._store.connection, stream_id)
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
         return queries.stored_ids(self._store.connection, stream_id, [event_id]).get(event_id)
@@ -42,6 +43,13 @@ class SqlView:
         return _revision(self._store.connection, document_id)
 
 
+def _head(connection: apsw.Connection, stream_id: str) -> Head | None:
+    found = queries.head(connection, stream_id)
+    if found is not None:
+        check_head(connection, stream_id, for_append=True)
+    return found
+
+
 def _revision(connection: apsw.Connection, document_id: str) -> int:
     return max(queries.snapshot_sizes(connection, document_id), default=0)
 
@@ -50,7 +58,7 @@ def fetch_one(connection: apsw.Connection, need: Need) -> ReadSet:
     """Read the data that `need` lists from one store. `connection` must give all reads the same consistent view."""
     found = ReadSet()
     for stream_id in need.heads:
-        found.heads[stream_id] = queries.head(connection, stream_id)
+        found.heads[stream_id] = _head(connection, stream_id)
     for stream_id in queries.streams_that_may_have(connection, need.ids):
         for event_id, stored in queries.stored_ids(connection, stream_id, need.ids[stream_id]).items():
             found.ids[stream_id, event_id] = stored

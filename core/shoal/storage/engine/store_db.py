@@ -16,7 +16,6 @@ from typing import Any, LiteralString
 import apsw
 import msgspec
 
-from shoal.errors import DatabaseCorrupt
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import (
     Change,
@@ -100,6 +99,11 @@ class StoreDb:
         self._tag_counts: dict[int, int] = {}
         self._sizes: dict[tuple[int, int], int] = {}
         self.rows_inserted = 0
+        self.damaged = False
+        """Whether the file is known to be damaged. It then gets only the writes that commands need.
+
+        Removing rows and releasing pages would follow pointers that may be wrong, and destroy what can be salvaged.
+        """
         self.commit_soon = False
         """Whether to commit to SQLite early, because readers cannot see a pending change until then."""
         try:
@@ -190,7 +194,7 @@ class StoreDb:
         """Commit the open SQLite transaction. `index` is the last log entry that the node has applied."""
         self.db.begin()
         self.flush()
-        self.lacks_blocks = add_blocks(self.db.connection, self.state.position)
+        self.lacks_blocks = not self.damaged and add_blocks(self.db.connection, self.state.position)
         meta = self.db.meta
         self.db.put_meta(**{"position": 0, "epoch_us": 0} | {key: meta[key] for key in _STATE if key in meta})
         self.db.commit(index, term)
@@ -344,7 +348,7 @@ class StoreDb:
         self._subscriptions.forget_stream(change.stream_id)
         if head.deletion is not None:
             save_deletion(self.db.connection, number, head.version, chain, head.deletion)
-            self.reclaiming |= forget_oldest(self.db.connection, self.state)
+            self.reclaiming |= not self.damaged and forget_oldest(self.db.connection, self.state)
         if head.deletion is not None or head.tombstoned:
             self._begin_to_reclaim(number, head)
 
@@ -361,7 +365,7 @@ class StoreDb:
         return number, chain
 
     def _begin_to_reclaim(self, number: int, head: Head) -> None:
-        if self._reclaim_from(number, head):
+        if self.damaged or self._reclaim_from(number, head):
             self.db.connection.execute("INSERT OR IGNORE INTO reclaim VALUES (?)", (number,))
             self.reclaiming = True  # later SQLite commits remove the remaining rows
 
@@ -514,8 +518,3 @@ class StoreDb:
     def close(self) -> None:
         """Close the file; an open transaction is rolled back."""
         self.db.close()
-
-
-def is_corrupt(error: BaseException) -> bool:
-    """Whether the error means that the database file is damaged."""
-    return isinstance(error, apsw.CorruptError | apsw.NotADBError | DatabaseCorrupt)

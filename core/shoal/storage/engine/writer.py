@@ -15,12 +15,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+import apsw
+
 from shoal import telemetry
 from shoal.errors import DiskFull, StorageError
 from shoal.model.machine.machine import StreamCut, StreamDeleted
 from shoal.raft.log import level_at
 from shoal.storage.disk.free_space import is_disk_full
 from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.engine.damage import Damage, is_corrupt
 from shoal.storage.engine.engine import Engine, Report
 from shoal.storage.engine.store_db import RECLAIM_ROWS
 from shoal.storage.journal.journal import Journal
@@ -48,6 +51,9 @@ class Writer:
     - `resumed` is called when a large backlog has drained.
     - `failed` is called after a fatal database error.
     - `full` is called when the disk has filled up and the preallocated reserve file was deleted to make space.
+    - `damaged` is called when a write has met damage.
+
+    `repairs_itself` is called on the writer thread, and tells whether damage should stop the node.
     """
 
     def __init__(
@@ -62,6 +68,8 @@ class Writer:
         failed: Callable[[BaseException], None],
         full: Callable[[], None],
         release_reserve: Callable[[], None],
+        damaged: Callable[[Damage], None],
+        repairs_itself: Callable[[], bool],
     ) -> None:
         self._engine = engine
         self._journal = journal
@@ -73,6 +81,8 @@ class Writer:
         self._failed = failed
         self._full = full
         self._release_reserve = release_reserve
+        self._damaged = damaged
+        self._repairs_itself = repairs_itself
         self._taken = 0
         self._last_index = 0
         self._vacuumed_index = 0
@@ -182,7 +192,15 @@ class Writer:
     def _read(self, job: Callable[[], object]) -> object:
         """Flush the buffered rows, then run the read `job`. If the flush fills the disk, recover before reading."""
         self._guarded(self._engine.flush)
-        return self._unless_broken(job)
+        try:
+            return self._unless_broken(job)
+        except Exception as error:
+            # After a statement has met damage, SQLite refuses all further writes in the same transaction.
+            met = error.__cause__ or error
+            is_open = any(connection.in_transaction for connection in self._engine.connections)
+            if isinstance(met, apsw.Error) and is_corrupt(met) and is_open and not self._repairs_itself():
+                self._guarded(partial(self._replay, self._engine.applied_index))
+            raise
 
     def _unless_broken(self, job: Callable[[], object]) -> object:
         if self._broken is not None:
@@ -192,8 +210,8 @@ class Writer:
     def _guarded(self, job: Callable[[], object], index: int | None = None) -> bool:
         """Run `job`, and return False if the databases have failed permanently.
 
-        If the disk fills up, free the disk space kept in reserve. Then replay the journal up to entry `index`, which
-        defaults to the last applied entry.
+        If the disk fills up, free the disk space kept in reserve. If the job meets damage, give up the writes that
+        no command needs. Then replay the journal up to entry `index`, which defaults to the last applied entry.
         """
         if self._broken is not None:
             return False
@@ -202,19 +220,31 @@ class Writer:
         try:
             job()
         except Exception as error:  # noqa: BLE001 - reported to the node, which stops
-            if not is_disk_full(error, self._engine.connections):
+            is_full = is_disk_full(error, self._engine.connections)
+            if not is_full and not self._can_work_around(error):
                 self._break(error)
                 return False
             try:
+                if is_full:
+                    self._release_reserve()
+                    self._call(self._full)
                 self._replay(index)
             except Exception as again:  # noqa: BLE001 - reported to the node, which stops
                 self._break(again)
                 return False
         return True
 
+    def _can_work_around(self, error: BaseException) -> bool:
+        """Report the damage that `error` shows, if any. Return whether the entries should be applied once more."""
+        damage = self._engine.damage_of(error)
+        if damage is None:
+            return False
+        if self._engine.note_damage(damage):
+            self._engine.save_damage()
+            self._call(partial(self._damaged, damage))
+        return damage.kind == "unreadable" and bool(damage.store) and not self._repairs_itself()
+
     def _replay(self, index: int) -> None:
-        self._release_reserve()
-        self._call(self._full)
         self._engine.rollback()
         self._engine.write_ahead()
         applied = self._engine.oldest_applied
@@ -298,20 +328,18 @@ IDLE_WAL_BYTES = 2 * 1024 * 1024
 def needs_more_commits(engine: Engine) -> bool:
     """Whether further commits are needed to remove deleted rows, release free pages or extend an index."""
     return engine.indexing or any(
-        store.reclaiming or store.db.shrinking or store.lacks_blocks for store in engine.stores.values()
+        store.reclaiming or store.db.shrinking or store.lacks_blocks for store in engine.sound_stores
     )
 
 
 def vacuum_lags(engine: Engine) -> bool:
     """Return whether cleanup is falling behind: deleted rows are still on disk while many new rows arrive."""
-    return engine.rows_pending >= RECLAIM_ROWS // 2 and any(
-        store.reclaiming for store in engine.stores.values()
-    )
+    return engine.rows_pending >= RECLAIM_ROWS // 2 and any(store.reclaiming for store in engine.sound_stores)
 
 
 def can_release_space(engine: Engine) -> bool:
     """Whether a commit would now start or continue releasing disk space."""
-    return any(store.reclaiming or store.db.has_much_free for store in engine.stores.values())
+    return any(store.reclaiming or store.db.has_much_free for store in engine.sound_stores)
 
 
 def truncation_frees_space(engine: Engine) -> bool:

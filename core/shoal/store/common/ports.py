@@ -245,13 +245,17 @@ class Fetcher(Protocol):
 
 
 class Bounds(NamedTuple):
-    """The limits of one read: an inclusive range of positions, a direction, and the maximum rows and bytes."""
+    """The limits of one read: an inclusive range of positions, a direction, and the maximum rows and bytes.
+
+    With `until_damage`, a read that meets damage returns the events before it, and fails only if there are none.
+    """
 
     low: int
     high: int
     direction: Direction
     limit: int
     max_bytes: int
+    until_damage: bool = False
 
     def first(self, count: int) -> Bounds:
         """Return these bounds narrowed to the first `count` positions in the direction of the read."""

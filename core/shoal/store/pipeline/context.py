@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
 from shoal.accel.hash import xxh3_64
@@ -89,6 +89,7 @@ class StoreContext:
         history: Callable[[], str],
         archives: Archives,
         clock_state: Callable[[], ClockState] = ClockState,
+        damage: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self.name = name
         self.sequencer = sequencer
@@ -106,6 +107,8 @@ class StoreContext:
         self.archives = archives
         self.clock_state = clock_state
         """Returns the node's clock reading, and how reliable that reading is."""
+        self.damage = damage
+        """Returns a sentence for each store of this node that is damaged."""
         self.folds = ReadLimiter(
             "aggregates", running=CONCURRENT_FOLDS, waiting=WAITING_FOLDS, timeout_ms=timeout_ms
         )

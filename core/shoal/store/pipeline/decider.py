@@ -205,12 +205,17 @@ class Decider:
 
     # -- read sets -------------------------------------------------------------------------------
 
-    def needs(self, commands: Sequence[Command]) -> list[Need]:
-        """Return the data to prefetch from SQLite before these commands can be applied."""
+    def needs(self, commands: Sequence[Command], *, all_heads: bool = False) -> list[Need]:
+        """Return the data to prefetch from SQLite before these commands can be applied.
+
+        `all_heads` includes the heads that are in memory, to find out whether the streams can still be written to.
+        """
         needs: dict[str, Need] = {}
         for store, some in groupby(commands, _store_of):
             if store in self.stores:
-                _add_needs(needs.setdefault(store, Need(store)), self.stores[store], some)
+                _add_needs(
+                    needs.setdefault(store, Need(store)), self.stores[store], some, all_heads=all_heads
+                )
         return [need for need in needs.values() if need]
 
     # -- deciding --------------------------------------------------------------------------------
@@ -353,8 +358,8 @@ def _respond(responses: Sequence[Response]) -> None:
             future.set_result(response)
 
 
-def _add_needs(need: Need, memory: StoreMemory, commands: Iterable[Command]) -> None:
-    heads = memory.heads
+def _add_needs(need: Need, memory: StoreMemory, commands: Iterable[Command], *, all_heads: bool) -> None:
+    heads = {} if all_heads else memory.heads
     for command in commands:
         if isinstance(command, Append):
             if type(command) is AppendAndSave and command.document.stream_id not in memory.revisions:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from shoal.base.clock import Clock
-from shoal.errors import DiskFull, NotFound, ShuttingDown, StateDiverged, Timeout
+from shoal.errors import DatabaseCorrupt, DiskFull, NotFound, ShuttingDown, StateDiverged, Timeout
 from shoal.model.machine.commands import (
     Append,
     CatalogCommand,
@@ -126,6 +126,13 @@ class Sequencer:
         """Called when the first entry of a term has been applied."""
         self.disk_full: DiskFull | None = None
         """The error with which appends are refused while the disk is full, or None if there is space."""
+        self.repairs_itself: Callable[[], bool] = lambda: True
+        """Tells whether the node could replace damaged databases.
+
+        If not, an entry's data is fetched before the entry is proposed, instead of meanwhile. An entry that is in the
+        log but cannot be decided would stop such a node for good.
+        """
+        self.is_damaged: Callable[[], bool] = lambda: False
 
     def _on_catalog(self, command: CatalogCommand) -> None:
         if isinstance(command, DropStore):
@@ -247,7 +254,7 @@ class Sequencer:
         proposal = make_proposal(batch, self.decider, self._clock, self._event_time)
         try:
             payload = encode(proposal)
-            needs = self.decider.needs(proposal.commands)
+            needs = self.decider.needs(proposal.commands, all_heads=self.is_damaged())
         except Exception:  # noqa: BLE001 - a defect; `storable` finds the command that caused it
             self._propose_storable(batch, use_reserve=use_reserve)
             return
@@ -256,9 +263,41 @@ class Sequencer:
         futures = [p.future if p.origin is None else None for p in batch]
         entry = Decidable(proposal, len(payload), futures, [p.checked for p in batch])
         in_flight = self._in_flight = InFlight(entry, batch, own=True, fetched=None if needs else {})
-        self._consensus.propose(payload, partial(self._on_proposed, in_flight), use_reserve=use_reserve)
+        propose = partial(
+            self._consensus.propose, payload, partial(self._on_proposed, in_flight), use_reserve=use_reserve
+        )
+        if needs and not self.repairs_itself():
+            self._fetcher.fetch(needs, partial(self._on_fetched_first, in_flight, propose))
+            return
+        propose()
         if needs:
             self._fetcher.fetch(needs, partial(self._on_fetched, in_flight))
+
+    def _on_fetched_first(
+        self, in_flight: InFlight, propose: Callable[[], None], outcome: dict[str, ReadSet] | BaseException
+    ) -> None:
+        """Propose an entry whose data has been fetched. After damage, halve the batch to find the command to refuse."""
+        batch = list(in_flight.waiting)
+        if self._broken or (self._closing and not self._busy):
+            return
+        if isinstance(outcome, BaseException) and not isinstance(outcome, DatabaseCorrupt):
+            self._fail(outcome)
+        elif not self._may_propose_again(batch):
+            self._in_flight = None
+            self._queue.lanes.put_back(batch)
+            self._wake()
+        elif not isinstance(outcome, DatabaseCorrupt):
+            in_flight.fetched = outcome
+            propose()
+        elif half := len(batch) // 2:
+            self._in_flight = None
+            self._queue.lanes.put_back(batch[half:])
+            self._propose(batch[:half], use_reserve=False)
+        else:
+            self._in_flight = None
+            batch[0].fail(outcome)
+            self.decider.counters.refused += 1
+            self._wake()
 
     def _propose_storable(self, batch: list[Pending], *, use_reserve: bool) -> None:
         """Propose a batch without the commands that cannot be stored, so that they do not make the others fail."""

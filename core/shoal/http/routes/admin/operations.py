@@ -182,7 +182,8 @@ async def info(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with memory, disk, load, temperatures and clock of the board."""
-    clock = BoardClock(**call.context.node.info().get("clock", {}))
+    of_node = call.context.node.info()
+    clock, damage = BoardClock(**of_node.get("clock", {})), of_node.get("damage", ())
     found = await asyncio.to_thread(read_health, call.context.config.data_dir, time.time())
     view = call.context.cluster.view()
     conflict, nats = view.get("conflict", ""), msgspec.convert(view.get("nats"), NatsReplicas | None)
@@ -190,8 +191,10 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
         board_problems(call.context.config.agent_socket), call.context.node.archive_problems()
     )
     of_connectors = (text for each in _connectors(call) for text in each.problems())
-    problems = (*of_board, *call.context.problems(), *of_archives, *of_connectors)
+    problems = (*damage, *of_board, *call.context.problems(), *of_archives, *of_connectors)
     level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
+    if damage:
+        level = "critical"
     return call.respond(
         msgspec.structs.replace(
             found, level=level, clock=clock, conflict=conflict, problems=problems, nats=nats

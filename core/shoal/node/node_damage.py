@@ -1,0 +1,77 @@
+"""Decides what a running node does about damage in its databases.
+
+A node that can repair itself stops, and its next start replaces the databases. Any other node keeps working, unless
+the damage could mislead it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from shoal.config import Config
+from shoal.errors import DatabaseCorrupt
+from shoal.storage.disk.workers import Worker
+from shoal.storage.engine.damage import Damage, describe, salvage_advice
+from shoal.storage.engine.engine import Engine
+from shoal.storage.journal.journal import Journal
+from shoal.storage.recovery import can_repair
+
+_log = logging.getLogger("shoal.node")
+
+
+class NodeDamage:
+    """The known damage of a node. Implements `shoal.storage.engine.readers.DamageReports`."""
+
+    def __init__(
+        self,
+        config: Config,
+        engine: Engine,
+        journal: Journal,
+        writer: Worker,
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        self._config = config
+        self._engine = engine
+        self._journal = journal
+        self._writer = writer
+        self._failed = failed
+
+    @property
+    def known(self) -> tuple[Damage, ...]:
+        """The damage that has not been repaired. Safe to read from any thread."""
+        return self._engine.damage
+
+    def repairs_itself(self) -> bool:
+        """Whether the next start could replace the databases. Safe to call from any thread."""
+        return self._config.mode == "jetstream" or can_repair(self._journal)
+
+    @property
+    def advice(self) -> str:
+        """The sentence that tells the operator what to do."""
+        if self.repairs_itself():
+            return "Restart the node: it then replaces the damaged files"
+        return salvage_advice(self._config.data_dir)
+
+    def problems(self) -> list[str]:
+        """Return a message for each damaged store, with the remedy."""
+        return [f"{sentence}. {self.advice}" for sentence in describe(self.known)]
+
+    def report(self, damage: Damage) -> None:
+        """Remember damage, and stop the node if it repairs itself or cannot safely continue."""
+        if self._engine.note_damage(damage):
+            self.save()
+            self.respond_to(damage)
+
+    def respond_to(self, damage: Damage) -> None:
+        """Like `report`, for damage that the databases already remember."""
+        message = f"{describe([damage])[0]} ({damage.what}). {self.advice}"
+        if self.repairs_itself() or any(each.kind == "misleading" for each in self.known):
+            self._failed(DatabaseCorrupt(message))
+        else:
+            _log.error("%s. Until then, the node keeps working, but frees no disk space", message)
+
+    def save(self) -> None:
+        """Write the known damage to disk in the background, if it has changed."""
+        if self._engine.has_unsaved_damage:
+            self._writer.submit(self._engine.save_damage)

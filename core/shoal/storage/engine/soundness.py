@@ -1,0 +1,92 @@
+"""Checks that find damage before it can change the outcome of a command."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+import apsw
+
+from shoal.errors import DatabaseCorrupt
+from shoal.storage.engine.damage import Damage, is_corrupt
+from shoal.storage.tables.hash_chain import stream_digest
+
+CHECKED_NAMES: Final = 20_000
+"""The most streams, types or tags whose index of names is compared with its table at each start."""
+_FINDINGS: Final = 10_000
+_RAISES: Final = re.compile(
+    r"btreeInitPage\(\) returns error|unable to get the page|failed to get page|overflow list length is"
+    r"|Failed to read ptrmap|database disk image is malformed|disk I/O error"
+)
+"""The findings of SQLite's checks that make every statement fail that meets the page."""
+_FOLLOWS: Final = re.compile(r"never used|wrong # of entries|Child page depth differs")
+"""The findings that an unreadable page causes elsewhere. Without such a page, they mean that rows are missing."""
+
+
+class Misleading(DatabaseCorrupt):
+    """The file contradicts itself, so lookups may give wrong results without an error."""
+
+
+def check_file(connection: apsw.Connection, store: str, *, every_page: bool) -> Damage | None:
+    """Return the worst damage that SQLite finds in the names of a store and, with `every_page`, in its whole file."""
+    checks = [f"PRAGMA quick_check({_FINDINGS})"] if every_page else []
+    if store:
+        checks += [
+            f"PRAGMA integrity_check({table})"
+            for table in ("stream", "type", "tag")
+            if _has_few_rows(connection, table)
+        ]
+    lines = [line for check in checks for line in _findings(connection, check)]
+    if not lines:
+        return None
+    raising = next((line for line in lines if _RAISES.search(line) and "Freelist" not in line), None)
+    others = (
+        line for line in lines if "Freelist" in line or not (_RAISES.search(line) or _FOLLOWS.search(line))
+    )
+    if (other := next(others, None)) is not None or raising is None or not store:
+        return Damage(store, "misleading", other or lines[0])
+    return Damage(store, "unreadable", raising)
+
+
+def _has_few_rows(connection: apsw.Connection, table: str) -> bool:
+    try:
+        return (connection.execute(f"SELECT max(id) FROM {table}").get or 0) <= CHECKED_NAMES  # noqa: S608
+    except apsw.CorruptError:
+        return True  # so that the check reports the damage
+
+
+def _findings(connection: apsw.Connection, check: str) -> Iterator[str]:
+    try:
+        for (text,) in connection.execute(check):
+            yield from (line for line in text.splitlines() if line != "ok" and not line.startswith("***"))
+    except apsw.Error as error:
+        if not is_corrupt(error):
+            raise
+        yield str(error)
+
+
+def check_ends(connection: apsw.Connection) -> None:
+    """Read the last pages of the events and of their ids, which appends write to. Raises what SQLite raises."""
+    connection.execute(
+        "SELECT (SELECT max(position) FROM event), (SELECT max(event_id) FROM event)"
+    ).fetchall()
+
+
+def check_head(connection: apsw.Connection, stream_id: str, *, for_append: bool = False) -> None:
+    """Raise Misleading if a stream's head was altered.
+
+    `for_append` also reads the place in the index where the stream's next event belongs. That finds a head that is
+    older than the events, and a damaged page that the append could not be written to.
+    """
+    later = (
+        "EXISTS (SELECT 1 FROM event e WHERE e.stream = s.id AND e.version > s.version)"
+        if for_append
+        else "0"
+    )
+    found = connection.execute(
+        f"SELECT version, visible_from, tombstoned, chain, digest, {later} FROM stream s WHERE name = ?",  # noqa: S608
+        (stream_id,),
+    ).fetchone()
+    if found is not None and (found[5] or stream_digest(stream_id, *found[:4]) != found[4]):
+        raise Misleading("the head of a stream is not what was stored")
