@@ -13,6 +13,7 @@
     ├── StreamNotFound            stream-not-found
     ├── StreamTombstoned          stream-tombstoned
     ├── BeginningRemoved          beginning-removed      an aggregate would lack the events that were removed
+    ├── EventsLost                events-lost            an aggregate would lack events that damage has destroyed
     ├── Ambiguous                 ambiguous
     ├── NotFound                  not-found
     ├── AlreadyExists             already-exists
@@ -131,24 +132,33 @@ class WrongExpectedVersion(ShoalError):
 class ConditionFailed(ShoalError):
     """The append's condition failed because of the event at `position`. Nothing was stored.
 
-    If `removed` is true, the condition could not be checked, because events up to `position` have been removed.
+    If `removed` is true, the condition could not be checked, because events up to `position` have been removed. If
+    `lost` is true, it could not be checked, because damage has destroyed the event at `position`.
     """
 
     code = "condition-failed"
     title = "The append's condition does not hold"
 
-    def __init__(self, position: int, *, removed: bool = False) -> None:
+    def __init__(self, position: int, *, removed: bool = False, lost: bool = False) -> None:
         text = f"an event at position {position} matches the condition"
         if removed:
             text = (
                 f"events up to position {position} were removed from the beginning of their streams, and the condition "
                 f"may match some of them: check the remaining events, then append after position {position} or later"
             )
+        if lost:
+            text = (
+                f"the event at position {position} was lost to damage, and it may have matched the condition: read the "
+                "query's events, and if the append is safe despite the gap, set `after` to that read's head"
+            )
         super().__init__(text, position=position)
+        if lost:
+            self.facts["lost"] = True
         if removed:
             self.facts["removed"] = True
         self.position = position
         self.removed = removed
+        self.lost = lost
 
 
 class EventIdReused(ShoalError):
@@ -262,6 +272,28 @@ class BeginningRemoved(ShoalError):
         )
         self.stream_id = stream_id
         self.first_version = first_version
+
+
+class EventsLost(ShoalError):
+    """Damage has destroyed events of the stream, and no snapshot covers them.
+
+    Folding the remaining events would give a wrong state. `version` is the version of a lost event.
+    """
+
+    code = "events-lost"
+    title = "Events of the stream were lost"
+
+    def __init__(self, stream_id: str, version: int, detail: str = "") -> None:
+        super().__init__(
+            detail
+            or f"version {version} of stream {stream_id!r} was lost to damage, so the aggregate would be wrong. If the "
+            f"state is known, save a snapshot of version {version} or later, and fold from the left. Otherwise read "
+            "the remaining events, or run `shoal salvage` with a backup that has the lost ones",
+            stream_id=stream_id,
+            version=version,
+        )
+        self.stream_id = stream_id
+        self.version = version
 
 
 class Ambiguous(ShoalError):

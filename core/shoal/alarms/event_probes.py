@@ -114,7 +114,7 @@ class _EventProbe(Probe[C]):
                         continue
                     if event.version <= known:
                         return
-                    if types and event.event_type not in types:
+                    if event.lost or (types and event.event_type not in types):
                         continue
                     since_us = take(event)
                     # Stop once we have read as far back as the callback `take` asked for.
@@ -405,6 +405,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
             return found, page.next
 
     def _value(self, event: Event) -> Value:
+        if event.lost:  # a placeholder is selected whatever the type, and is not a sign of a misspelt field
+            return None
         self._has_events = True
         return self._fields.value(event, self._condition.field)
 

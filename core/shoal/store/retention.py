@@ -28,6 +28,7 @@ from shoal.model.time.timestamps import EARLIEST_US, Exact
 from shoal.store.api import Retention
 from shoal.store.common.archives import ArchiveUnavailable
 from shoal.store.common.checks import plain_text
+from shoal.store.common.pages import first_survivor
 from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.retention_holds import backlogs
@@ -158,8 +159,10 @@ class LocalRetention(Retention):
             return "its latest snapshot does not cover them: save a newer snapshot with `shoal snapshot save`"
         if end < last:
             until = Exact(before_us - 1)
-            later = await self._streams.read(stream_id, end + 1, 1, until=until, consistency="local")
-            if later and later[0].version < last:
+            later = await first_survivor(
+                lambda count: self._streams.read(stream_id, end + 1, count, until=until, consistency="local")
+            )
+            if later is not None and later.version < last:
                 event = await self._streams.read_event(stream_id, end, consistency="local")
                 return (
                     f"they come after version {end}, which is dated {event.clock_time}. To remove that "

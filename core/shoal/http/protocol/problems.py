@@ -29,6 +29,7 @@ STATUS: Final[dict[str, int]] = {
     "other-history": 409,
     "ambiguous": 409,
     "beginning-removed": 409,
+    "events-lost": 409,
     "stream-tombstoned": 410,
     "body-too-large": 413,
     "unsupported-media-type": 415,

@@ -33,6 +33,9 @@ class SqlView:
         hit = queries.first_match(self._store.connection, query, after + 1, MAX_VERSION)
         return None if hit is None or hit.stream_id is None else hit.position
 
+    def is_lost(self, position: int) -> bool:
+        return queries.is_placeholder(self._store.connection, position)
+
     def removed_match(self, query: Query, after: int) -> int | None:
         return queries.removed_match(self._store.connection, query, after)
 

@@ -137,6 +137,10 @@ class _View:
             return self.memory.first_match(query, after)
         return None if hit.stream_id is None else hit.position
 
+    def is_lost(self, position: int) -> bool:
+        hit = None if self.checked is None else self.checked.hit
+        return hit is not None and hit.lost and hit.position == position
+
     def removed_match(self, query: Query, after: int) -> int | None:
         hit = None if self.checked is None else self.checked.hit
         return self.memory.removed_match(query, after) if hit is None else hit.position
