@@ -766,7 +766,7 @@ class Store(Protocol):
         then are folded, and NotFound is raised if there are none. With `exact`, numbers are added as decimals, so that
         0.1 + 0.2 is 0.3, and numbers that a float would round are returned as `Decimal`.
 
-        Raises StreamNotFound, StreamTombstoned, and BeginningRemoved if required events were removed.
+        Raises StreamNotFound, StreamTombstoned, and BeginningRemoved or EventsLost if required events are missing.
         """
 
     async def __aenter__(self) -> Self: ...

@@ -73,7 +73,13 @@ class View(Protocol):
         """Return the stream's event with this id, even if the event was deleted."""
 
     def first_match(self, query: Query, after: int) -> int | None:
-        """Return the lowest position greater than `after` at which `query` matches a readable event."""
+        """Return the lowest position greater than `after` at which `query` matches a readable event.
+
+        A placeholder matches every query.
+        """
+
+    def is_lost(self, position: int) -> bool:
+        """Return whether the event at a position that `first_match` returned is a placeholder."""
 
     def removed_match(self, query: Query, after: int) -> int | None:
         """Return the highest position above `after` at which a removed event may have matched `query`, or None."""
@@ -382,7 +388,7 @@ def _record(
 def _check_condition(view: View, condition: Condition) -> None:
     hit = view.first_match(condition.query, condition.after)
     if hit is not None:
-        raise ConditionFailed(hit)
+        raise ConditionFailed(hit, lost=view.is_lost(hit))
     hit = view.removed_match(condition.query, condition.after)
     if hit is not None:
         raise ConditionFailed(hit, removed=True)

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
+from functools import partial
 from itertools import chain
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from shoal.accel.aggregate import finalize, fold_payloads
 from shoal.base.decimals import exact_value
-from shoal.errors import BeginningRemoved, InvalidRequest, NotFound
+from shoal.errors import BeginningRemoved, EventsLost, InvalidRequest, NotFound
 from shoal.model.time.timestamps import LATEST_US, Exact, Span, parse_timestamp
 from shoal.store.api import Snapshots, Streams
 from shoal.store.common.checks import check_range, plain_version
+from shoal.store.common.pages import first_survivor
 from shoal.types import (
     MAX_VERSION,
     AggregateResult,
@@ -92,7 +94,9 @@ class Aggregation:
                 state: dict[str, Any] = {}
                 at = None
                 if request.fold == "left" and snapshot_limit >= 0:
-                    state, at = self._start_from(await find_snapshot(request.stream_id, snapshot_limit))
+                    snapshot = await find_snapshot(request.stream_id, snapshot_limit)
+                    await self._require_known_time(snapshot, last)
+                    state, at = self._start_from(snapshot)
             state = await (
                 self._fold_right(last) if request.fold == "right" else self._fold_left(state, at, last)
             )
@@ -153,8 +157,30 @@ class Aggregation:
         last = latest[0].version
         if until_us == LATEST_US:
             return last, last
-        later = await read(stream_id, None, 1, since=Exact(until_us + 1), consistency=consistency)
-        return last, min([last, *(event.version - 1 for event in later)])
+        later = await first_survivor(
+            partial(read, stream_id, None, since=Exact(until_us + 1), consistency=consistency)
+        )
+        return last, last if later is None else min(last, later.version - 1)
+
+    async def _require_known_time(self, snapshot: Snapshot | None, last: int) -> None:
+        """Raise EventsLost if the snapshot ends with a lost event that may have happened after `until`."""
+        stream_id, until_us = self._request.stream_id, self._until_us
+        if snapshot is None or until_us is None or snapshot.epoch_us <= until_us:
+            return
+        read = partial(self._streams.read, stream_id, consistency=self._consistency)
+        if not any(
+            event.lost and event.version == snapshot.version for event in await read(snapshot.version, 1)
+        ):
+            return
+        survivor = await first_survivor(partial(read, last, direction="backward", until=until_us))
+        if survivor is None or survivor.version < snapshot.version:
+            raise EventsLost(
+                stream_id,
+                snapshot.version,
+                f"version {snapshot.version} of stream {stream_id!r} was lost to damage, so it is unknown whether it "
+                f"had happened by that time: aggregate until {timestamp(snapshot.epoch_us)} or later, or up to "
+                "a version",
+            )
 
     def _start_from(self, snapshot: Snapshot | None) -> tuple[dict[str, Any], int | None]:
         """Return the state in a snapshot, and the version that follows it."""
@@ -212,6 +238,9 @@ class Aggregation:
                 raise BeginningRemoved(stream_id, page.begins_at)
         elif page.events and page.events[0].version != at:
             raise BeginningRemoved(stream_id, page.events[0].version)
+        lost = [event.version for event in page.events if event.lost and event.version <= last]
+        if lost:
+            raise EventsLost(stream_id, max(lost))
         self._keeps_slot |= any(len(event.data_raw) > LARGE_PAYLOAD_BYTES for event in page.events)
         wanted = (
             e for e in page.events if e.version <= last and (until_us is None or e.clock_us <= until_us)

@@ -11,7 +11,14 @@ from urllib.parse import quote
 import msgspec
 from aiohttp import web
 
-from shoal.errors import NotFound, StreamNotFound, StreamTombstoned, WrongExpectedVersion
+from shoal.errors import (
+    BeginningRemoved,
+    EventsLost,
+    NotFound,
+    StreamNotFound,
+    StreamTombstoned,
+    WrongExpectedVersion,
+)
 from shoal.http.formats import ndjson, responses, sse
 from shoal.http.protocol import negotiation, preconditions
 from shoal.http.protocol.context import Call
@@ -283,7 +290,7 @@ async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     "read",
     "Aggregate a stream, starting from its latest snapshot",
     Response("The state", responses.Folded),
-    problems=_MISSING,
+    problems=(*_MISSING, BeginningRemoved, EventsLost),
 )
 async def aggregate(call: Call, query: Folding) -> web.StreamResponse:
     """Respond with the state that results from folding the stream's events."""
