@@ -14,7 +14,7 @@ from shoal.base.clock import WallReading
 
 DAY_MS: Final = 86_400_000
 PERIOD_DAYS: Final = 30
-DRIFT_MS: Final = 3_600_000
+DRIFT_MS: Final = 60_000
 """How far the clock may fall behind the running time before it counts as having been set back."""
 
 

@@ -62,7 +62,7 @@ def read_slice(connection: apsw.Connection, scan: Scan, after: Key, rows: int, r
     """
     width, reached, start = len(scan.key), after, _order(after)
     try:
-        with closing(connection.execute(_select(scan, len(after)), after)) as cursor:
+        with closing(connection.execute(*_select(scan, after))) as cursor:
             for row in cursor:
                 key, can_be_found = row[:width], row[width]
                 if can_be_found and scan.ends is not None and scan.ends(key):
@@ -84,20 +84,27 @@ def read_slice(connection: apsw.Connection, scan: Scan, after: Key, rows: int, r
     return after[:-1] or None
 
 
-def _select(scan: Scan, known: int) -> str:
-    """Return the query for the rows that share all but the last of `known` key values, and exceed the last.
+def _select(scan: Scan, after: Key) -> tuple[str, Key]:
+    """Return the query and its arguments for the rows that share all but the last value of `after`, and exceed that.
 
     A comparison of row values would be shorter, but SQLite cannot seek by one that includes the row id.
     """
     key = ", ".join(f"e.{column}" for column in scan.key)
-    behind = [f"e.{column} {'=' if n < known else '>'} ?" for n, column in enumerate(scan.key[:known], 1)]
+    last = ">"
+    if after and isinstance(after[-1], int) and after[-1] < _LARGEST:
+        # With `>`, SQLite would begin on the page of the excluded row, which may be the damaged one.
+        last, after = ">=", (*after[:-1], after[-1] + 1)
+    behind = [
+        f"e.{column} {'=' if n < len(after) else last} ?"
+        for n, column in enumerate(scan.key[: len(after)], 1)
+    ]
     # A scan passes by the keys in inner pages, so each row is also searched for, as a read would do it.
     same = " AND ".join(f"y.{column} = e.{column}" for column in scan.key)
     return (
         f"SELECT {key}, EXISTS (SELECT 1 FROM {scan.tree.named('y')} WHERE {same} AND {scan.only}), "  # noqa: S608 - constants
         f"{scan.columns} FROM {scan.tree.named('e')} {scan.joins} "
         f"WHERE {' AND '.join([scan.only, *behind])} ORDER BY {key}"
-    )
+    ), after
 
 
 def _skip(connection: apsw.Connection, scan: Scan, failed: Key) -> Key | None:
@@ -105,10 +112,11 @@ def _skip(connection: apsw.Connection, scan: Scan, failed: Key) -> Key | None:
 
     def can_continue(key: Key) -> bool:
         try:
-            connection.execute(f"{_select(scan, len(key))} LIMIT 1", key).fetchall()
+            sql, arguments = _select(scan, key)
+            found = connection.execute(f"{sql} LIMIT 1", arguments).fetchall()
         except UNREADABLE:
             return False
-        return True
+        return bool(found) or len(key) == 1 or can_continue(key[:-1])
 
     key = failed or (0,)
     while key:
@@ -127,7 +135,8 @@ def _values_behind(value: Any) -> Iterator[Any]:
     elif isinstance(value, str):
         yield from (each for n in range(len(value), -1, -1) if (each := value[:n] + "\U0010ffff") > value)
     elif isinstance(value, bytes):
-        yield from (raw for n in range(len(value), -1, -1) if (raw := value[:n] + b"\xff") > value)
+        numbers = (int.from_bytes(value) + 2**n for n in range(8 * len(value)))
+        yield from (each.to_bytes(len(value)) for each in numbers if each < 256 ** len(value))
 
 
 def _first(bad: Any, good: Any, is_good: Callable[[int], bool]) -> Any:

@@ -508,7 +508,7 @@ class StoreVerifier:
         with read_transaction(self._connection):
             head = self._head()
             for (last,) in self._look_up("SELECT coalesce(max(position), 0) FROM event") or ():
-                if last > head or (last < head and not self._may_have_gaps()):
+                if last > head or (last < head < MAX_VERSION and not self._may_have_gaps()):
                     self._report("", f"the last event is at position {last}, but the stored head is {head}")
         yield
 
