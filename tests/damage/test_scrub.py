@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import asynccontextmanager, closing
+import time
+from contextlib import asynccontextmanager, closing, nullcontext
 from itertools import pairwise
 from pathlib import Path
 from random import Random
+from statistics import quantiles
 
 import apsw
 import pytest
@@ -19,6 +21,7 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.verify import Effect, GradualCheck
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION
+from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import commit, events, opened, small
 
 HOUR_S, DAY_S = 3_600, 86_400
@@ -252,3 +255,54 @@ def test_the_page_cache_is_dropped_through_the_descriptor_of_sqlite(tmp_path, mo
             check.step()
         assert advised == [(path.stat().st_ino, 0, 0, os.POSIX_FADV_DONTNEED)]
         assert f":{path.stat().st_ino} " in Path("/proc/locks").read_text()
+
+
+async def altered_in_an_old_store(directory: Path) -> None:
+    """Make a store whose journal can no longer rebuild it, and change a byte in its third event."""
+    board = Board(directory)
+    async with board.running() as node, asyncio.timeout(60):
+        await node.store("main").streams.append("s", ANY_VERSION, events(10))
+        while node._journal.first_index == 1:
+            await node.store("main").streams.append("pad", ANY_VERSION, events(1, size=20_000))
+            await commit(node)
+    await board.change("main-*.db", "UPDATE event SET data = x'31' WHERE position = 3")
+
+
+@pytest.mark.parametrize("found_by", ["the background check", "a request"])
+async def test_an_altered_event_becomes_a_critical_problem(tmp_path, monkeypatch, found_by):
+    await altered_in_an_old_store(tmp_path)
+    monkeypatch.setattr(scrub_module, "START_S", 1_000 if found_by == "a request" else 0)
+    async with running_node(tmp_path) as node, asyncio.timeout(60):
+        if found_by == "a request":
+            assert (await node.call("GET", "/v1/board")).json["verified_at"] is None
+            assert not (await node.call("POST", "/v1/verify")).json["ok"]
+        else:
+            while (await node.call("GET", "/v1/board")).json["verified_at"] is None:  # noqa: ASYNC110 - as a client does
+                await asyncio.sleep(0.02)
+        health = (await node.call("GET", "/v1/health")).json
+    assert health["level"] == "critical"
+    assert any("position 3 cannot be read" in problem for problem in health["problems"])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("gap_s", [0, 0.002])
+async def test_the_check_does_not_double_the_p99_of_appends(tmp_path, monkeypatch, gap_s):
+    """Windows with and without the check take turns, so that other load on the machine hits both alike."""
+    monkeypatch.setattr("shoal.node.scrub_schedule.PERIOD_DAYS", 0)
+    monkeypatch.setattr(scrub_module, "START_S", 0)
+    monkeypatch.setattr(scrub_module, "LOOK_S", 0)
+    took: dict[bool, list[float]] = {True: [], False: []}
+    async with opened(small(tmp_path, segment_bytes=8 << 20, commit_rows=5_000), Dependencies()) as node:
+        streams = node.store("main").streams
+        for n in range(1_000):
+            await streams.append(f"s{n % 50}", ANY_VERSION, events(100, size=70))
+        for checking in [True, False] * 40:
+            async with nullcontext() if checking else node._verifying:
+                end = time.perf_counter() + 0.3
+                while (began := time.perf_counter()) < end:
+                    await streams.append("s0", ANY_VERSION, events(1))
+                    took[checking].append(time.perf_counter() - began)
+                    await asyncio.sleep(gap_s)
+    with_check, without = (quantiles(took[each], n=100)[98] for each in (True, False))
+    print(f"p99: {with_check * 1e3:.2f} ms with the check, {without * 1e3:.2f} ms without")  # noqa: T201 - the measurement
+    assert with_check < 2 * without

@@ -30,6 +30,7 @@ from shoal.node.journal_retention import JournalRetention
 from shoal.node.leadership import NodeLeadership
 from shoal.node.node_damage import NodeDamage
 from shoal.node.resources import Resources, open_raft
+from shoal.node.scrub import Scrub
 from shoal.node.shared_clock import SharedClock
 from shoal.node.stores import Stores
 from shoal.raft.history import history_id
@@ -50,7 +51,7 @@ from shoal.storage.tables.summaries_db import SummariesDb
 from shoal.storage.transfer.compaction import Compaction
 from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.importer import Importer, ManifestOnly
-from shoal.storage.verify import Verification, verify_file
+from shoal.storage.verify import Effect, Findings, Verification, verify_catalogue, verify_file
 from shoal.store.common.ports import Consensus
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.forwarding import Forwarding
@@ -163,6 +164,7 @@ class Node:
         )
         self._make_pipeline(opened)
         self._make_stores()
+        self._make_scrub()
         for name, store in self._engine.stores.items():
             self.sequencer.decider.stores[name] = StoreMemory(
                 store.state,
@@ -178,6 +180,7 @@ class Node:
                     future.result()
         self._retention.prepare()
         self._free_space.keep()
+        await self._scrub.start()
 
     @property
     def driver(self) -> RaftDriver:
@@ -301,6 +304,18 @@ class Node:
         self.leadership.begin(self._stores)
         self.leadership.on_change.append(self._transfer_if_full)
 
+    def _make_scrub(self) -> None:
+        self._scrub = Scrub(
+            self._engine,
+            self.config.data_dir,
+            self.dependencies,
+            helper=self.helper,
+            files_lock=self._verifying,
+            has_databases=lambda: not self.journal_only.stateless,
+            damaged=self._report_finding,
+            failed=self.fail,
+        )
+
     async def _begin_group(self) -> None:
         """Set the history id and feature level of a new cluster, meaning one that has never had a store.
 
@@ -369,6 +384,9 @@ class Node:
         """
         if not self._closed:
             self._damage.report(damage)
+
+    def _report_finding(self, store: str, what: str, effect: Effect) -> None:
+        self.report_damage(Damage(store, effect.kind, what, effect.positions, effect.snapshot))
 
     def fail(self, error: BaseException) -> None:
         """Stop serving because of an error that the node cannot recover from, and report it in `failed`."""
@@ -501,8 +519,16 @@ class Node:
             "reads_total": sum(readers.reads for readers in self._readers.values()),
         }
 
+    @property
+    def verified_us(self) -> int | None:
+        """When the background verification last finished, or None if it never has."""
+        return self._scrub.finished_us
+
     async def verify(self) -> Verification:
-        """Verify every store while appends continue. This is slow. Raises ShuttingDown if the node closes first."""
+        """Verify every database while appends continue, and report any damage to the node.
+
+        This is slow. Raises ShuttingDown if the node closes first.
+        """
         async with self._verifying:
             self.sequencer.decider.flush()
             self._writer.commit()
@@ -521,16 +547,24 @@ class Node:
 
         verify = partial(verify_file, progress=raise_if_stopping, vfs=self.dependencies.vfs, running=True)
         worker = self.dependencies.workers("verify", 1)
+        parts = {"": Findings()}
         try:
+            catalogue = partial(verify_catalogue, engine.catalog.path, parts[""], self.dependencies.vfs)
+            await run_job(worker, catalogue)
             for name in list(self.stores):
-                part, created_index = Verification(), engine.created.get(name, 0)
+                part, created_index = Findings(), engine.created.get(name, 0)
                 await run_job(worker, partial(verify, engine.file_of(name, created_index), name, part))
                 # Ignore the result if the store was dropped during the check.
                 if engine.created.get(name) == created_index:
-                    found.merge(part)
+                    parts[name] = part
         finally:
             abandoned.set()
             await asyncio.to_thread(worker.close)
+        # Report only at the end, because a member of a cluster stops at the first report in order to repair itself.
+        for name, part in parts.items():
+            found.merge(part)
+            for what, effect in part.effects:
+                self._report_finding(name, what, effect)
         return found
 
     # -- closing ---------------------------------------------------------------------------------
@@ -551,6 +585,7 @@ class Node:
         self._free_space.close()
         self._clock_watch.close()
         await self._compaction.close()
+        await self._scrub.close()
         self.leadership.close()
         await self._stores.close_subscriptions()
         if not self.failed.done():

@@ -108,7 +108,7 @@ class Scrub:
         """Stop, and save the progress. The `helper` thread must still be running."""
         self._closed = True
         if self._task is not None:
-            if not self._is_stepping:  # a step is awaited, because what it finds must still be reported
+            if not self._is_stepping:  # a step is awaited, because it advances the bookmark
                 self._task.cancel()
             await asyncio.wait({self._task})
         if self._has_looked:
@@ -137,11 +137,13 @@ class Scrub:
         try:
             while progress.place is not None and not self._closed:
                 rest_s = await self._timed_step(worker, progress.place)
+                if self._closed:
+                    break
                 self._observe()
                 if progress.place is None:
                     progress.schedule = finished_at(self._clock.wall())
                     self._save()
-                elif not self._closed:
+                else:
                     self._save_if_due(SAVE_WORKING_MS)
                     await sleep(rest_s)
         except (OSError, apsw.CantOpenError, apsw.BusyError, apsw.IOError, apsw.ProtocolError) as error:
@@ -174,6 +176,10 @@ class Scrub:
             problems, finished = await run_job(worker, self._check.step)
             if self._files().get(place.store) != path:
                 return  # the store was dropped during the step
+            if self._closed and (problems or finished):
+                # A closing node takes no reports, so the progress is not saved and the next start repeats this step.
+                self._has_looked = False
+                return
             for what, effect in problems:
                 self._damaged(place.store, what, effect)
             if not finished:

@@ -39,6 +39,7 @@ class MemoryNode:
         self._clock = clock
         self.clock = SharedClock(clock, "memory")
         self._limits = limits
+        self.verified_us: int | None = None
         self.feature_level = MemoryFeatureLevel()
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.stores: dict[str, MemoryStore] = {name: MemoryStore(name, clock, limits) for name in stores}

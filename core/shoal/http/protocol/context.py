@@ -120,6 +120,10 @@ class ServedNode(Protocol):
     def stats(self) -> dict[str, float]:
         """Returns the node's counters and gauges."""
 
+    @property
+    def verified_us(self) -> int | None:
+        """When the background verification last finished, or None if it never has."""
+
     async def verify(self) -> Verified:
         """Check all stored data for damage."""
 

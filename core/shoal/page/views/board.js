@@ -73,7 +73,12 @@ const usage = ({ used_ratio, total_bytes, level }) =>
 function diskCard(disk, board) {
 	return card(
 		"Disk",
-		facts({ Used: usage(disk), Free: bytes(disk.available_bytes), "Files of shoal": board && bytes(board.data_bytes) }),
+		facts({
+			Used: usage(disk),
+			Free: bytes(disk.available_bytes),
+			"Files of shoal": board && bytes(board.data_bytes),
+			"Last checked for damage": board && (board.verified_at ? time(board.verified_at) : "not yet"),
+		}),
 		disk.level !== "ok" && hint("To remove old events, use `shoal retention set`."),
 	);
 }

@@ -108,9 +108,9 @@ class Verification(msgspec.Struct):
             self.add(problem.where, problem.what)
 
     def add(self, where: str, what: str, effect: Effect = MISLEADS) -> None:  # noqa: ARG002 - for `Findings`
-        """Record a problem, unless it repeats the last one or MAX_PROBLEMS have been recorded."""
+        """Record a problem, unless it is known or MAX_PROBLEMS have been recorded."""
         problem = Problem(where, what)
-        if len(self.problems) < MAX_PROBLEMS and problem not in self.problems[-1:]:
+        if len(self.problems) < MAX_PROBLEMS and problem not in self.problems:
             self.problems.append(problem)
 
 

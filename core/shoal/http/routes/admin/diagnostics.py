@@ -16,7 +16,7 @@ from shoal.observe.recent_log import LogLine
 from shoal.observe.wear import Wear
 from shoal.security.certificate_summary import CertificateSummary
 from shoal.security.tokens import Role
-from shoal.types import MAX_VERSION
+from shoal.types import MAX_VERSION, timestamp
 
 
 class Rights(msgspec.Struct, frozen=True):
@@ -30,13 +30,15 @@ class Rights(msgspec.Struct, frozen=True):
 class BoardDetails(msgspec.Struct, frozen=True):
     """The size of the journal and databases (`data_bytes`), the disk wear and the certificates of a board.
 
-    `firmware` is true if the board runs shoal's firmware and so serves `/v1/device`.
+    `firmware` is true if the board runs shoal's firmware and so serves `/v1/device`. `verified_at` is when the
+    monthly check of the databases last finished, or null if it never has. `/v1/health` reports what it found.
     """
 
     firmware: bool
     data_bytes: int
     wear: Wear
     certificates: list[CertificateSummary]
+    verified_at: str | None = None
 
 
 class LinesQuery(msgspec.Struct, frozen=True):
@@ -83,12 +85,14 @@ async def board(call: Call, query: NoQuery) -> web.StreamResponse:
     config, diagnostics, stats = call.context.config, call.context.diagnostics, call.context.node.stats()
     databases = sum(size for name, size in stats.items() if name.startswith("database_bytes:"))
     journal = stats.get("journal_segments", 0) * config.storage.segment_bytes
+    verified_us = call.context.node.verified_us
     return call.respond(
         BoardDetails(
             firmware=config.agent_socket is not None,
             data_bytes=int(journal + databases),
             wear=diagnostics.wear.read(int(stats.get("event_bytes_total", 0))),
             certificates=await asyncio.to_thread(diagnostics.summarize_certificates),
+            verified_at=None if verified_us is None else timestamp(verified_us),
         )
     )
 
