@@ -17,7 +17,7 @@ from typing import Final
 
 import shoal
 from shoal.base.futures import uninterrupted
-from shoal.errors import InvalidRequest, TooBusy, Unavailable
+from shoal.errors import DatabaseCorrupt, InvalidRequest, TooBusy, Unavailable
 from shoal.node.node import Node
 from shoal.raft.history import history_id
 from shoal.storage.disk.workers import Worker, run_job
@@ -67,6 +67,8 @@ class Backups:
         self, worker: Worker, opened: ExitStack, before: Since | None
     ) -> AsyncGenerator[bytes, None]:
         node, writer = self._node, BackupWriter()
+        if before is None and any(each.positions or each.snapshot for each in node.engine.damage):
+            raise DatabaseCorrupt(f"a full backup could not be restored, because {node.info()['damage'][0]}")
         exporter = node.make_exporter(anonymous=True)
         opened.callback(exporter.close)
         head = self._head(before)

@@ -1,4 +1,4 @@
-// Polls the cluster, the clock, the alarms and the connectors, and shows warnings above every view.
+// Polls the cluster, the clock, damage, the alarms and the connectors, and shows warnings above every view.
 
 import { hasGlobalRole, inStore, request } from "./api.js";
 import { patch } from "./dom.js";
@@ -19,6 +19,7 @@ export const nodeNowMs = () => Date.now() + status.aheadMs;
 export function watchStatus(parent) {
 	watch(parent, 500, clusterWarnings);
 	watch(parent, 30_000, clockWarning);
+	if (hasGlobalRole("read")) watch(parent, 5000, damageWarnings);
 	if (hasGlobalRole("read")) watch(parent, 3000, alarmWarnings);
 	if (hasGlobalRole("read")) watch(parent, 5000, connectorWarnings);
 }
@@ -78,6 +79,11 @@ async function clockWarning() {
 			` is ${duration(skewS)} ${status.aheadMs > 0 ? "ahead of" : "behind"} this device's.`,
 		)
 	);
+}
+
+async function damageWarnings() {
+	const { node } = await request("GET", "v1/info");
+	return (node.damage ?? []).map((problem) => warning("Critical: ", text(problem, 600)));
 }
 
 async function alarmWarnings() {

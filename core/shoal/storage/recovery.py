@@ -388,9 +388,7 @@ def open_databases(
             remove_orphans(files, engine, layout.others(generation))
     except BaseException as error:
         engine.close()
-        # A constraint fails only if the database already has the rows that a replayed entry inserts. That means the
-        # database is corrupt.
-        if is_corrupt(error) or isinstance(error, apsw.ConstraintError):
+        if engine.damage_of(error) is not None:
             raise DatabaseCorrupt(f"{directory}: {error}") from error
         raise
     return engine
@@ -402,7 +400,7 @@ def _check(engine: Engine, *, keeps_damage: bool) -> None:
     engine.check(everything=suspect.exists())
     for damage in engine.damage:
         if not keeps_damage or damage.kind == "misleading":
-            raise DatabaseCorrupt(f"{engine.directory}: {describe([damage])[0]} ({damage.what})")
+            raise DatabaseCorrupt(f"{describe([damage])[0]} ({damage.what})")
     if keeps_damage:
         for store in engine.stores.values():
             check_ends(store.db.connection)
@@ -520,7 +518,7 @@ def mark_diverged(files: Files, directory: Path) -> None:
 
 def for_operator(error: BaseException, directory: Path, damage_advice: str) -> BaseException:
     """Convert a fatal error to one that tells the operator what to do. The traceback of a bug is logged."""
-    if (is_corrupt(error) or isinstance(error, apsw.ConstraintError)) and damage_advice not in str(error):
+    if is_corrupt(error) and damage_advice not in str(error):
         return DatabaseCorrupt(f"{directory}: {error}. {damage_advice}")
     if isinstance(error, ShoalError | OSError):
         return error

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import astuple
 
-from shoal.errors import ShoalError, StreamNotFound, StreamTombstoned
+from shoal.errors import DatabaseCorrupt, ShoalError, StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import check_subscription_name
 from shoal.model.machine.commands import RemoveRetention, retention_command
 from shoal.model.machine.feature_levels import CUTS, require_level
@@ -177,7 +177,9 @@ class LocalRetention(Retention):
             return None
         return max(EARLIEST_US + 1, now_us - policy.max_age_ms * 1_000)
 
-    async def _surpluses(self, policy: RetentionPolicy, before_us: int | None) -> AsyncIterator[_Found]:
+    async def _surpluses(
+        self, policy: RetentionPolicy, before_us: int | None, *, skip_damaged: bool = False
+    ) -> AsyncIterator[_Found]:
         """Yield the events that the policy would remove from each matching stream."""
         page_streams = self._context.limits.page_events
         async for stream in self._streams.matching(policy.pattern, None, page_streams, "local"):
@@ -185,6 +187,10 @@ class LocalRetention(Retention):
                 found = await self._surplus(policy, stream, before_us)
             except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
                 continue
+            except DatabaseCorrupt:
+                if skip_damaged:
+                    continue
+                raise
             yield found
 
     async def _surplus(self, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None) -> _Found:
@@ -255,7 +261,9 @@ class LocalRetention(Retention):
         self._held = {stream_id: until_s for stream_id, until_s in self._held.items() if until_s > now_s}
         failed: set[str] = set()
         for policy in self._context.memory.state.policies:
-            async for stream_id, found, _ in self._surpluses(policy, self._before_us(policy)):
+            async for stream_id, found, _ in self._surpluses(
+                policy, self._before_us(policy), skip_damaged=True
+            ):
                 events = found.end - found.first
                 is_worthwhile = (
                     events >= MIN_EVENTS or events * MIN_FRACTION >= found.version + 1 - found.first
@@ -269,6 +277,8 @@ class LocalRetention(Retention):
                         stream_id, before_version=found.end, require_snapshot=False, force=force
                     )
                 except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
+                    continue
+                except DatabaseCorrupt:  # the health report shows the damage, and other streams may be intact
                     continue
                 except ArchiveUnavailable as error:
                     # The health report shows the error. Carry on with the streams that do not use this archive.

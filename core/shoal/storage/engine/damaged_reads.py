@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from operator import itemgetter, length_hint
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -16,9 +17,9 @@ import apsw
 from shoal.errors import DatabaseCorrupt
 from shoal.model.delivery.selectors import Selector
 from shoal.model.reads.series import SeriesQuery
-from shoal.model.rows import OCCURRED_US, POSITION, STREAM_ID, VERSION, Row
+from shoal.model.rows import CLOCK_US, DATA, METADATA, OCCURRED_US, POSITION, STREAM_ID, VERSION, Row
 from shoal.model.time.timestamps import ALWAYS, Span, span_of
-from shoal.storage.engine.damage import Damage, is_corrupt, numbered
+from shoal.storage.engine.damage import Damage, Kind, is_corrupt, numbered
 from shoal.storage.engine.soundness import Misleading, check_head
 from shoal.storage.queries import queries
 from shoal.storage.queries.filters import happened_at
@@ -28,8 +29,10 @@ from shoal.types import EventFilter, Snapshot
 SEARCH_S: Final = 1.0
 """How long a failed read may search for the damaged events."""
 STEP_EVENTS: Final = 256
+LARGE_BYTES: Final = 1_500
+"""A row continues on overflow pages, in practice, only if its data or its metadata is larger than this."""
 
-_OF_VERSIONS: Final = (
+OF_VERSIONS: Final = (
     queries.stream_rows,
     queries.stream_rows_within,
     queries.joined_payloads,
@@ -72,11 +75,11 @@ class Part(NamedTuple):
 
 
 class Unreadable(DatabaseCorrupt):
-    """A read has met damage in `part`. `is_known` means that the damage was reported before."""
+    """A read has met damage in `part`. `kind` is None if there is nothing new to report."""
 
-    def __init__(self, what: str, part: Part, *, is_known: bool = False) -> None:
+    def __init__(self, what: str, part: Part, kind: Kind | None) -> None:
         super().__init__(what)
-        self.part, self.is_known = part, is_known
+        self.part, self.kind = part, kind
 
 
 def read_checked(
@@ -96,10 +99,11 @@ def read_checked(
             check_head(connection, arguments[0])
         elif query is queries.stream_rows:
             _require_no_gap(connection, arguments, found)
+        _refuse_zeroed(connection, found[0] if type(found) is tuple and found else found)
     except (apsw.Error, UnicodeDecodeError) as error:
         if isinstance(error, apsw.Error) and not is_corrupt(error):
             raise
-        raise Unreadable(str(error), _locate(connection, query, arguments)) from error
+        raise Unreadable(str(error), _locate(connection, query, arguments), "unreadable") from error
     return found
 
 
@@ -122,6 +126,33 @@ def _require_no_gap(connection: apsw.Connection, arguments: Sequence[Any], rows:
     raise Misleading(f"{Part(None, stream_id, (missing, missing))} is missing")
 
 
+def _refuse_zeroed(connection: apsw.Connection, rows: Any) -> None:
+    """Raise Unreadable if `rows` are events, and the last overflow page of one of them has been zeroed.
+
+    SQLite accepts such a page, because it rightly begins with zeros. The event's hash, which is stored last, shows it.
+    """
+    if type(rows) is not list or not rows or type(rows[0]) is not tuple or len(rows[0]) <= OCCURRED_US:
+        return
+    for field in (DATA, METADATA):
+        if max(map(length_hint, map(itemgetter(field), rows))) <= LARGE_BYTES:
+            continue
+        for row in rows:
+            if length_hint(row[field]) > LARGE_BYTES and any(
+                _ends_in_zero(each) for each in row[DATA:CLOCK_US]
+            ):
+                sql = "SELECT chain = zeroblob(32) FROM event WHERE position = ?"
+                if connection.execute(sql, (row[POSITION],)).get:
+                    raise _altered(_part_of(row))
+
+
+def _ends_in_zero(value: Any) -> bool:
+    return isinstance(value, bytes) and value.endswith(b"\0")
+
+
+def _part_of(row: Sequence[Any]) -> Part:
+    return Part((row[POSITION], row[POSITION]), row[STREAM_ID], (row[VERSION], row[VERSION]))
+
+
 # -- altered events and snapshots ----------------------------------------------------------------------
 
 
@@ -138,10 +169,10 @@ def refusing(connection: apsw.Connection, known: Sequence[Damage]) -> Iterator[N
     def check(cursor: apsw.Cursor, row: tuple[Any, ...]) -> Any:
         if len(row) > OCCURRED_US and isinstance(at := row[POSITION], int):
             if any(first <= at <= last for first, last in ranges):
-                raise _altered(Part((at, at), row[STREAM_ID], (row[VERSION], row[VERSION])))
+                raise _altered(_part_of(row))
         elif len(row) == len(Snapshot.__struct_fields__) and row[:2] in snapshots:
             what = f"its snapshot at version {row[1]} is not what was stored"
-            raise Unreadable(what, Part(stream_id=row[0]), is_known=True)
+            raise Unreadable(what, Part(stream_id=row[0]), None)
         return row if outer is None else outer(cursor, row)
 
     connection.row_trace = check
@@ -152,7 +183,7 @@ def refusing(connection: apsw.Connection, known: Sequence[Damage]) -> Iterator[N
 
 
 def _altered(part: Part) -> Unreadable:
-    return Unreadable("the event is not what was stored", part, is_known=True)
+    return Unreadable("the event is not what was stored", part, "altered")
 
 
 def _refuse_unseen(
@@ -163,7 +194,7 @@ def _refuse_unseen(
     ranges: Sequence[tuple[int, int]],
 ) -> None:
     """Raise Unreadable if the query has summed up an altered event, or may have passed over one."""
-    if query in _OF_VERSIONS:
+    if query in OF_VERSIONS:
         stream_id, low, high = arguments[:3]
         if query is queries.stream_rows or query is queries.stream_rows_within:
             low, high = _versions_covered(arguments, found)
@@ -254,7 +285,7 @@ def _locate(connection: apsw.Connection, query: Callable[..., Any], arguments: S
     """Find the first events in the direction of a failed read that cannot be read."""
     bounds, selector = _argument(arguments, Bounds), _argument(arguments, Selector)
     backward = bounds is not None and bounds.direction == "backward"
-    if query in _OF_VERSIONS:
+    if query in OF_VERSIONS:
         return _in_stream(connection, *arguments[:3], backward=backward)
     if query is queries.first_match:
         low, high = arguments[1:3]

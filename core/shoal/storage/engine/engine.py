@@ -313,7 +313,10 @@ class Engine:
         # A constraint fails only if a lookup has missed a row that the database has.
         if isinstance(error, apsw.ConstraintError | Misleading):
             return Damage(self._in_use, "misleading", str(error))
-        return Damage(self._in_use, "unreadable", str(error)) if is_corrupt(error) else None
+        # A stored value that cannot be decoded is damage that SQLite has not noticed.
+        if is_corrupt(error) or isinstance(error, msgspec.DecodeError | UnicodeDecodeError):
+            return Damage(self._in_use, "unreadable", str(error))
+        return None
 
     @property
     def has_unsaved_damage(self) -> bool:

@@ -40,10 +40,8 @@ def check_file(connection: apsw.Connection, store: str, *, every_page: bool) -> 
     lines = [line for check in checks for line in _findings(connection, check)]
     if not lines:
         return None
-    raising = next((line for line in lines if _RAISES.search(line) and "Freelist" not in line), None)
-    others = (
-        line for line in lines if "Freelist" in line or not (_RAISES.search(line) or _FOLLOWS.search(line))
-    )
+    raising = next(filter(_RAISES.search, lines), None)
+    others = (line for line in lines if not (_RAISES.search(line) or _FOLLOWS.search(line)))
     if (other := next(others, None)) is not None or raising is None or not store:
         return Damage(store, "misleading", other or lines[0])
     return Damage(store, "unreadable", raising)

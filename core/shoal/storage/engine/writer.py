@@ -18,7 +18,7 @@ from typing import Any
 import apsw
 
 from shoal import telemetry
-from shoal.errors import DiskFull, StorageError
+from shoal.errors import DatabaseCorrupt, DiskFull, StorageError
 from shoal.model.machine.machine import StreamCut, StreamDeleted
 from shoal.raft.log import level_at
 from shoal.storage.disk.free_space import is_disk_full
@@ -255,6 +255,8 @@ class Writer:
         self._engine.commit()
 
     def _break(self, error: BaseException) -> None:
+        if self._engine.damage_of(error) is not None and not is_corrupt(error):
+            error = DatabaseCorrupt(str(error))
         self._broken = error
         self._call(partial(self._failed, error))
 

@@ -119,5 +119,6 @@ def remove_identity(path: Path, added: Mapping[str, Any] | None = None) -> None:
 
 def _damaged(what: str) -> DatabaseCorrupt:
     return DatabaseCorrupt(
-        f"this node's databases are damaged ({what}): stop the node, and start it with an empty data directory"
+        f"this node's databases are damaged ({what}): if other nodes have the data, start this one with an empty "
+        "data directory. Otherwise run `shoal salvage --data-dir DIR --to NEW`"
     )

@@ -15,7 +15,13 @@ from shoal.types import Event, EventFilter, EventsPage
 
 
 async def read_forward(
-    context: StoreContext, selection: EventFilter, after: int, count: int, page_bytes: int
+    context: StoreContext,
+    selection: EventFilter,
+    after: int,
+    count: int,
+    page_bytes: int,
+    *,
+    until_damage: bool = False,
 ) -> EventsPage:
     """A page of the selected events after position `after`, in ascending order."""
     memory = context.memory
@@ -24,7 +30,7 @@ async def read_forward(
     stored, through = list[Row](), base
     if after < base:
         readable = memory.readable_now()
-        bounds = Bounds(after + 1, base, "forward", count, page_bytes)
+        bounds = Bounds(after + 1, base, "forward", count, page_bytes, until_damage)
         stored, through = await context.reader.run(context.queries.event_rows, selection, bounds)
         stored = readable(stored)
     if through < base:
@@ -72,7 +78,7 @@ async def tail_all(
     limits = context.limits
     count, page_bytes = min(TAIL_PAGE, limits.page_events), min(TAIL_BYTES, limits.page_bytes)
     while True:
-        page = await read_forward(context, selection, at, count, page_bytes)
+        page = await read_forward(context, selection, at, count, page_bytes, until_damage=True)
         at = max(at, page.next)
         yield page.events, max(at, page.head) if at >= page.head else None
 

@@ -27,7 +27,14 @@ TAIL_BYTES = 256 * 1024
 
 
 async def read_page(
-    context: StoreContext, stream_id: str, start: int | None, count: int, page_bytes: int, *, backward: bool
+    context: StoreContext,
+    stream_id: str,
+    start: int | None,
+    count: int,
+    page_bytes: int,
+    *,
+    backward: bool,
+    until_damage: bool = False,
 ) -> StreamPage:
     """Return a page of a stream, combining rows from SQLite and from memory."""
     memory = context.memory
@@ -37,7 +44,7 @@ async def read_page(
     in_tail = memory.tail.of_stream(stream_id, max(low, edge + 1), high, count, backward=backward)
     rows = in_tail
     if low <= min(high, edge) and (not backward or len(in_tail) < count):
-        bounds = Bounds(0, 0, "backward" if backward else "forward", count, page_bytes)
+        bounds = Bounds(0, 0, "backward" if backward else "forward", count, page_bytes, until_damage)
         if backward:
             bounds = bounds._replace(limit=count - len(in_tail))
         stored = await context.reader.run(
@@ -59,6 +66,7 @@ async def read_page_within(
     *,
     when: Span,
     backward: bool,
+    until_damage: bool = False,
 ) -> StreamPage:
     """Like `read_page`, but return only events in the time range `when`.
 
@@ -74,7 +82,7 @@ async def read_page_within(
     async def stored(limit: int, max_bytes: int) -> tuple[list[Row], int | None]:
         if low > min(high, edge):
             return [], None
-        bounds = Bounds(0, memory.base, "backward" if backward else "forward", limit, max_bytes)
+        bounds = Bounds(0, memory.base, "backward" if backward else "forward", limit, max_bytes, until_damage)
         query = context.queries.stream_rows_within
         return await context.reader.run(query, stream_id, low, min(high, edge), bounds, when)
 
@@ -157,7 +165,9 @@ async def tail_stream(
     while True:
         head = context.memory.state.position
         try:
-            page = await read(context, stream_id, version, count, page_bytes, backward=False)
+            page = await read(
+                context, stream_id, version, count, page_bytes, backward=False, until_damage=True
+            )
         # Keep waiting, because the stream may be created later. A hard delete raises StreamTombstoned instead, which
         # ends this generator.
         except StreamNotFound:

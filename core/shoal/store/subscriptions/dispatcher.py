@@ -10,7 +10,7 @@ from typing import Any
 
 from shoal import telemetry
 from shoal.base.text import escape_controls
-from shoal.errors import LeaseExpired, NotFound, ShoalError
+from shoal.errors import DatabaseCorrupt, LeaseExpired, NotFound, ShoalError
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.lease_tokens import Lease, read_lease
 from shoal.model.delivery.selectors import Selector
@@ -82,6 +82,8 @@ class Dispatcher:
         self._writer = AckWriter(self._context, self._name, delivery.generation)
         self._source = Source(self._context, self._wakeups, self._selector, state.checkpoint)
         self._replayed_through = 0
+        self._met_damage = False
+        """Whether the source has reached damage. Consumers learn of it once no earlier event waits for delivery."""
 
     # -- delivering ------------------------------------------------------------------------------
 
@@ -265,7 +267,12 @@ class Dispatcher:
         while True:
             if wanted > 0 and self._can_read(delivery):
                 source = self._source
-                rows = await source.next(min(wanted, delivery.capacity()))
+                try:
+                    rows = await source.next(min(wanted, delivery.capacity()))
+                except DatabaseCorrupt:
+                    if not delivery.waiting:
+                        raise
+                    rows, self._met_damage = [], True
                 if delivery is not self.delivery:
                     return [], []
                 tokens = delivery.lease_range(consumer, rows, self._context.now_ms())
@@ -384,6 +391,8 @@ class Dispatcher:
             delivery.replays_wanted = True
 
     def _can_read(self, delivery: Delivery) -> bool:
+        if self._met_damage and delivery.waiting:
+            return False
         return delivery.capacity() > 0 and delivery.in_flight < delivery.options.max_in_flight
 
     def _can_read_more(self, delivery: Delivery) -> bool:

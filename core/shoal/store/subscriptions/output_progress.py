@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from shoal.errors import AlreadyExists, NotFound
+from shoal.errors import AlreadyExists, DatabaseCorrupt, NotFound
 from shoal.model.delivery.definitions import make_definition
 from shoal.model.delivery.selectors import compile_selector
 from shoal.model.delivery.settlement import REASON_CHARS
@@ -68,9 +68,13 @@ class OutputFeed:
             if rows:
                 self._replays_wanted = True
                 return rows
-        if self._reading is not None:
-            await self._reading
-        rows = await self._source.next(count)
+        try:
+            if self._reading is not None:
+                await self._reading
+            rows = await self._source.next(count)
+        except DatabaseCorrupt:
+            await self.saved()  # or each new attempt would send the last batch again
+            raise
         # A full batch suggests that more events are waiting, so prefetch them while this batch is sent.
         self._reading = asyncio.create_task(self._source.fill(count)) if len(rows) == count else None
         # If there is nothing to send, save the checkpoint only once it is far behind the scan. Frequent saves would

@@ -106,7 +106,9 @@ class Source:
         high = context.memory.base
         readable = context.memory.readable_now()
         limit = max(count, AHEAD_ROWS) if selector.residual is None else RESIDUAL_ROWS
-        bounds = Bounds(self._reached + 1, high, "forward", limit, max(AHEAD_BYTES, count * 1024))
+        bounds = Bounds(
+            self._reached + 1, high, "forward", limit, max(AHEAD_BYTES, count * 1024), until_damage=True
+        )
         rows, reached = await context.reader.run(_matching, context.queries, selector, bounds)
         self._ahead.extend(readable(rows))
         self._reached = reached

@@ -14,6 +14,7 @@ from typing import Any
 
 from shoal import telemetry
 from shoal.errors import (
+    DatabaseCorrupt,
     InvalidRequest,
     NoLeader,
     NotFound,
@@ -623,7 +624,9 @@ class LocalSubscriptions(Subscriptions):
 
         `sharing` is the number of subscriptions that share that limit.
         """
-        await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, SCAN_LIMIT // sharing))
+        # The events from damage onwards stay uncounted, so the lag is an upper bound.
+        with suppress(DatabaseCorrupt):
+            await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, SCAN_LIMIT // sharing))
 
     def _lag(self, state: SubscriptionState) -> Lag:
         """Return the subscription's lag counter, after advancing it to the current checkpoint. Reads no database."""

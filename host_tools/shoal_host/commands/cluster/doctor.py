@@ -230,7 +230,11 @@ async def _check_member(client: ClusterClient, url: str) -> list[Check]:
 
 def _problems(step: str, health: dict[str, Any]) -> list[Check]:
     parts = (problem.partition(". ") for problem in health.get("problems", ()))
-    return [Check(step, "warning", what, remedy) for what, _, remedy in parts]
+    # Of a node's problems, only damage that it cannot repair by itself is critical.
+    return [
+        Check(step, "FAILS" if "`shoal salvage" in remedy else "warning", what, remedy)
+        for what, _, remedy in parts
+    ]
 
 
 def acceleration(info: dict[str, Any]) -> Check:
