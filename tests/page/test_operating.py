@@ -183,3 +183,15 @@ def test_the_board_shows_its_state_and_why_an_update_fell_back(board_after_a_fal
     expect(card(page, "Software")).to_contain_text(f"shoal {__version__}")
     expect(card(page, "Log")).to_contain_text("ready")
     check_view(page, "board")
+
+
+def test_damage_is_shown_above_every_view(page, visit):
+    def with_damage(route):
+        info = route.fetch().json()
+        info["node"]["damage"] = ["store 'main' is damaged: position 7 cannot be read. Run `shoal salvage`"]
+        route.fulfill(json=info)
+
+    page.route("**/v1/info", with_damage)
+    visit("streams")
+    expect(page.get_by_text("position 7 cannot be read")).to_be_visible()
+    page.unroute_all(behavior="wait")

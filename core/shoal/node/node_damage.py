@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 
 from shoal.config import Config
 from shoal.errors import DatabaseCorrupt
@@ -15,7 +16,7 @@ from shoal.storage.disk.workers import Worker
 from shoal.storage.engine.damage import Damage, describe, salvage_advice
 from shoal.storage.engine.engine import Engine
 from shoal.storage.journal.journal import Journal
-from shoal.storage.recovery import can_repair
+from shoal.storage.recovery import can_repair, mark_damaged
 
 _log = logging.getLogger("shoal.node")
 
@@ -69,9 +70,17 @@ class NodeDamage:
         if self.repairs_itself() or any(each.kind == "misleading" for each in self.known):
             self._failed(DatabaseCorrupt(message))
         else:
+            if len(self.known) == 1:
+                # A worn disk seldom loses a single page, so the next start checks even a large file.
+                self._writer.submit(partial(mark_damaged, self._engine.directory), _log_failure)
             _log.error("%s. Until then, the node keeps working, but frees no disk space", message)
 
     def save(self) -> None:
         """Write the known damage to disk in the background, if it has changed."""
         if self._engine.has_unsaved_damage:
             self._writer.submit(self._engine.save_damage)
+
+
+def _log_failure(outcome: object) -> None:
+    if isinstance(outcome, BaseException):
+        _log.error("the check of the whole database at the next start cannot be requested: %s", outcome)

@@ -1,4 +1,4 @@
-"""A damaged database is rebuilt if the journal is complete. Other damage is reported and prevents startup."""
+"""A damaged database is rebuilt if the journal is complete. Otherwise severe damage prevents startup."""
 
 from __future__ import annotations
 

@@ -13,6 +13,7 @@ from operator import itemgetter, length_hint
 from typing import Any, Final, NamedTuple
 
 import apsw
+import msgspec
 
 from shoal.errors import DatabaseCorrupt
 from shoal.model.delivery.selectors import Selector
@@ -100,8 +101,10 @@ def read_checked(
         elif query is queries.stream_rows:
             _require_no_gap(connection, arguments, found)
         _refuse_zeroed(connection, found[0] if type(found) is tuple and found else found)
-    except (apsw.Error, UnicodeDecodeError) as error:
-        if isinstance(error, apsw.Error) and not is_corrupt(error):
+    except (apsw.Error, UnicodeDecodeError, msgspec.DecodeError) as error:
+        # `removable` parses only tags, which were valid JSON when they were stored.
+        has_bad_tags = query is queries.removable and "malformed JSON" in str(error)
+        if isinstance(error, apsw.Error) and not is_corrupt(error) and not has_bad_tags:
             raise
         raise Unreadable(str(error), _locate(connection, query, arguments), "unreadable") from error
     return found
@@ -111,7 +114,8 @@ def _require_no_gap(connection: apsw.Connection, arguments: Sequence[Any], rows:
     """Raise Misleading if a page of a stream leaves out a readable version, as a stale page of the index makes it."""
     stream_id, low, high, bounds = arguments
     backward = bounds.direction == "backward"
-    if rows and abs(rows[-1][VERSION] - (high if backward else low)) == len(rows) - 1:
+    found = [*map(itemgetter(VERSION), rows)]
+    if rows and found == [*(range(high, high - len(rows), -1) if backward else range(low, low + len(rows)))]:
         return
     # Versions are rightly absent if they were removed, or are not committed yet.
     head = queries.head(connection, stream_id)
@@ -119,11 +123,11 @@ def _require_no_gap(connection: apsw.Connection, arguments: Sequence[Any], rows:
         return
     versions = range(max(low, head.visible_from), min(high, head.version) + 1)
     expected = (versions[::-1] if backward else versions)[: max(1, len(rows))]
-    found = {row[VERSION] for row in rows}
-    if (rows and (found.issuperset(expected) or min(found) < head.visible_from)) or not expected:
+    if rows and min(found) < head.visible_from:
         return
-    missing = next(version for version in expected if version not in found)
-    raise Misleading(f"{Part(None, stream_id, (missing, missing))} is missing")
+    for version, given in zip(expected, found or [None], strict=False):
+        if version != given:
+            raise Misleading(f"{Part(None, stream_id, (version, version))} is missing from the index")
 
 
 def _refuse_zeroed(connection: apsw.Connection, rows: Any) -> None:
