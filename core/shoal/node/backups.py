@@ -77,7 +77,7 @@ class Backups:
         # `hold` runs `begin` on the writer thread, so no store can be dropped at the same time.
         await uninterrupted(node.hold(partial(exporter.begin, cursor)))
         if before is not None:
-            _require_continued(exporter.manifest, before)
+            _require_continued(exporter.manifest, before, exporter.rechained_index)
         yield writer.head(head)
         async for part in self._paced(_next_parts(worker, _framed(writer, exporter.events()))):
             yield part
@@ -123,7 +123,7 @@ class Backups:
         return free > storage.reserve_bytes + 2 * storage.segment_bytes
 
 
-def _require_continued(manifest: Manifest, before: Since) -> None:
+def _require_continued(manifest: Manifest, before: Since, rechained_index: int) -> None:
     """Check that an incremental backup of this node can continue the previous backup.
 
     Raises Unavailable if this node is behind that backup, and InvalidRequest if their events differ.
@@ -132,6 +132,11 @@ def _require_continued(manifest: Manifest, before: Since) -> None:
         raise Unavailable(
             f"this node does not yet have everything that is in {before.base_name}: back up another node, or "
             "try again later"
+        )
+    if before.index < rechained_index:
+        raise InvalidRequest(
+            f"the data was salvaged after {before.base_name} was made: make a full backup, without --after",
+            pointer="since",
         )
     had = {store.key: store.after for store in before.stores}
     for store in manifest.stores:

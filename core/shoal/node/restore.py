@@ -11,10 +11,13 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from shoal.config import Config
 from shoal.consensus.log_io import write_sole_voter
 from shoal.errors import ConfigError, DiskFull, StorageError, TransferRefused
 from shoal.raft.history import MARK_BYTES
+from shoal.raft.log import HardState, Kind
 from shoal.raft.state import Own
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files
@@ -51,13 +54,26 @@ def restore(
     """
     require_restorable(backups)
     layout = layout_of(config)
+    with claiming(layout), explaining(config.data_dir, dependencies.files):
+        return _fill(backups, config, layout, dependencies, progress)
+
+
+@contextmanager
+def claiming(layout: DataLayout) -> Iterator[None]:
+    """Lock directories that are empty, or hold an interrupted restore. Raises ConfigError and DataDirLocked."""
     _require_empty(layout)
     with ExitStack() as stack:
         for directory in layout.data_dirs:
             stack.callback(Lock(directory).close)
         _require_empty(layout)
-        with explaining(config.data_dir, dependencies.files):
-            return _fill(backups, config, layout, dependencies, progress)
+        yield
+
+
+def begin_restoring(files: Files, layout: DataLayout) -> None:
+    """Durably mark the directory as incomplete, so that no node starts on it."""
+    files.mkdir(layout.root)
+    write_current(files, layout.root, "\n".join([RESTORING, *map(str, layout.other_directories)]))
+    files.sync_dir(layout.data_dir)
 
 
 @contextmanager
@@ -82,12 +98,10 @@ def _fill(
     progress: Callable[[int], None],
 ) -> Identity:
     files = dependencies.files
-    files.mkdir(layout.root)
-    write_current(files, layout.root, "\n".join([RESTORING, *map(str, layout.other_directories)]))
-    files.sync_dir(config.data_dir)
+    begin_restoring(files, layout)
     identity = new_identity(config, dependencies.entropy)
     state = import_backups(backups, layout, identity, dependencies, progress)
-    _make_journal(config, dependencies, identity, state)
+    make_journal(config, dependencies, identity, state, new_history=True)
     write_current(files, layout.root, FIRST_GENERATION)
     return identity
 
@@ -113,10 +127,13 @@ def import_backups(
         return importer.seal()
 
 
-def _make_journal(
-    config: Config, dependencies: Dependencies, identity: Identity, state: TransferState
+def make_journal(
+    config: Config, dependencies: Dependencies, identity: Identity, state: TransferState, *, new_history: bool
 ) -> None:
-    """Create a journal that continues after the backup's last entry, with this node as the only member."""
+    """Create a journal that continues after the entry in `state`, with this node as the only member.
+
+    Without `new_history`, the configuration in `state` must already name this node alone.
+    """
     directory = config.data_dir / "journal"
     empty(dependencies.files, directory)
     journal = open_journal(
@@ -132,7 +149,11 @@ def _make_journal(
             raise DiskFull(DISK_FULL)
         journal.reset_to(state.index, state.term, state.configuration, state.configuration_index)
         own, random_bytes = Own(identity.node_id, identity.incarnation), dependencies.entropy(MARK_BYTES)
-        write_sole_voter(journal, own, state.term, random_bytes)
+        if new_history:
+            write_sole_voter(journal, own, state.term, random_bytes)
+        else:
+            term = msgspec.msgpack.encode(HardState(state.term))
+            journal.append_records([(Kind.HARD_STATE, 0, state.term, term)], use_reserve=True)
 
 
 def require_restorable(backups: Sequence[BackupFile]) -> None:

@@ -41,9 +41,11 @@ class StoreReport(msgspec.Struct):
     events: int = 0
     """The number of readable events in the new directory, without placeholders."""
     from_backups: int = 0
-    """How many of these events only a backup had."""
+    """How many of these events were taken from a backup."""
     lost: list[Versions] = []
     """The lost events whose stream is known. Each has a placeholder in its stream."""
+    estimated: list[Versions] = []
+    """Those of the lost events whose position is unknown. Their placeholders have the latest positions that fit."""
     lost_positions: list[Positions] = []
     """The positions that may have held an event whose stream is unknown. Their placeholders are in `$lost`."""
     unverified: list[Versions] = []

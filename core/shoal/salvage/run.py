@@ -1,18 +1,44 @@
-"""The entry point of a salvage. All functions do blocking I/O."""
+"""The entry point of a salvage. All functions do blocking I/O. See docs/design/salvage.md."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Literal
+import fcntl
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+import apsw
+import msgspec
 
 from shoal.config import Config
+from shoal.errors import ConfigError, DataDirLocked, DiskFull, StorageError
+from shoal.model.machine.feature_levels import FIRST_LEVEL, PLACEHOLDERS
+from shoal.model.machine.shared_tokens import encode_shared
+from shoal.node.restore import begin_restoring, claiming, make_journal
+from shoal.raft.history import history_id
+from shoal.raft.log import Configuration
+from shoal.salvage.backups import Backup
+from shoal.salvage.directory import DamagedDirectory, DamagedStore, Role
 from shoal.salvage.report import Report
+from shoal.salvage.small_files import carry_files, carry_tokens
+from shoal.salvage.sources import Opener, open_source
+from shoal.salvage.stores import CACHE_BYTES, Progress, StoreSalvage
 from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.files import Files
+from shoal.storage.disk.free_space import is_disk_full
+from shoal.storage.disk.generation import FIRST_GENERATION, DataLayout, layout_of, write_current
+from shoal.storage.engine.engine import CATALOG, STORES_DIGEST
+from shoal.storage.journal.segment import Identity
+from shoal.storage.recovery import new_identity
+from shoal.storage.tables.database import Database
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.schema import CATALOG_MIGRATIONS, RECHAINED, SCHEMAS, STORE_MIGRATIONS, TOKENS
 from shoal.storage.transfer.backup_file import BackupFile
+from shoal.storage.transfer.chunk_format import TransferState
+from shoal.storage.verify import Verification, verify_file
 
-Progress = Callable[[str, int, int], None]
-"""Takes the current step, such as "reading main", and how much of the step's total is done. It is called often."""
-Role = Literal["single", "member", "witness", "cache"]
+__all__ = ["Progress", "Role", "role_of", "salvage"]
 
 
 def role_of(damaged: Config) -> Role:
@@ -20,7 +46,7 @@ def role_of(damaged: Config) -> Role:
 
     A `member` of a cluster and the `cache` of a JetStream log are better repaired from the other nodes.
     """
-    raise NotImplementedError
+    return DamagedDirectory(damaged, open_source).role
 
 
 def salvage(
@@ -29,6 +55,8 @@ def salvage(
     backups: Sequence[BackupFile],
     dependencies: Dependencies,
     progress: Progress,
+    *,
+    opener: Opener = open_source,
 ) -> Report:
     """Make a healthy data directory in the empty `target.data_dir` from what can be read in `damaged.data_dir`.
 
@@ -36,4 +64,220 @@ def salvage(
     salvage can be repeated. Raises ConfigError for unusable directories, DataDirLocked if a node uses one of them,
     InvalidRequest for a backup of another store, DiskFull, and StorageError if nothing can be salvaged.
     """
-    raise NotImplementedError
+    layout = layout_of(target)
+    _require_apart(layout_of(damaged), layout)
+    with ExitStack() as stack:
+        stack.enter_context(_keeping_nodes_out(damaged.data_dir))
+        progress("reading the journal", 0, 1)
+        directory = DamagedDirectory(damaged, opener)
+        if directory.role == "witness":
+            raise StorageError(
+                f"{damaged.data_dir} belongs to a witness, which stores no events: remove the member and add it again"
+            )
+        stores = directory.stores()
+        if not stores and not directory.knows_stores:
+            raise StorageError(
+                f"no store can be read in {damaged.data_dir}: restore a backup with `shoal restore`"
+            )
+        identity = directory.identity
+        history = None if identity is None else history_id(directory.configuration, identity.cluster_id, 0)
+        given = [Backup(file, history) for file in backups]
+        stack.enter_context(claiming(layout))
+        stack.enter_context(_explaining(target.data_dir))
+        begin_restoring(dependencies.files, layout)
+        _clear(layout, dependencies.files)
+        report = _fill(directory, stores, given, target, dependencies, progress)
+        write_current(dependencies.files, layout.root, FIRST_GENERATION)
+        return report
+
+
+def _fill(
+    directory: DamagedDirectory,
+    stores: Sequence[DamagedStore],
+    backups: Sequence[Backup],
+    target: Config,
+    dependencies: Dependencies,
+    progress: Progress,
+) -> Report:
+    layout, before = layout_of(target), _level_of(directory, stores)
+    writer = StoreSalvage(directory, backups, layout, before, dependencies, progress)
+    losses = [writer.salvage(store) for store in stores]
+    for backup in backups:
+        backup.require_related()
+    own = directory.identity if directory.role == "single" and directory.configuration.members else None
+    identity = own or new_identity(target, dependencies.entropy)
+    reached = max(directory.catalog_index, *(each.applied_index for each in stores), 0)
+    reached = max([reached, *(each.index for each in backups if each.same_history)])
+    unknown = _unknown(directory, reached)
+    report = Report(
+        identity.cluster_id,
+        identity.node_id,
+        own is not None,
+        before,
+        max(before, PLACEHOLDERS) if writer.has_placeholders else before,
+        own is None or bool(unknown) or any(each.new_history for each in losses),
+        carry_tokens(directory, target.data_dir, same_node=own is not None),
+        [each.report for each in losses],
+        unknown,
+        carry_files(directory, target.data_dir, same_node=own is not None),
+    )
+    # One index is left out, so that no earlier backup seems to lead up to the new journal.
+    index = max(reached, directory.journal.last_index) + 1
+    members = directory.configuration if own else Configuration()
+    configuration = msgspec.structs.replace(members, feature_level=report.level)
+    state = TransferState(index, _last_term(directory, stores), configuration, index, ())
+    meta: dict[str, bytes | int] = {
+        STORES_DIGEST: row_digest([(store.name, store.created_index) for store in stores]),
+        "configuration": msgspec.msgpack.encode(configuration),
+        "configuration_index": index,
+    }
+    if report.tokens == "kept" and directory.shared_tokens.index:
+        meta[TOKENS] = encode_shared(directory.shared_tokens)
+    if writer.rechained or RECHAINED in (directory.catalog or {}):
+        meta[RECHAINED] = index
+    for store in stores:
+        _seal(writer.path_of(store), identity, state, dependencies)
+        _verify(writer.path_of(store), store.name, dependencies, progress)
+    _seal(layout.directory(FIRST_GENERATION) / CATALOG, identity, state, dependencies, (stores, meta))
+    make_journal(target, dependencies, identity, state, new_history=report.new_history)
+    return report
+
+
+def _level_of(directory: DamagedDirectory, stores: Sequence[DamagedStore]) -> int:
+    """Return the feature level of the damaged directory. If the log does not say, the stores' schemas do."""
+    stated = directory.configuration.feature_level
+    if directory.configuration.members and not directory.journal.problems:
+        return stated
+    schemas = [store.schema or 0 for store in stores]
+    if not directory.configuration.members and not all(schemas):
+        schemas.append(len(STORE_MIGRATIONS))
+    implied = (
+        min(n for n, each in SCHEMAS.items() if each.store >= min(s, len(STORE_MIGRATIONS))) for s in schemas
+    )
+    return max(stated, FIRST_LEVEL, *implied)
+
+
+def _last_term(directory: DamagedDirectory, stores: Sequence[DamagedStore]) -> int:
+    journal = directory.journal
+    terms = [
+        int((meta or {}).get("applied_term", 0))
+        for meta in (directory.catalog, *(each.meta for each in stores))
+    ]
+    terms += [record.term for record in journal.entries(journal.last_index - 1)]
+    return max(1, *terms, journal.head.hard_state.term if journal.head else 0)
+
+
+def _unknown(directory: DamagedDirectory, reached: int) -> list[str]:
+    """Return what may be lost outside any one store. `reached` is the last entry that a database or backup has."""
+    found = []
+    journal = directory.journal
+    if journal.end_may_be_lost or journal.last_index < reached:
+        found.append(
+            f"The end of the journal cannot be read. Any appends and deletes after entry "
+            f"{max(reached, journal.last_index)} are lost."
+        )
+    if directory.role != "single":
+        found.append(
+            "The other nodes may have later events, and may have discarded the last entries of this one."
+        )
+    if (
+        directory.catalog is not None
+        and not directory.knows_stores
+        and any(gap.stop > directory.catalog_index + 1 for gap in journal.missing)
+    ):
+        found.append("A store may have been created or dropped in the lost entries of the journal.")
+    return found
+
+
+def _seal(
+    path: Path,
+    identity: Identity,
+    state: TransferState,
+    dependencies: Dependencies,
+    catalog: tuple[Sequence[DamagedStore], dict[str, bytes | int]] | None = None,
+) -> None:
+    """Mark a database with its node, feature level and last entry, and make it durable."""
+    schemas = SCHEMAS[state.configuration.feature_level]
+    migrations, schema = (
+        (CATALOG_MIGRATIONS, schemas.catalog) if catalog else (STORE_MIGRATIONS, schemas.store)
+    )
+    with closing(
+        Database(path, migrations, cache_bytes=CACHE_BYTES, schema=schema, vfs=dependencies.vfs)
+    ) as database:
+        database.begin()
+        stores, meta = catalog or ((), {})
+        for store in stores:
+            database.connection.execute("INSERT INTO store VALUES (?, ?)", (store.name, store.created_index))
+        database.put_meta(**meta, cluster_id=identity.cluster_id, incarnation=identity.incarnation.hex())
+        database.commit(state.index, state.term)
+        database.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+    dependencies.files.sync_dir(path.parent)
+
+
+def _verify(path: Path, name: str, dependencies: Dependencies, progress: Progress) -> None:
+    found = Verification()
+    verify_file(
+        path,
+        name,
+        found,
+        progress=lambda _, done: progress(f"verifying {name}", done, 0),
+        vfs=dependencies.vfs,
+    )
+    if not found.ok:
+        problem = found.problems[0]
+        raise StorageError(
+            f"the new store failed verification ({problem.where}: {problem.what}). Salvage to another disk. If that "
+            "fails too, it is a defect in shoal: please report it, and keep the damaged directory"
+        )
+
+
+# -- the two directories -----------------------------------------------------------------------------
+
+
+def _require_apart(damaged: DataLayout, target: DataLayout) -> None:
+    for old in (each.resolve() for each in damaged.data_dirs):
+        for new in (each.resolve() for each in target.data_dirs):
+            if new.is_relative_to(old) or old.is_relative_to(new):
+                raise ConfigError(
+                    "data_dir",
+                    f"{new} overlaps the damaged directory {old}: choose a new directory outside it",
+                )
+
+
+@contextmanager
+def _keeping_nodes_out(data_dir: Path) -> Iterator[None]:
+    """Hold the lock of a data directory without writing to it. Raises DataDirLocked."""
+    with ExitStack() as stack:
+        if (data_dir / "LOCK").exists():
+            descriptor = os.open(data_dir / "LOCK", os.O_RDONLY | os.O_CLOEXEC)
+            stack.callback(os.close, descriptor)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError as error:
+                raise DataDirLocked(f"{data_dir} is in use: stop its node, then salvage it") from error
+        yield
+
+
+def _clear(layout: DataLayout, files: Files) -> None:
+    """Remove what an interrupted salvage or restore has left."""
+    databases = [layout.directory(FIRST_GENERATION), *layout.other_directories]
+    left = [path for each in databases for path in each.glob("*.db*")] + [*layout.data_dir.glob("*.json")]
+    for path in (*left, *databases[0].glob("*.scratch")):
+        files.unlink(path)
+    files.mkdir(databases[0])
+
+
+@contextmanager
+def _explaining(directory: Path) -> Iterator[None]:
+    try:
+        yield
+    except (apsw.Error, OSError, DiskFull, ConfigError) as error:
+        # If SQLite has already rolled back, our rollback fails too, and the real error is in `__context__`.
+        if any(cause is not None and is_disk_full(cause) for cause in (error, error.__context__)):
+            raise DiskFull(
+                f"{directory} has no space for the salvage, which needs about three times the size of the largest "
+                "store: free some space or choose another disk, then start the command again"
+            ) from error
+        if isinstance(error, apsw.IOError | apsw.CantOpenError):
+            raise StorageError(f"{directory} cannot be written: {error}. Choose another disk") from error
+        raise

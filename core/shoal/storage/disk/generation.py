@@ -111,7 +111,8 @@ def require_restored(name: str, data_dir: Path) -> None:
     """Raise StorageError if a restore is incomplete. `name` is the content of the file `db/CURRENT`."""
     if name.startswith(RESTORING):
         raise StorageError(
-            f"the restore into {data_dir} is incomplete: run the same `shoal restore` once more"
+            f"the restore into {data_dir} is incomplete: run the same `shoal restore` once more, "
+            "or `shoal salvage` if that was interrupted"
         )
 
 

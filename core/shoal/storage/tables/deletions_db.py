@@ -67,7 +67,7 @@ def removed_event(connection: apsw.Connection, stream: int, event_id: bytes | st
         return None
     found = connection.execute(
         "SELECT version, position, stored FROM deleted_id WHERE stream = ? AND event_id = ?",
-        (stream, _short(event_id)),
+        (stream, short_id(event_id)),
     ).fetchone()
     if found is None:
         return None
@@ -75,7 +75,7 @@ def removed_event(connection: apsw.Connection, stream: int, event_id: bytes | st
     return StoredId(version, position or 0, stored=stored or b"")
 
 
-def _short(event_id: bytes | str) -> bytes | str:
+def short_id(event_id: bytes | str) -> bytes | str:
     """The stored form of an id. Long ids are replaced by their digest."""
     if len(event_id) <= _SHORT_BYTES:
         return event_id
@@ -115,14 +115,14 @@ def save_ids(
         recreated_from = head.deletion.recreated_from
     deleted_before = through + 1 if recreated_from is None else min(recreated_from, through + 1)
     deleted = (
-        (stream, _short(event_id), version, None, None)
+        (stream, short_id(event_id), version, None, None)
         for event_id, version in connection.execute(
             "SELECT event_id, version FROM event WHERE stream = ? AND version >= ? AND version < ?",
             (stream, known_from, deleted_before),
         )
     )
     cut = (
-        (stream, _short(event_id), version, position, stored_digest(content))
+        (stream, short_id(event_id), version, position, stored_digest(content))
         for event_id, version, position, *content in connection.execute(
             "SELECT e.event_id, e.version, e.position, t.name, e.data, e.content_type, e.metadata, e.metadata_type, "
             "e.tags, e.occurred_us FROM event e JOIN type t ON t.id = e.type "
@@ -149,7 +149,9 @@ def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -
     If the stream has no row in the table `deletion`, add one, to record the hash from which its hash chain continues.
     Streams that were deleted at feature level 1 lack that row.
     """
-    connection.execute("DELETE FROM deleted_id WHERE stream = ? AND event_id = ?", (stream, _short(event_id)))
+    connection.execute(
+        "DELETE FROM deleted_id WHERE stream = ? AND event_id = ?", (stream, short_id(event_id))
+    )
     if deletion_of(connection, stream) is None:
         last: list[Any] = connection.execute(
             "SELECT e.version, e.chain FROM event e JOIN stream s ON s.id = e.stream "

@@ -21,7 +21,7 @@ from shoal.raft.log import Configuration
 from shoal.storage.engine.engine import Engine
 from shoal.storage.tables.database import file_bytes, open_connection, read_meta, wal_bytes
 from shoal.storage.tables.hash_chain import row_digest
-from shoal.storage.tables.schema import SCHEMAS
+from shoal.storage.tables.schema import RECHAINED, SCHEMAS
 from shoal.storage.transfer.chunk_format import (
     CATALOG_STORE,
     CHUNK_BYTES,
@@ -71,6 +71,8 @@ class Exporter:
         self._manifest: Manifest | None = None
         self._state: TransferState | None = None
         self._held_files: dict[tuple[str, int], Path] = {}
+        self.rechained_index = 0
+        """After `begin`, the entry before which copies of events may have other hashes, because of a salvage."""
 
     def begin(self, cursor: bytes | None) -> Manifest:
         """Plan the transfer of the databases, resuming from the receiver's `cursor` if there is one.
@@ -80,6 +82,7 @@ class Exporter:
         there = decode_cursor(cursor)
         catalog = self._connection(self._engine.catalog.path)
         meta = read_meta(catalog)
+        self.rechained_index = int(meta.get(RECHAINED, 0))
         listed: list[Any] = catalog.execute("SELECT name, created_index FROM store ORDER BY name").fetchall()
         stores = [self._plan(name, created_index, there) for name, created_index in listed]
         self._sent = {store.key: store.after for store in stores}

@@ -1,0 +1,45 @@
+"""Checks rows against their digests, and repairs those in which a single bit has flipped. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from hashlib import sha256
+from typing import Any, Final
+
+import msgspec
+
+MENDED_BYTES: Final = 4096
+"""The size of the largest row in which every bit is tried."""
+_SAME_BYTES: Final = 12
+"""Two unrelated hashes of 32 bytes agree in this many bytes less than once in 2**68 times."""
+
+
+def resembles(computed: bytes, stored: bytes | None) -> bool:
+    """Whether `stored` is the hash `computed`, perhaps with some damaged bytes."""
+    if computed == stored:
+        return True
+    return sum(one == other for one, other in zip(computed, stored or b"", strict=False)) >= _SAME_BYTES
+
+
+def mended(fields: Sequence[Any], digest: bytes) -> Sequence[Any] | None:
+    """Return the fields from which `row_digest` computed `digest`, or None if more than one bit of them is wrong."""
+    try:
+        encoded = bytearray(msgspec.msgpack.encode(fields))
+    except UnicodeEncodeError:
+        return None
+    if resembles(sha256(encoded).digest(), digest):
+        return fields
+    for bit in range(8 * len(encoded) if len(encoded) <= MENDED_BYTES else 0):
+        encoded[bit // 8] ^= 1 << bit % 8
+        if sha256(encoded).digest()[:16] == digest:
+            return tuple(msgspec.msgpack.decode(encoded))
+        encoded[bit // 8] ^= 1 << bit % 8
+    return None
+
+
+def checked_meta(rows: Iterable[Sequence[Any]]) -> dict[str, Any] | None:
+    """Return the content of a meta table without its digest, or None if the rows do not match that."""
+    meta = dict(tuple(row) for row in rows)
+    digest = meta.pop("digest", None)
+    pairs = mended(sorted(meta.items()), digest) if isinstance(digest, bytes) else None
+    return None if pairs is None else dict(pairs)

@@ -1,0 +1,230 @@
+"""Finds out whose a damaged directory is and which stores it has, from its journal, catalogue and file names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, Literal, NamedTuple
+
+import msgspec
+
+from shoal.config import Config
+from shoal.errors import ConfigError, StorageError
+from shoal.model.machine.commands import (
+    ChangeTokens,
+    CodecError,
+    CreateStore,
+    DropStore,
+    Proposal,
+    decode,
+)
+from shoal.model.machine.feature_levels import require_supported
+from shoal.model.machine.shared_tokens import change, decode_shared
+from shoal.raft.log import Configuration, Kind, feature_level_of
+from shoal.salvage.digests import checked_meta
+from shoal.salvage.journal_records import read_journal
+from shoal.salvage.sources import Opener, read_around_errors
+from shoal.salvage.sqlite_pages import Found, open_database
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.disk.generation import CURRENT, DataLayout, layout_of, require_restored
+from shoal.storage.engine.engine import CATALOG, STORES_DIGEST, store_file
+from shoal.storage.journal.segment import HEADER_BYTES, Identity, Record, SegmentError, decode_head
+from shoal.storage.journal.segment_files import SUFFIX
+from shoal.storage.recovery import CACHE, DIVERGED
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.schema import CATALOG_MIGRATIONS, STORE_MIGRATIONS, TOKENS
+from shoal.storage.transfer.install import AWAITING_COPY, pending_install
+
+Role = Literal["single", "member", "witness", "cache"]
+
+_STORE_FILE: Final = re.compile(r"(.+)-([0-9]+)\.db")
+_SMALL_FILE_BYTES: Final = 16 * 1024 * 1024
+
+
+class DamagedStore(NamedTuple):
+    """A store that exists at the end of the log. `meta` is None if its meta table cannot be trusted."""
+
+    name: str
+    created_index: int
+    path: Path
+    meta: dict[str, Any] | None
+    schema: int | None
+
+    @property
+    def applied_index(self) -> int:
+        """The last entry that the file is known to have."""
+        return int((self.meta or {}).get("applied_index", self.created_index - 1))
+
+
+def read_small(path: Path, opener: Opener) -> bytes:
+    """Return the content of a small file, with zeros in place of what cannot be read."""
+    with opener(path) as source:
+        return read_around_errors(source, 0, _SMALL_FILE_BYTES)[0]
+
+
+def proposal_of(record: Record) -> Proposal:
+    """Decode an entry. Raises StorageError if a later release wrote it."""
+    try:
+        return decode(record.payload)
+    except CodecError as error:
+        raise StorageError(
+            f"entry {record.index} of the journal: {error}. Install the release that wrote this entry"
+        ) from error
+
+
+class DamagedDirectory:
+    """What a damaged data directory says about itself. Nothing in it is changed.
+
+    `catalog` is the catalogue's meta table, or None if that cannot be trusted. `identity` is None if neither the
+    journal nor the catalogue has it.
+    """
+
+    def __init__(self, config: Config, opener: Opener) -> None:
+        self.path = config.data_dir
+        self.opener = opener
+        self._layout = layout_of(config)
+        if not self._layout.root.is_dir() and not (self.path / "journal").is_dir():
+            raise ConfigError("data_dir", f"{self.path} holds no store; pass the node's data directory")
+        self.journal = read_journal(self.path / "journal", opener=opener)
+        self._generation = _generation_in_use(self._layout, opener)
+        self._directory = _databases_of(self._layout, self._generation)
+        with open_database(self._directory / CATALOG, CATALOG_MIGRATIONS, opener=opener) as file:
+            self.catalog = checked_meta(each.values for each in file.walk("meta") if isinstance(each, Found))
+            listed = sorted(each.values for each in file.walk("store") if isinstance(each, Found))
+        known = self.catalog is not None and self.catalog.get(STORES_DIGEST, row_digest([])) == row_digest(
+            listed
+        )
+        self._listed: dict[str, int] | None = dict(listed) if known else None
+        self.catalog_index = int((self.catalog or {}).get("applied_index", 0))
+        self.configuration = self._configuration()
+        require_supported(self.configuration.feature_level)
+        self.identity = self._identity()
+        self.shared_tokens = decode_shared((self.catalog or {}).get(TOKENS))
+        self._levels: dict[int, int] = {}
+
+    def _configuration(self) -> Configuration:
+        stored = (self.catalog or {}).get("configuration")
+        behind = self.journal.head is None or self.journal.last_index < self.catalog_index
+        if stored is not None and (behind or not self.covers(self.catalog_index)):
+            found = msgspec.msgpack.decode(stored, type=Configuration)
+            if behind or found.feature_level > self.journal.configuration.feature_level:
+                return found
+        return self.journal.configuration
+
+    def _identity(self) -> Identity | None:
+        if self.journal.head is not None:
+            return self.journal.head.identity
+        meta = self.catalog or {}
+        for member in self.configuration.members:
+            if member.incarnation.hex() == meta.get("incarnation"):
+                return Identity(meta["cluster_id"], member.node_id, member.incarnation)
+        return None
+
+    @property
+    def role(self) -> Role:
+        """The kind of node. One whose members cannot be read counts as single, but has no `identity`."""
+        if (self.path / CACHE).exists():
+            return "cache"
+        if self.identity is None:
+            return "single" if len(self.configuration.members) <= 1 else "member"
+        own = self.configuration.find(self.identity.node_id)
+        if own is not None and own.witness:
+            return "witness"
+        return "single" if all(member is own for member in self.configuration.members) else "member"
+
+    @property
+    def knows_stores(self) -> bool:
+        """Whether it is certain that `stores` misses no store whose file is gone."""
+        return self.covers(0 if self._listed is None else self.catalog_index)
+
+    def covers(self, after: int, through: int = 0) -> bool:
+        """Whether the journal has every entry from `after` + 1 to its end, and does not end before `through`."""
+        journal = self.journal
+        whole = all(gap.stop <= after + 1 for gap in journal.missing)
+        return whole and journal.first_index <= after + 1 and journal.last_index >= through
+
+    def level_after(self, index: int) -> int:
+        """Return the feature level that was in force after entry `index`. Call `stores` first."""
+        earlier = [level for at, level in self._levels.items() if at <= index]
+        return max(earlier, default=self.configuration.feature_level)
+
+    def stores(self) -> list[DamagedStore]:
+        """Return the stores that exist at the end of the log, and bring `shared_tokens` up to date. Call it once."""
+        files = sorted(self._store_files(), key=lambda each: each[1])
+        after = 0 if self._listed is None else self.catalog_index
+        # A file that the catalogue does not list was either dropped before its last commit, or created after that.
+        later = [(name, index) for name, index in files if index > after]
+        created = dict(self._listed or {})
+        self._levels = dict(self._levels_in_headers())
+        for record in self.journal.entries():
+            while later and later[0][1] <= record.index:
+                created.update([later.pop(0)])
+            if record.kind is Kind.CONFIGURATION:
+                self._levels[record.index] = feature_level_of(record.payload)
+            for command in proposal_of(record).commands if record.kind is Kind.NORMAL else ():
+                if isinstance(command, ChangeTokens) and record.index > self.catalog_index:
+                    self.shared_tokens = change(self.shared_tokens, command, record.index)
+                elif isinstance(command, CreateStore) and record.index > after:
+                    created.setdefault(command.store, record.index)
+                elif isinstance(command, DropStore) and record.index > after:
+                    created.pop(command.store, None)
+        return [self._store(name, index) for name, index in sorted((created | dict(later)).items())]
+
+    def _levels_in_headers(self) -> Iterator[tuple[int, int]]:
+        for path in (self.path / "journal").glob("*" + SUFFIX):
+            with self.opener(path) as source, suppress(SegmentError):
+                head, _ = decode_head(read_around_errors(source, 0, HEADER_BYTES)[0])
+                yield head.configuration_index, head.configuration.feature_level
+
+    def _store_files(self) -> Iterator[tuple[str, int]]:
+        for directory in (self._directory, *self._layout.others(self._generation)):
+            for path in directory.glob("*-*.db"):
+                if (match := _STORE_FILE.fullmatch(path.name)) and self._path_of(
+                    match[1], int(match[2])
+                ) == path:
+                    yield match[1], int(match[2])
+
+    def _path_of(self, name: str, created_index: int) -> Path:
+        own = self._layout.store_directory(name)
+        directory = self._directory if own is None else self._layout.of_store(self._generation, name)
+        return directory / store_file(name, created_index)
+
+    def _store(self, name: str, created_index: int) -> DamagedStore:
+        path = self._path_of(name, created_index)
+        with open_database(path, STORE_MIGRATIONS, opener=self.opener) as file:
+            meta = checked_meta(each.values for each in file.walk("meta") if isinstance(each, Found))
+        own = None if self.identity is None else self.identity.incarnation.hex()
+        if meta is not None and own is not None and meta.get("incarnation", own) != own:
+            raise StorageError(
+                f"{path} belongs to another journal: move that file away, or salvage the directory that it came from"
+            )
+        return DamagedStore(name, created_index, path, meta, file.schema)
+
+
+def _generation_in_use(layout: DataLayout, opener: Opener) -> str:
+    with suppress(
+        StorageError
+    ):  # without the record, the old generation is still complete, or CURRENT is new
+        if (install := pending_install(RealFiles(), layout)) is not None:
+            return install.generation
+    name = read_small(layout.root / CURRENT, opener).decode("ascii", "replace").strip()
+    require_restored(name, layout.data_dir)
+    # A later generation beside the one in use is an unfinished copy.
+    filled = [each for each in _numbered(layout.root, "g") if any(each.glob("*.db"))]
+    names = [each.name for each in filled]
+    return name if name in names else next(iter(names), "g1")
+
+
+def _databases_of(layout: DataLayout, generation: str) -> Path:
+    """Return the directory of the databases. A member that awaits a copy has set its damaged ones aside."""
+    aside = _numbered(layout.root, "quarantine-")
+    if (layout.root / AWAITING_COPY).exists() and aside and not (aside[-1] / DIVERGED).exists():
+        return aside[-1]
+    return layout.directory(generation)
+
+
+def _numbered(root: Path, prefix: str) -> list[Path]:
+    found = [each for each in root.glob(prefix + "*") if each.name.removeprefix(prefix).isdecimal()]
+    return sorted(found, key=lambda each: int(each.name.removeprefix(prefix)))

@@ -1,0 +1,248 @@
+"""Collects what is left of one store in a scratch database, so that memory does not limit the size of the store."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from enum import IntEnum
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import apsw
+import msgspec
+
+from shoal.salvage.digests import mended
+from shoal.salvage.sqlite_pages import Found, Gap, Origin, SqliteFile
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.system.ownership import prepare_file
+
+# Every index exists from the start, because building one later would sort in a temporary directory, which is in
+# memory on a board.
+_SCRATCH: Final = """
+    PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA cache_size=-32768; PRAGMA locking_mode=EXCLUSIVE;
+    BEGIN;
+    CREATE TABLE candidate (
+        number INTEGER PRIMARY KEY, source INTEGER, position INTEGER, stream INTEGER, version INTEGER, type, event_id,
+        own_id, epoch_us, reading_us, data, content_type, metadata, metadata_type, tags, chain, occurred_us
+    );
+    CREATE INDEX candidate_by_stream ON candidate (stream, version, source);
+    CREATE INDEX candidate_by_position ON candidate (position);
+    CREATE TABLE by_stream (
+        stream INTEGER, version INTEGER, position INTEGER, PRIMARY KEY (stream, version, position)
+    ) WITHOUT ROWID;
+    CREATE INDEX by_stream_position ON by_stream (position);
+    CREATE TABLE by_id (
+        stream INTEGER, position INTEGER, event_id, PRIMARY KEY (position, stream, event_id)
+    ) WITHOUT ROWID;
+    CREATE INDEX by_id_id ON by_id (event_id, stream);
+    CREATE INDEX by_id_stream ON by_id (stream, position);
+    CREATE TABLE by_type (position INTEGER PRIMARY KEY);
+    CREATE TABLE claim (
+        kind TEXT, id INTEGER, name TEXT, witness TEXT, PRIMARY KEY (kind, id, name, witness)
+    ) WITHOUT ROWID;
+    CREATE TABLE named (kind TEXT, id INTEGER, name TEXT, PRIMARY KEY (kind, id), UNIQUE (kind, name)) WITHOUT ROWID;
+    CREATE TABLE head (name TEXT, source INTEGER, page INTEGER, version, visible_from, tombstoned, chain);
+    CREATE INDEX head_by_name ON head (name);
+    CREATE TABLE deletion (
+        source INTEGER, stream INTEGER, version, chain, known_from, epoch_us, total, life_from, uncounted
+    );
+    CREATE INDEX deletion_by_stream ON deletion (stream);
+    CREATE TABLE reclaim (stream INTEGER PRIMARY KEY);
+    CREATE TABLE first_size (stream INTEGER PRIMARY KEY, bytes INTEGER);
+    CREATE TABLE other (tree TEXT, source INTEGER, fields BLOB);
+    CREATE INDEX other_by_tree ON other (tree, source);
+    CREATE TABLE kept (
+        position INTEGER PRIMARY KEY, stream INTEGER, version INTEGER, candidate INTEGER, verified INTEGER,
+        UNIQUE (stream, version)
+    );
+    CREATE TABLE stream (
+        id INTEGER PRIMARY KEY, name TEXT UNIQUE, version INTEGER, visible_from INTEGER, tombstoned INTEGER,
+        first INTEGER, certain INTEGER, chain BLOB, deletion BLOB
+    );
+    CREATE TABLE run (before INTEGER, stream INTEGER, last INTEGER, first INTEGER, after INTEGER);
+    CREATE INDEX run_by_end ON run (before);
+    CREATE TABLE guess (position INTEGER PRIMARY KEY, stream INTEGER, version INTEGER)
+"""
+"""The tables of the scratch database.
+
+- `candidate` has every copy of an event row, and `by_stream`, `by_id` and `by_type` have the entries of the indexes.
+- `claim` has each name that some witness gives to the id of a stream, type or tag. `named` has the true ones.
+- `head` and `deletion` have the copies of these rows that match their digests, however old they are.
+- `other` has the rows of the tables that are copied as they are.
+- `kept` has the events of the new store. One without a candidate is lost, and gets a placeholder. It is
+  `verified` if its position is known.
+- `stream` has the streams of the new store, whose rows begin at version `first`, chained to `chain`.
+- `run` and `guess` serve to find positions for lost events.
+"""
+COPIED: Final = {"snapshot": 2, "subscription": 1, "parked": 2, "removed": 2, "deleted_id": 2}
+"""The tables that are copied as they are, and the number of columns in the key of each."""
+EVENT_TREES: Final = ("event", "event_by_stream", "event_by_id", "event_by_type")
+_NAME_INDEXES: Final = {f"sqlite_autoindex_{kind}_1": kind for kind in ("stream", "type", "tag")}
+_PLAIN: Final = {
+    "event_by_stream": "INSERT OR IGNORE INTO by_stream VALUES (?1, ?2, ?3)",
+    "event_by_id": "INSERT OR IGNORE INTO by_id VALUES (?2, ?3, ?1)",
+    "event_by_type": "INSERT OR IGNORE INTO by_type SELECT ?2 WHERE ?1 NOT NULL OR ?3",
+    "reclaim": "INSERT OR IGNORE INTO reclaim VALUES (?1)",
+    "stream_size": "INSERT OR IGNORE INTO first_size SELECT ?1, ?3 WHERE ?2 = 0",
+}
+_READ: Final = ("stream", "type", "tag", "deletion", "event", *COPIED, *_NAME_INDEXES, *_PLAIN)
+_EVENT_COLUMNS: Final = 15
+
+
+class Source(IntEnum):
+    """Where a row was found, best first. Rows up to ORPHAN are taken to be in use in the damaged file."""
+
+    TREE = 0
+    DOUBTFUL = 1
+    ORPHAN = 2
+    BACKUP = 3
+    FREE = 4
+    JOURNAL = 5
+
+
+class Candidate(NamedTuple):
+    """A copy of an event row. `type` is the id of the type in the damaged file, or else its name."""
+
+    number: int
+    source: int
+    position: int
+    stream: int
+    version: int
+    type: int | str
+    event_id: bytes | str
+    own_id: int
+    epoch_us: int
+    reading_us: int | None
+    data: bytes
+    content_type: str | None
+    metadata: bytes | None
+    metadata_type: str | None
+    tags: bytes | None
+    chain: bytes | None
+    occurred_us: int | None
+
+    @property
+    def reading(self) -> int:
+        """The clock's reading, which the row leaves out if it equals `epoch_us`."""
+        return self.epoch_us if self.reading_us is None else self.reading_us
+
+    def hashed(self, stream_id: str, event_type: str) -> tuple[Any, ...]:
+        """Return the leading fields of the event's `Row`, which its hash covers."""
+        content = (self.data, self.content_type, self.metadata, self.metadata_type, self.tags)
+        return (stream_id, self.version, self.position, self.event_id, event_type, self.epoch_us, *content)
+
+
+class Evidence:
+    """The scratch database of one store. `gaps` has, for each tree of the damaged file, where rows may be missing."""
+
+    def __init__(self, path: Path, vfs: str | None) -> None:
+        prepare_file(path)
+        self.connection = apsw.Connection(str(path), vfs=vfs)
+        self.execute: Callable[..., Any] = self.connection.execute
+        self.gaps: defaultdict[str, list[Gap]] = defaultdict(list)
+        try:
+            self.execute(_SCRATCH).fetchall()
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Close the database, whose content is of no further use."""
+        self.connection.close()
+
+    def one(self, sql: str, *arguments: Any) -> Any:
+        """Return the first value of a query, or None if it has no rows."""
+        rows = self.execute(sql + " LIMIT 1", arguments).fetchall()
+        return rows[0][0] if rows else None
+
+    def candidates(self, where: str, *arguments: Any) -> Iterator[Candidate]:
+        """Yield the copies of event rows that an SQL clause selects."""
+        return map(Candidate._make, self.execute(f"SELECT * FROM candidate WHERE {where}", arguments))
+
+    def others(self, tree: str) -> Iterator[tuple[int, list[Any]]]:
+        """Yield the source and the values of each row of a copied table, the best sources first."""
+        for source, fields in self.execute(
+            "SELECT source, fields FROM other WHERE tree = ? ORDER BY source", (tree,)
+        ):
+            yield source, msgspec.msgpack.decode(fields)
+
+    def is_whole(self, tree: str) -> bool:
+        """Whether no damage was noticed in a table or index."""
+        return not self.gaps[tree]
+
+    def read(self, file: SqliteFile, tick: Callable[[], None]) -> None:
+        """Collect the rows of a damaged file."""
+        for tree in _READ:
+            for item in file.walk(tree):
+                if isinstance(item, Gap):
+                    self.gaps[tree].append(item)
+                else:
+                    self._add_found(tree, item)
+                tick()
+        for item in file.strays():
+            for tree in item.trees:
+                # Where a tree is whole, a page that it does not lead to is an old one.
+                if tree in _READ and (tree in ("event", "stream", "deletion") or not self.is_whole(tree)):
+                    self._add_found(tree, item)
+            tick()
+
+    def _add_found(self, tree: str, item: Found) -> None:
+        source = Source[item.origin.name]
+        if item.origin is Origin.ORPHAN and self.is_whole(tree):
+            source = Source.FREE
+        if len(item.trees) > 1 and tree not in (
+            "stream",
+            "deletion",
+            "event",
+            *COPIED,
+            *_NAME_INDEXES,
+            "type",
+        ):
+            return
+        if source is Source.FREE and (tree in COPIED or tree in _PLAIN):
+            return
+        if not self.add(tree, source, item.values, item.page) and source is Source.TREE:
+            self.gaps[tree].append(Gap(tree, item.page, None, None, "a row is altered", item.values))
+
+    def add(self, tree: str, source: Source, values: Sequence[Any], page: int = 0) -> bool:
+        """Add a row of a table or index. Returns False, and leaves it out, if it does not match its digest."""
+        if tree == "event":
+            padded = (source, *values, *[None] * (_EVENT_COLUMNS - len(values)))
+            self.execute("INSERT INTO candidate VALUES (NULL,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)", padded)
+        elif tree in _PLAIN:
+            self.execute(_PLAIN[tree], values)
+        elif tree in _NAME_INDEXES:
+            self.claim(_NAME_INDEXES[tree], values[1], values[0], "index")
+        elif tree in ("type", "tag"):
+            self.claim(tree, values[0], values[1], "backup" if source is Source.BACKUP else "row")
+        elif tree == "stream":
+            return self._add_head(source, values, page)
+        else:
+            return self._add_other(tree, source, values)
+        return True
+
+    def claim(self, kind: str, number: int, name: str, witness: str) -> None:
+        """Record that `witness` gives this name to the id of a stream, type or tag. The id 0 stands for any."""
+        self.execute("INSERT OR IGNORE INTO claim VALUES (?,?,?,?)", (kind, number, name, witness))
+
+    def _add_head(self, source: Source, values: Sequence[Any], page: int) -> bool:
+        number, name, version, visible_from, tombstoned, chain, digest = values
+        fields = mended((name, version, visible_from, bool(tombstoned), chain), digest)
+        if fields is None:
+            self.claim("stream", number, name, "altered row")
+            return False
+        self.claim("stream", number, fields[0], "backup" if source is Source.BACKUP else "row")
+        self.execute("INSERT INTO head VALUES (?,?,?,?,?,?,?)", (fields[0], source, page, *fields[1:]))
+        return True
+
+    def _add_other(self, tree: str, source: Source, values: Sequence[Any]) -> bool:
+        if tree != "deleted_id":  # which has no digest
+            fields = mended(values[:-1], values[-1])
+            if fields is None:
+                return False
+            if tree == "deletion":
+                self.execute("INSERT INTO deletion VALUES (?,?,?,?,?,?,?,?,?)", (source, *fields))
+                return True
+            values = (*fields, row_digest(fields))
+        self.execute("INSERT INTO other VALUES (?,?,?)", (tree, source, msgspec.msgpack.encode(values)))
+        return True

@@ -1,0 +1,245 @@
+"""Decides what one store held when its file was last written, from the file, the backups and the journal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from shoal.model.encoding.names import PRIVATE_PREFIX
+from shoal.model.lost import LOST_STREAM
+from shoal.model.machine.commands import Append
+from shoal.model.machine.feature_levels import CUTS
+from shoal.model.machine.machine import StoreState
+from shoal.salvage.backups import Backup, add_copied, add_names, add_rows, shared_through
+from shoal.salvage.directory import DamagedDirectory, DamagedStore
+from shoal.salvage.evidence import COPIED, Evidence, Source
+from shoal.salvage.gaps import Gaps
+from shoal.salvage.logged import Matcher, Reached, add_logged_names, commands_of
+from shoal.salvage.losses import Losses, listed
+from shoal.salvage.names import Names
+from shoal.salvage.replay import Start
+from shoal.salvage.sqlite_pages import Found, open_database
+from shoal.salvage.streams import Streams
+from shoal.storage.tables.schema import CORRECTIONS, STORE_MIGRATIONS
+from shoal.types import MAX_VERSION
+
+Step = Callable[[str, int], Callable[[], None]]
+"""Begins a step with a name and a number of rows, and returns the function to call after each row."""
+
+_WITH_SECRETS: Final = tuple(PRIVATE_PREFIX + name for name in ("alarms", "connectors", "devices/registry"))
+_PARTS: Final = {
+    "snapshot": "Some snapshots, alarms, connectors or records of devices",
+    "subscription": "Some subscriptions",
+    "parked": "Some parked events of subscriptions",
+    "deleted_id": "Some ids of removed events, by which late retries are recognised,",
+}
+
+
+class Examination:
+    """Fills the evidence about a store. Without a call of `of_file` or `of_backups`, the store is empty.
+
+    Afterwards `state` and `settings` are those of the store, and `start` says which entries it lacks.
+    """
+
+    def __init__(
+        self, evidence: Evidence, directory: DamagedDirectory, store: DamagedStore, step: Step
+    ) -> None:
+        self.evidence = evidence
+        self.names = Names(evidence)
+        self.losses = Losses(store.name)
+        self.state = StoreState()
+        self.settings: dict[str, Any] = {}
+        """The values of the meta table that hold retention policies and corrections of times."""
+        self.start = Start(store.created_index - 1, store.created_index - 1)
+        self._directory = directory
+        self._store = store
+        self._key = (store.name, store.created_index)
+        self._step = step
+
+    def of_backups(self, chain: Sequence[Backup], level: int) -> None:
+        """Take the store as it is in a backup. `chain` begins with the last increment."""
+        with open_database(self._store.path, STORE_MIGRATIONS, opener=self._directory.opener) as file:
+            rows = (item.values for item in file.walk("snapshot") if isinstance(item, Found))
+            documents = {row[:2]: row for row in rows if row[0].startswith(_WITH_SECRETS)}
+        self._add_backups(chain)
+        for table, row in chain[0].rows(self._store.name, *COPIED):
+            source = Source.TREE
+            if table == "snapshot" and row[0].startswith(_WITH_SECRETS):
+                # A backup leaves secrets out, but the file has them for each document that has not changed since.
+                own = documents.get((row[0], row[1]))
+                source = Source.BACKUP
+                if own is not None and own[3] == row[3]:
+                    self.evidence.add(table, Source.TREE, own)
+            self.evidence.add(table, source, row)
+        self._decide(chain[0].meta(self._store.name), None, level, current_backup=True)
+
+    def of_file(self, backups: Sequence[Backup], level: int, progress: Callable[[int, int], None]) -> None:
+        """Take the store from its damaged file, and fill the gaps from `backups`, of which the newest is first."""
+        evidence, store = self.evidence, self._store
+        with open_database(store.path, STORE_MIGRATIONS, opener=self._directory.opener) as file:
+            evidence.read(file, lambda: progress(min(file.pages_read, file.page_count), file.page_count))
+        if not file.page_count:
+            self.losses.report.unknown.append(
+                f"{store.path} is missing or empty. If the store has a data_dir of its own, pass the node's "
+                "configuration. To get the store as it is in a backup, use `shoal restore`."
+            )
+        for _, (name, *_) in evidence.others("snapshot"):
+            evidence.claim("stream", 0, name, "snapshot")
+        add_logged_names(evidence, self._directory, store)
+        self._add_backups(backups)
+        reached = Matcher(evidence, self.names).match(self._directory, store)
+        newest = next((each for each in backups if each.same_history), None)
+        if newest is not None:
+            add_copied(evidence, newest, store.name)
+        file_index = store.applied_index if store.meta else self._directory.catalog_index or MAX_VERSION
+        current = newest is not None and newest.index >= file_index
+        meta = newest.meta(store.name) if newest is not None and current else store.meta
+        self._decide(meta, reached, level, current_backup=current)
+        if meta is None and newest is not None and CORRECTIONS in (older := newest.meta(store.name)):
+            self.settings[CORRECTIONS] = older[CORRECTIONS]
+        self.losses.report.dropped += [
+            f"{what} may be lost, because their table is damaged."
+            for tree, what in _PARTS.items()
+            if not evidence.is_whole(tree)
+        ]
+
+    def _add_backups(self, backups: Sequence[Backup]) -> None:
+        evidence, name = self.evidence, self._store.name
+        through = [
+            MAX_VERSION if each.same_history else shared_through(evidence, each, self._key)
+            for each in backups
+        ]
+        usable = [(backup, position) for backup, position in zip(backups, through, strict=True) if position]
+        for backup, _ in usable:
+            backup.related = True
+            add_names(evidence, backup, name)
+        self.names.resolve()
+        for backup, position in usable:
+            total = max(store.after for store in backup.file.foot.stores if store.key == self._key)
+            add_rows(
+                evidence,
+                self.names,
+                backup,
+                self._key,
+                position,
+                self._step(f"reading {backup.file.path.name}", total),
+            )
+
+    def _decide(
+        self, meta: dict[str, Any] | None, reached: Reached | None, level: int, *, current_backup: bool
+    ) -> None:
+        evidence, one = self.evidence, self.evidence.one
+        streams = Streams(evidence, self.names, has_deletions=level >= CUTS, current_backup=current_backup)
+        streams.decide(self._step(f"checking {self._store.name}", one("SELECT count(*) FROM candidate")))
+        stated = int((meta or {}).get("position", 0))
+        counted = int(one("SELECT total(version + 1) FROM stream"))
+        end = self._last_position(stated, counted, trusted=meta is not None)
+        evidence.execute("DELETE FROM kept WHERE position > ?", (end,))
+        gaps = Gaps(evidence, end)
+        gaps.place_lost_versions()
+        gaps.place_lost_positions(self.names)
+        last_us = one(
+            "SELECT max(epoch_us) FROM kept CROSS JOIN candidate ON number = candidate WHERE verified"
+        )
+        self.state = StoreState(
+            end,
+            max(int((meta or {}).get("epoch_us", 0)), last_us or 0),
+            max(
+                int((meta or {}).get("deleted_ids", 0)),
+                one("SELECT max(total) FROM deletion WHERE total < ?", 2**61) or 0,
+            ),
+        )
+        self._find_start(meta, reached, heads_known=counted >= end)
+        self._describe(streams)
+
+    def _last_position(self, stated: int, counted: int, *, trusted: bool) -> int:
+        """Return the store's last position. An outdated meta table states too low a one."""
+        one = self.evidence.one
+        # A placeholder in `$lost` may stand at a position that a removed event is also counted for.
+        counted -= one("SELECT version + 1 FROM stream WHERE name = ?", LOST_STREAM) or 0
+        verified = one("SELECT position FROM kept WHERE verified ORDER BY position DESC") or 0
+        listed_twice = one(
+            "SELECT position FROM by_id i WHERE position > ? AND EXISTS (SELECT 1 FROM by_stream x WHERE "
+            "x.position = i.position AND x.stream = i.stream) ORDER BY position DESC",
+            stated,
+        )
+        marks = [values[6] for _, values in self.evidence.others("subscription")]
+        marks += [values[2] for _, values in self.evidence.others("removed")]
+        end = int(max(stated, counted, verified, listed_twice or 0, *marks))
+        following = "SELECT 1 FROM by_type WHERE position = ?1 UNION SELECT 1 FROM by_id WHERE position = ?1"
+        while (not trusted or end > stated) and one(following, end + 1):
+            end += 1
+        return end
+
+    def _find_start(self, meta: dict[str, Any] | None, reached: Reached | None, *, heads_known: bool) -> None:
+        directory, report, end = self._directory, self.losses.report, self.state.position
+        index = int((meta or {}).get("applied_index", self._store.created_index - 1))
+        current = (
+            meta is not None and meta.get("position") == end and (reached is None or reached.entry <= index)
+        )
+        self.settings = {
+            key: value for key, value in (meta or {}).items() if key in ("policies", CORRECTIONS)
+        }
+        if current:
+            self.start = Start(index, index, 0, heads_known)
+            return
+        if meta is None or not directory.covers(index):
+            self.settings.pop("policies", None)  # an outdated policy could remove events that must stay
+            report.dropped.append(
+                "Retention policies and corrections of times may be lost: check and set them again."
+            )
+        after = max(index, directory.journal.first_index - 1) if reached is None else reached.entry
+        lacking = 0 if reached is None else end - reached.position
+        for entry, _, command in commands_of(directory, self._store):
+            if lacking > 0 and entry > after and isinstance(command, Append):
+                lacking -= sum(len(write.events) for write in command.writes)
+                after = entry if lacking <= 0 else after
+        if lacking > 0:  # the file is ahead of the journal
+            after = max(after, directory.journal.last_index)
+        self.start = Start(after, index, directory.catalog_index, heads_known)
+        complete = self.evidence.is_whole("event") or (heads_known and self.evidence.is_whole("stream"))
+        if lacking or not (complete or reached):
+            self.losses.new_history = True
+            report.unknown.append(
+                f"The record of the last position is lost. There may have been events after {end}."
+            )
+
+    def _describe(self, streams: Streams) -> None:
+        losses, findings = self.losses, streams.findings
+        sql = (
+            "SELECT name, k.version, position, candidate IS NULL, verified FROM kept k "
+            "CROSS JOIN stream s ON s.id = k.stream "
+            "WHERE (candidate IS NULL OR NOT verified) AND k.version >= visible_from ORDER BY position"
+        )
+        for name, version, position, lost, verified in self.evidence.execute(sql):
+            if lost:
+                losses.lose(name, version, position, estimated=not verified)
+            else:
+                losses.distrust(name, version)
+        losses.report.from_backups = self.evidence.one(
+            "SELECT count(*) FROM kept k CROSS JOIN candidate c ON number = candidate CROSS JOIN stream s "
+            "ON s.id = k.stream WHERE source = ? AND k.version >= visible_from",
+            Source.BACKUP,
+        )
+        open_ended = (
+            []
+            if self.start.heads_known
+            else self.evidence.execute("SELECT name FROM stream WHERE NOT certain")
+        )
+        for names, sentence in (
+            (
+                findings.withheld,
+                "It cannot be known whether these streams were deleted, so their events are left out",
+            ),
+            (
+                findings.vanished,
+                "The file no longer has the first events of these streams, so they count as deleted",
+            ),
+            (
+                findings.without_deletion,
+                "It cannot be known whether these streams were deleted or only shortened",
+            ),
+            ([name for (name,) in open_ended], "These streams may have had later versions"),
+        ):
+            if names:
+                losses.report.unknown.append(f"{sentence}: {listed(names)}.")

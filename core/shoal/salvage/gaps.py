@@ -1,0 +1,196 @@
+"""Finds a position for each lost event, and the positions whose events belonged to unknown streams."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from typing import Final
+
+from shoal.errors import StorageError
+from shoal.model.lost import LOST_STREAM
+from shoal.salvage.evidence import EVENT_TREES, Evidence
+from shoal.salvage.names import Names
+from shoal.storage.tables.hash_chain import GENESIS
+
+_LISTED: Final = (
+    "SELECT 1 FROM by_type WHERE position = ?1 UNION ALL SELECT 1 FROM by_id WHERE position = ?1 "
+    "UNION ALL SELECT 1 FROM by_stream WHERE position = ?1"
+)
+_OF_NO_KNOWN_STREAM: Final = (
+    "SELECT count(*), count(s.id), total(NOT s.certain AND NOT s.tombstoned) FROM (SELECT stream FROM by_id "
+    "WHERE position = ?1 UNION ALL SELECT stream FROM by_stream WHERE position = ?1) x "
+    "LEFT JOIN stream s ON s.id = x.stream"
+)
+
+
+class Gaps:
+    """Adds the lost events to the table `kept`. `end` is the last position of the store."""
+
+    def __init__(self, evidence: Evidence, end: int) -> None:
+        self._evidence = evidence
+        self._execute, self._one = evidence.execute, evidence.one
+        self._end = end
+
+    def place_lost_versions(self) -> None:
+        """Give each missing version its position from the indexes, or else one that keeps the stream in order."""
+        sql = (
+            "SELECT id, first, version FROM stream s WHERE version - first + 1 > "
+            "(SELECT count(*) FROM kept WHERE stream = s.id AND version >= s.first)"
+        )
+        for stream, first, last in self._execute(sql).fetchall():
+            for place in (self._from_versions, self._from_ids):
+                for run in list(self._runs(stream, first, last)):
+                    place(*run)
+            self._evidence.connection.executemany(
+                "INSERT INTO run VALUES (?,?,?,?,?)", self._runs(stream, first, last)
+            )
+        if not self._one("SELECT 1 FROM run"):
+            return
+        # Positions that an index lists held events. Others may have been emptied by retention.
+        if not any(self._guess(pool) for pool in (self._listed(), self._suspect(), self._free())):
+            raise StorageError(
+                "the rows that are left contradict each other about the positions of the lost events. This is a "
+                "defect in shoal: please report it, and keep the damaged directory"
+            )
+        self._execute("INSERT INTO kept SELECT position, stream, version, NULL, 0 FROM guess")
+
+    def _runs(self, stream: int, first: int, last: int) -> Iterator[tuple[int, int, int, int, int]]:
+        """Yield each run of missing versions as a row of the table `run`, with the positions around it."""
+        sql = "SELECT version, position FROM kept WHERE stream = ? ORDER BY version"
+        expected, after = first, 0
+        for version, position in self._execute(sql, (stream,)):
+            if version > expected:
+                yield position, stream, version - 1, expected, after
+            expected, after = max(first, version + 1), position
+        if expected <= last:
+            yield self._end + 1, stream, last, expected, after
+
+    def _from_versions(self, before: int, stream: int, last: int, first: int, after: int) -> None:
+        sql = (
+            "SELECT version, position FROM by_stream x WHERE stream = ? AND version BETWEEN ? AND ? "
+            "AND NOT EXISTS (SELECT 1 FROM kept WHERE position = x.position) AND (EXISTS (SELECT 1 FROM by_id "
+            "WHERE position = x.position AND stream = x.stream) OR NOT ?) ORDER BY version"
+        )
+        for version, position in self._execute(
+            sql, (stream, first, last, self._evidence.is_whole("event_by_id"))
+        ):
+            if version >= first and after + version - first < position < before - (last - version):
+                self._lose(position, stream, version)
+                first, after = version + 1, position
+
+    def _from_ids(self, before: int, stream: int, last: int, first: int, after: int) -> None:
+        sql = (
+            "SELECT DISTINCT position FROM by_id x WHERE stream = ? AND position > ? AND position < ? "
+            "AND NOT EXISTS (SELECT 1 FROM kept WHERE position = x.position) ORDER BY position"
+        )
+        if self._one(f"SELECT count(*) FROM ({sql})", stream, after, before) == last - first + 1:
+            for version, (position,) in enumerate(self._execute(sql, (stream, after, before)), first):
+                self._lose(position, stream, version)
+
+    def _lose(self, position: int, stream: int, version: int) -> None:
+        self._execute("INSERT INTO kept VALUES (?,?,?,NULL,1)", (position, stream, version))
+
+    def _guess(self, pool: Iterator[int]) -> bool:
+        """Try to place every run at positions from `pool`, which descend.
+
+        Each event gets the latest position that it can have had, so that a subscription or a condition that begins
+        before its real position still meets its placeholder.
+        """
+        self._execute("DELETE FROM guess")
+        runs = self._execute("SELECT * FROM run ORDER BY before DESC")
+        following = next(runs, None)
+        active: list[tuple[int, int, int, int]] = []
+        for position in pool:
+            while following is not None and following[0] > position:
+                _, stream, last, first, after = following
+                heapq.heappush(active, (-after, stream, first, last))
+                following = next(runs, None)
+            if not active:
+                if following is None:
+                    break
+                continue
+            bound, stream, first, last = heapq.heappop(active)
+            if position <= -bound:
+                return False
+            self._execute("INSERT INTO guess VALUES (?,?,?)", (position, stream, last))
+            if last > first:
+                heapq.heappush(active, (bound, stream, first, last - 1))
+        return not active and following is None
+
+    # -- positions without an event --------------------------------------------------------------
+
+    def _holes(self) -> Iterator[range]:
+        """Yield the runs of positions that no event has yet, from the last to the first."""
+        before = self._end + 1
+        for (position,) in self._execute("SELECT position FROM kept ORDER BY position DESC"):
+            if position < before - 1:
+                yield range(position + 1, before)
+            before = position
+        yield range(1, before)
+
+    def _free(self) -> Iterator[int]:
+        return (position for hole in self._holes() for position in reversed(hole))
+
+    def _listed(self) -> Iterator[int]:
+        sql = (
+            "SELECT position FROM by_type WHERE position BETWEEN ?1 AND ?2 UNION SELECT position FROM by_id WHERE "
+            "position BETWEEN ?1 AND ?2 UNION SELECT position FROM by_stream WHERE position BETWEEN ?1 AND ?2 "
+            "ORDER BY 1 DESC"
+        )
+        return (at for hole in self._holes() for (at,) in self._execute(sql, (hole.start, hole.stop - 1)))
+
+    def _suspect(self) -> Iterator[int]:
+        """Yield the free positions that an index lists, or that lie where the event table is damaged."""
+        ranges = sorted(
+            (gap.before[0] if gap.before else self._end, gap.after[0] if gap.after else 0)
+            for gap in self._evidence.gaps["event"]
+        )
+        lowest = self._end
+        for position in self._free():
+            while ranges and ranges[-1][0] >= position:
+                lowest = min(lowest, ranges.pop()[1])
+            if position > lowest or self._one(_LISTED, position):
+                yield position
+
+    def place_lost_positions(self, names: Names) -> None:
+        """Give a placeholder in `$lost` to each position that may have held an event of an unknown stream."""
+        self._execute("DELETE FROM guess")
+        for position in self._unexplained():
+            self._execute("INSERT INTO guess VALUES (?, 0, 0)", (position,))
+        if not self._one("SELECT 1 FROM guess"):
+            return
+        stream = names.add_stream(LOST_STREAM)
+        self._execute(
+            "INSERT OR IGNORE INTO stream VALUES (?,?,-1,0,0,0,1,?,NULL)", (stream, LOST_STREAM, GENESIS)
+        )
+        # The placeholders of an earlier salvage are numbered again, because versions must ascend with positions.
+        first = self._one("SELECT first FROM stream WHERE id = ?", stream)
+        earlier = "FROM kept WHERE stream = ? AND version >= ?"
+        self._execute(f"INSERT INTO guess SELECT position, 0, candidate {earlier}", (stream, first))
+        self._execute(f"DELETE {earlier}", (stream, first))
+        version = first - 1
+        for version, (position, candidate) in enumerate(
+            self._execute("SELECT position, version FROM guess"), first
+        ):
+            self._execute(
+                "INSERT INTO kept VALUES (?,?,?,?,1)", (position, stream, version, candidate or None)
+            )
+        self._execute("UPDATE stream SET version = ?, tombstoned = 0 WHERE id = ?", (version, stream))
+
+    def _unexplained(self) -> Iterator[int]:
+        if not self._one("SELECT 1 FROM stream WHERE visible_from OR tombstoned"):
+            yield from self._free()
+            return
+        # Each position was given to one version of one stream, and streams are never forgotten.
+        counted = self._one("SELECT total(version + 1) FROM stream")
+        recounted = self._one("SELECT 1 FROM stream WHERE name = ?", LOST_STREAM)
+        doubtful = not self._evidence.is_whole("stream") or self._one(
+            "SELECT 1 FROM stream WHERE NOT certain"
+        )
+        if counted >= self._end and not (recounted and doubtful):
+            return
+        indexed = any(map(self._evidence.is_whole, EVENT_TREES[1:]))
+        for position in self._listed() if indexed else self._suspect():
+            entries, known, open_ended = self._execute(_OF_NO_KNOWN_STREAM, (position,)).get
+            if not entries or not known or open_ended:
+                yield position

@@ -1,0 +1,150 @@
+"""Matches the appends in the journal with the rows of a damaged store.
+
+An entry does not say which positions it got, but its event ids do. The match yields copies of events whose rows are
+destroyed, and shows how far the file had come if its meta table is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from shoal.model.machine.commands import Append, Command, Proposal, ProposedEvent, SaveSnapshot
+from shoal.model.machine.stored_ids import encode_tags
+from shoal.raft.log import Kind
+from shoal.salvage.directory import DamagedDirectory, DamagedStore, proposal_of
+from shoal.salvage.evidence import Evidence, Source
+from shoal.salvage.names import Names
+
+_WAITING: Final = 200_000
+"""The longest run of events without a known position that is remembered."""
+
+
+class Reached(NamedTuple):
+    """The last entry that has left a trace in the file, and the position of its last event."""
+
+    entry: int
+    position: int
+
+
+class _Logged(NamedTuple):
+    """An event in the journal. `earliest_us` is the least timestamp it can have got, which is usually the real one."""
+
+    entry: int
+    command: int
+    stream_id: str
+    event: ProposedEvent
+    earliest_us: int
+    reading_us: int
+
+
+def commands_of(directory: DamagedDirectory, store: DamagedStore) -> Iterator[tuple[int, Proposal, Command]]:
+    """Yield the readable commands of a store, each with its entry."""
+    for record in directory.journal.entries(store.created_index - 1):
+        if record.kind is Kind.NORMAL:
+            proposal = proposal_of(record)
+            yield from (
+                (record.index, proposal, each) for each in proposal.commands if each.store == store.name
+            )
+
+
+def add_logged_names(evidence: Evidence, directory: DamagedDirectory, store: DamagedStore) -> None:
+    """Offer the names in the journal to the ids whose names are lost."""
+    for logged in _events(directory, store):
+        evidence.claim("stream", 0, logged.stream_id, "journal")
+        evidence.claim("type", 0, logged.event.event_type, "journal")
+
+
+def _events(directory: DamagedDirectory, store: DamagedStore) -> Iterator[_Logged]:
+    saved_us = 0
+    for number, (index, proposal, command) in enumerate(commands_of(directory, store)):
+        if isinstance(command, SaveSnapshot):
+            saved_us = proposal.clock_us
+        earliest_us = max(saved_us + 1, proposal.clock_us)
+        for write in command.writes if isinstance(command, Append) else ():
+            for event in write.events:
+                yield _Logged(index, number, write.stream_id, event, earliest_us, proposal.reading_us)
+
+
+class Matcher:
+    """Adds the journal's copies of destroyed rows to the evidence. The hash chains later accept or reject them."""
+
+    def __init__(self, evidence: Evidence, names: Names) -> None:
+        self._evidence = evidence
+        self._names = names
+        self._versions: dict[int, int] = {}
+        self._command = -1
+        self._epoch_us = 0
+
+    def match(self, directory: DamagedDirectory, store: DamagedStore) -> Reached | None:
+        """Go through the journal, and return how far the file has come, or None if no append has left a trace."""
+        self._evidence.execute(
+            "INSERT OR IGNORE INTO by_id SELECT stream, position, event_id FROM candidate WHERE source <= ?",
+            (Source.ORPHAN,),
+        )
+        reached: Reached | None = None
+        waiting: list[_Logged] = []
+        for logged in _events(directory, store):
+            position = self._position_of(logged)
+            if position is not None and position > (reached.position if reached else 0):
+                self._fill(waiting, reached, position)
+                self._add(logged, position)
+                reached, waiting = Reached(logged.entry, position), []
+            elif position is None and len(waiting) < _WAITING:
+                waiting.append(logged)
+        applied = [each for each in waiting if each.entry <= store.applied_index]
+        self._fill(applied, reached, int((store.meta or {}).get("position", 0)) + 1)
+        if reached is None:
+            return None
+        return Reached(reached.entry, reached.position + sum(each.entry == reached.entry for each in waiting))
+
+    def _position_of(self, logged: _Logged) -> int | None:
+        """Return where the event was stored, None if that is unknown, or 0 if another append stored its id."""
+        stream = self._names.id_of(logged.stream_id)
+        sql = "SELECT position FROM by_id WHERE event_id = ? AND stream = ?"
+        positions = [position for (position,) in self._evidence.execute(sql, (logged.event.event_id, stream))]
+        rows = [row for each in positions for row in self._evidence.candidates("position = ?", each)]
+        rows = [row for row in rows if row.event_id == logged.event.event_id and row.source != Source.JOURNAL]
+        if rows:
+            stored = (row for row in rows if row.reading == logged.reading_us or not logged.event.own_id)
+            return min((row.position for row in stored), default=0)
+        confirmed = (
+            "SELECT 1 FROM by_type WHERE position = ?1 UNION SELECT 1 FROM by_stream WHERE position = ?1"
+        )
+        return next((each for each in positions if self._evidence.one(confirmed, each)), None)
+
+    def _fill(self, waiting: list[_Logged], reached: Reached | None, end: int) -> None:
+        """Give the positions before `end` to the events that left no trace, unless some of those were refused."""
+        if reached is None or reached.position + len(waiting) + 1 == end:
+            for position, logged in enumerate(waiting, end - len(waiting)):
+                self._add(logged, position)
+
+    def _add(self, logged: _Logged, position: int) -> None:
+        evidence, event, stream = self._evidence, logged.event, self._names.id_of(logged.stream_id)
+        if logged.command != self._command:
+            self._command, self._epoch_us = logged.command, max(self._epoch_us + 1, logged.earliest_us)
+        if stream is None:
+            return
+        tags = encode_tags(event.tags) if event.tags else None
+        for row in evidence.candidates("position = ?", position):
+            if (row.stream, row.event_id, row.data) == (stream, event.event_id, event.data) and (
+                (row.metadata, row.tags) == (event.metadata, tags)
+            ):
+                self._versions[stream], self._epoch_us = row.version, row.epoch_us
+                return
+        self._versions[stream] = version = self._version_of(stream, position)
+        leading = (position, stream, version, event.event_type, event.event_id, event.own_id)
+        content = (event.data, event.content_type, event.metadata, event.metadata_type, tags)
+        times = (self._epoch_us, logged.reading_us)
+        evidence.add("event", Source.JOURNAL, (*leading, *times, *content, None, event.occurred_us))
+
+    def _version_of(self, stream: int, position: int) -> int:
+        one = self._evidence.one
+        version = one("SELECT version FROM by_stream WHERE position = ? AND +stream = ?", position, stream)
+        if version is not None:
+            return int(version)
+        before = self._versions.get(stream)
+        if before is None:
+            sql = "SELECT version FROM candidate WHERE stream = ? AND +position < ? ORDER BY version DESC"
+            before = one(sql, stream, position)
+        return 0 if before is None else before + 1

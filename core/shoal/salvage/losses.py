@@ -1,0 +1,99 @@
+"""Gathers what a store has lost into its report. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from shoal.model.lost import LOST_STREAM
+from shoal.salvage.report import Positions, StoreReport, Versions
+
+_NAMED: Final = 10
+
+
+class Losses:
+    """Builds a `StoreReport`. The events of a stream must be added in the order of their versions."""
+
+    def __init__(self, name: str) -> None:
+        self.report = StoreReport(name)
+        self.new_history = False
+        """Whether a position may now belong to another event than before."""
+        self.refused = 0
+        """The number of appends that were refused after lost entries, and may have been accepted originally."""
+        self._doubted: list[int] = []
+        self._lost: dict[str, list[Versions]] = {}
+        self._estimated: dict[str, list[Versions]] = {}
+        self._unverified: dict[str, list[Versions]] = {}
+
+    def lose(self, stream_id: str, version: int, position: int, *, estimated: bool) -> None:
+        """Record a new placeholder."""
+        known = self.report.lost_positions
+        if stream_id != LOST_STREAM:
+            _extend(self._lost, stream_id, version)
+            if estimated:
+                _extend(self._estimated, stream_id, version)
+        elif known and known[-1].last + 1 == position:
+            known[-1] = Positions(known[-1].first, position)
+        else:
+            known.append(Positions(position, position))
+
+    def distrust(self, stream_id: str, version: int) -> None:
+        """Record an event that cannot be verified."""
+        _extend(self._unverified, stream_id, version)
+
+    def doubt(self, position: int) -> None:
+        """Record that the append from `position` on may originally have been refused."""
+        self.new_history = True
+        self._doubted.append(position)
+
+    @property
+    def nothing(self) -> bool:
+        """Whether nothing has been recorded."""
+        return self.report.complete and not (self._lost or self._unverified or self._doubted)
+
+    def finish(self, first_readable: Callable[[str], int]) -> StoreReport:
+        """Return the report, without the events that the journal has deleted since. Call it once."""
+        report = self.report
+        report.lost, report.estimated, report.unverified = (
+            _readable(runs, first_readable) for runs in (self._lost, self._estimated, self._unverified)
+        )
+        if report.estimated:
+            report.unknown.append(
+                f"The positions of {sum(each.count for each in report.estimated):,} lost events are not known "
+                "exactly. Their placeholders have the latest positions that fit."
+            )
+        if self._doubted:
+            report.unknown.append(
+                f"The appends at positions {listed([*map(str, self._doubted)])} were taken from the journal, although "
+                "something that is lost may have made them fail or count as repeats. If so, later positions have moved."
+            )
+        if self.refused:
+            report.unknown.append(
+                f"{self.refused:,} appends after the lost entries of the journal were refused. They may have been "
+                "accepted originally, if they relied on a delete or an event in those entries."
+            )
+        return report
+
+
+def _readable(runs: dict[str, list[Versions]], first_readable: Callable[[str], int]) -> list[Versions]:
+    firsts = ((name, first_readable(name)) for name in sorted(runs))
+    return [
+        Versions(name, max(run.first, first), run.last)
+        for name, first in firsts
+        for run in runs[name]
+        if run.last >= first
+    ]
+
+
+def _extend(runs: dict[str, list[Versions]], stream_id: str, version: int) -> None:
+    known = runs.setdefault(stream_id, [])
+    if known and known[-1].last + 1 == version:
+        known[-1] = Versions(stream_id, known[-1].first, version)
+    else:
+        known.append(Versions(stream_id, version, version))
+
+
+def listed(names: Sequence[str]) -> str:
+    """Return the first few names for a sentence, and how many more there are."""
+    more = len(names) - _NAMED
+    return ", ".join(names[:_NAMED]) + (f" and {more:,} more" if more > 0 else "")

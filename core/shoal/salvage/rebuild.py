@@ -1,0 +1,180 @@
+"""Writes the new file of a store from the evidence, through the same code that a node uses for appends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache, partial
+from typing import Any, Final
+
+import msgspec
+
+from shoal.model.encoding.names import PRIVATE_PREFIX
+from shoal.model.lost import is_lost, placeholder
+from shoal.model.machine.deleted_ids import Deletion
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import RowsAppended, StoreState
+from shoal.model.machine.sizes import row_bytes
+from shoal.model.machine.stored_ids import stored_digest
+from shoal.model.rows import DATA, EPOCH_US, Row
+from shoal.salvage.evidence import Candidate, Evidence, Source
+from shoal.salvage.names import Names
+from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.queries import queries
+from shoal.storage.tables.deletions_db import has_deletions, save_deletion, short_id
+from shoal.storage.tables.hash_chain import row_digest, stream_digest
+from shoal.storage.tables.sizes_db import BLOCK
+
+BATCH_ROWS: Final = 2_000
+BATCH_BYTES: Final = 4 * 1024 * 1024
+COLLECTIONS: Final = ("alarms", "connectors")
+_EVENTS: Final = (
+    "SELECT k.position, k.version, k.verified, s.name, s.version, s.visible_from, s.first, c.* FROM kept k "
+    "CROSS JOIN stream s ON s.id = k.stream LEFT JOIN candidate c ON c.number = k.candidate ORDER BY k.position"
+)
+
+
+class Rebuilder:
+    """Fills the empty file `store`. `commit` must commit what has been written, and keep SQLite's log short."""
+
+    def __init__(self, evidence: Evidence, names: Names, store: StoreDb, commit: Callable[[], None]) -> None:
+        self._evidence = evidence
+        self._names = names
+        self._type_name = lru_cache(maxsize=20_000)(partial(names.name_of, "type"))
+        self._store = store
+        self._connection = store.db.connection
+        self._execute: Callable[..., Any] = self._connection.execute
+        self._commit = commit
+        self.from_backup: list[str] = []
+        """The ids of the documents that were taken from a backup."""
+
+    def write(self, state: StoreState, tick: Callable[[], None]) -> None:
+        """Write the streams, the events and the other tables. `state` is the store's state after the last event."""
+        self._store.db.begin()
+        self._write_streams()
+        batch: list[RowsAppended] = []
+        size = 0
+        for change in self._events():
+            batch.append(change)
+            size += row_bytes(change.rows[0])
+            if len(batch) >= BATCH_ROWS or size >= BATCH_BYTES:
+                self._store.apply(batch, StoreState(change.rows[0][2]))
+                self._commit()
+                batch, size = [], 0
+            tick()
+        self._store.apply(batch, state)
+        self._store.flush()
+        self._write_snapshots()
+        self._write_subscriptions(state.position)
+        if has_deletions(self._connection):
+            self._write_removed(state.position)
+        self._commit()
+
+    def _write_streams(self) -> None:
+        sql = "SELECT id, name, version, visible_from, tombstoned, chain, deletion FROM stream ORDER BY id < 0, id"
+        for number, name, version, visible_from, tombstoned, chain, deletion in self._evidence.execute(sql):
+            head = (name, version, visible_from, tombstoned, chain)
+            own = number if 0 < number < 2**31 else None
+            self._execute("INSERT INTO stream VALUES (?,?,?,?,?,?,?)", (own, *head, stream_digest(*head)))
+            if deletion is not None:
+                removal = msgspec.msgpack.decode(deletion, type=Deletion)
+                save_deletion(
+                    self._connection, self._connection.last_insert_rowid(), visible_from - 1, chain, removal
+                )
+
+    def _events(self) -> Iterator[RowsAppended]:
+        epoch_us = self._evidence.one(
+            "SELECT epoch_us FROM kept CROSS JOIN candidate ON number = candidate WHERE verified ORDER BY kept.position"
+        )
+        for position, version, verified, name, last, visible_from, first, *fields in self._evidence.execute(
+            _EVENTS
+        ):
+            found = Candidate._make(fields)
+            row: Row = placeholder(name, version, position, epoch_us or 0)
+            own_id, reading_us = False, row[EPOCH_US]
+            if fields[0] is not None:
+                stored: Any = (*found.hashed(name, self._type_name(found.type) or ""), 0, found.occurred_us)
+                row = (name, version, *stored[2:])
+                own_id, reading_us = bool(found.own_id), found.reading
+                epoch_us = found.epoch_us if verified else epoch_us
+            if version >= first:
+                yield RowsAppended([row], [own_id], [(name, Head(last, visible_from))], reading_us)
+            elif fields[0] is not None and found.source <= Source.ORPHAN and not is_lost(row):
+                self._remember_id(row)
+
+    def _remember_id(self, row: Row) -> None:
+        """Keep the id of a deleted event whose row was not removed yet, so that a late retry is still noticed."""
+        name, version, position, event_id, event_type = row[:5]
+        head = queries.head(self._connection, name)
+        if head is not None and head.deletion is not None and version >= head.deletion.known_from:
+            cut = version >= head.recreated_from
+            stored = (position, stored_digest((event_type, *row[DATA:-2], row[-1]))) if cut else (None, None)
+            self._store.db.begin()
+            self._execute(
+                "INSERT OR REPLACE INTO deleted_id SELECT id, ?, ?, ?, ? FROM stream WHERE name = ?",
+                (short_id(event_id), version, *stored, name),
+            )
+
+    # -- other tables ----------------------------------------------------------------------------
+
+    def _insert(self, table: str, values: Sequence[Any]) -> bool:
+        self._execute(f"INSERT OR IGNORE INTO {table} VALUES ({','.join('?' * len(values))})", values)
+        return bool(self._connection.changes())
+
+    def _write_snapshots(self) -> None:
+        for source, values in self._evidence.others("snapshot"):
+            name, version = values[:2]
+            head = queries.head(self._connection, name)
+            if head is not None and (head.tombstoned or version < head.recreated_from):
+                continue
+            private = name.startswith(PRIVATE_PREFIX)
+            if private and source == Source.BACKUP and queries.snapshot_sizes(self._connection, name):
+                continue
+            if self._insert("snapshot", values) and private and source == Source.BACKUP:
+                self.from_backup.append(name)
+        for collection in COLLECTIONS:
+            self._fill_slots(f"{PRIVATE_PREFIX}{collection}/")
+
+    def _fill_slots(self, prefix: str) -> None:
+        """Put empty documents in place of lost ones, because a collection is read only up to its first missing slot."""
+        sql = "SELECT DISTINCT stream FROM snapshot WHERE stream > ?1 AND stream < ?1 || ':'"
+        slots = {int(name.removeprefix(prefix)) for (name,) in self._execute(sql, (prefix,))}
+        for slot in set(range(max(slots, default=0))) - slots:
+            fields = (f"{prefix}{slot}", 0, 0, b"{}", None, b"{}", None)
+            self._insert("snapshot", (*fields, row_digest(fields)))
+
+    def _write_subscriptions(self, end: int) -> None:
+        for _, values in self._evidence.others("subscription"):
+            self._insert("subscription", values)
+        readable = (
+            "SELECT 1 FROM subscription, event e JOIN stream s ON s.id = e.stream "
+            "WHERE subscription.name = ? AND e.position = ? AND e.version >= s.visible_from"
+        )
+        for _, values in self._evidence.others("parked"):
+            if values[1] <= end and self._execute(readable, values[:2]).fetchall():
+                self._insert("parked", values)
+
+    def _write_removed(self, end: int) -> None:
+        for _, values in self._evidence.others("deleted_id"):
+            sql = "SELECT 1 FROM deletion WHERE stream = ? AND version >= ?"
+            if self._execute(sql, (values[0], values[2])).fetchall():
+                self._insert("deleted_id", values)
+        for source, values in self._evidence.others("removed"):
+            if source != Source.BACKUP or self._evidence.is_whole("removed"):
+                self._insert("removed", values)
+        if not self._evidence.is_whole("removed") and self._execute("SELECT 1 FROM deletion").fetchone():
+            # Assume the worst, so that a condition which a removed event may have failed is still refused.
+            sql = (
+                "SELECT max(position) - 1 FROM (SELECT position FROM event UNION ALL SELECT ?) "
+                "WHERE position - 1 NOT IN (SELECT position FROM event)"
+            )
+            last = self._execute(sql, (end + 1,)).get
+            named = self._evidence.execute("SELECT DISTINCT kind, name FROM claim WHERE kind != 'stream'")
+            for kind, name in (("any", ""), *named):
+                self._insert("removed", (kind, name, last, row_digest((kind, name, last))))
+        # The size of a block counts as spread over all its versions, including the removed ones.
+        self._execute(
+            "UPDATE stream_size SET bytes = bytes * (min(s.version + 1, (block + 1) * ?1) - block * ?1) "
+            "/ (min(s.version + 1, (block + 1) * ?1) - s.visible_from) FROM stream s "
+            "WHERE s.id = stream AND block = s.visible_from / ?1 AND s.version >= s.visible_from",
+            (BLOCK,),
+        )

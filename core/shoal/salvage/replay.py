@@ -1,0 +1,229 @@
+"""Applies the journal entries that a salvaged store lacks.
+
+An entry holds commands, not their outcomes. Where an outcome depended on something that is lost, the command is
+accepted, because its events may have been acknowledged, and the doubt is recorded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.errors import ShoalError
+from shoal.model.lost import LOST_STREAM, placeholder
+from shoal.model.machine.commands import (
+    Append,
+    AppendAndSave,
+    CatalogCommand,
+    CorrectTimes,
+    CutStream,
+    DeleteStream,
+    Proposal,
+    ResetSubscription,
+    Settle,
+)
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import (
+    PolicyCommand,
+    RowsAppended,
+    StoreCommand,
+    decide,
+    simple_changes,
+)
+from shoal.model.machine.stored_ids import StoredId
+from shoal.model.rows import STREAM_ID, VERSION
+from shoal.raft.log import Kind
+from shoal.salvage.directory import DamagedDirectory, DamagedStore, proposal_of
+from shoal.salvage.evidence import Evidence
+from shoal.salvage.losses import Losses
+from shoal.storage.disk.files import Files
+from shoal.storage.engine.sql_view import SqlView
+from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.tables.oversized import ROW_BYTES, without_oversized
+from shoal.types import ANY_VERSION, LOST_MARK, Query
+
+_COMMIT_BYTES = 4 * 1024 * 1024
+_GAP_VERSIONS = 100_000
+"""The most placeholders that one expected version may cause. A larger step is taken for a client's mistake."""
+
+
+class Start(msgspec.Struct, frozen=True):
+    """Where a replay begins.
+
+    - The file has the effects of all entries up to `after`, but its meta table only of those up to `meta_after`.
+    - It probably also has those up to `probably`, in which case they change nothing when they are applied again.
+    - `heads_known` says that the last version of every stream is known.
+    """
+
+    after: int
+    meta_after: int
+    probably: int = 0
+    heads_known: bool = True
+
+
+class _View(SqlView):
+    """The state of the store before the damage, as far as it is known. `doubted` is set where it is not."""
+
+    def __init__(self, store: StoreDb, evidence: Evidence) -> None:
+        super().__init__(store)
+        self._evidence = evidence
+        self.doubted = False
+        self.least_revision = 0
+        sql = (
+            "SELECT DISTINCT name FROM kept k JOIN stream s ON s.id = k.stream WHERE candidate IS NULL AND NOT EXISTS "
+            "(SELECT 1 FROM by_id i WHERE i.position = k.position AND i.stream = k.stream)"
+        )
+        self._ids_lost = {name for (name,) in evidence.execute(sql)}
+
+    def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
+        found = super().stored_id(stream_id, event_id)
+        if found is not None:
+            return found
+        sql = (
+            "SELECT k.version, k.position FROM by_id i JOIN kept k ON k.position = i.position AND k.stream = i.stream "
+            "JOIN stream s ON s.id = k.stream WHERE i.event_id = ? AND s.name = ? AND k.candidate IS NULL"
+        )
+        for version, position in self._evidence.execute(sql, (event_id, stream_id)).fetchall():
+            return StoredId(version, position)
+        self.doubted |= stream_id in self._ids_lost
+        return None
+
+    def first_match(self, query: Query, after: int) -> int | None:
+        while (position := super().first_match(query, after)) is not None:
+            # The placeholder of an earlier salvage also failed the condition when it was first checked.
+            earlier = self._evidence.one("SELECT candidate FROM kept WHERE position = ?", position)
+            if earlier or not self.is_lost(position):
+                return position
+            self.doubted = True
+            sql = "SELECT position - 1 FROM event WHERE position > ? AND metadata_type IS NOT ? LIMIT 1"
+            following = self._store.connection.execute(sql, (position, LOST_MARK)).get
+            if following is None:
+                break
+            after = following
+        return None
+
+    def revision(self, document_id: str) -> int:
+        return max(super().revision(document_id), self.least_revision)
+
+
+class Replayer:
+    """Applies entries to the new file of one store, and records in `losses` what is missing or in doubt."""
+
+    def __init__(self, store: StoreDb, evidence: Evidence, losses: Losses, start: Start) -> None:
+        self._store = store
+        self._evidence = evidence
+        self._view = _View(store, evidence)
+        self._losses = losses
+        self._start = start
+        self._shifted = False
+        """Whether entries were skipped, so that later events may not get their original versions and positions."""
+
+    def replay(
+        self,
+        directory: DamagedDirectory,
+        damaged: DamagedStore,
+        aside: tuple[Files, Path],
+        commit: Callable[[int], None],
+    ) -> int:
+        """Apply the entries, and return the index of the last one. `aside` takes payloads too large for SQLite."""
+        start, size = self._start, 0
+        last = start.after
+        for record in directory.journal.entries(min(start.after, start.meta_after)):
+            if record.index > last + 1:
+                self._skip(last + 1, record.index - 1)
+            last = max(last, record.index)
+            if record.kind is not Kind.NORMAL:
+                continue
+            proposal = proposal_of(record)
+            if len(record.payload) > ROW_BYTES:
+                proposal, _ = without_oversized(proposal, *aside, record.index)
+            for command in proposal.commands:
+                if command.store != damaged.name or isinstance(command, CatalogCommand):
+                    continue
+                if record.index > start.after or isinstance(command, PolicyCommand | CorrectTimes):
+                    self._apply(record.index, proposal, command, directory.level_after(record.index))
+            size += len(record.payload)
+            if size >= _COMMIT_BYTES:
+                commit(record.index)
+                size = 0
+        return last
+
+    def _skip(self, first: int, last: int) -> None:
+        self._shifted = self._losses.new_history = True
+        self._losses.report.unknown.append(
+            f"Entries {first} to {last} of the journal are lost, with any appends and deletes in them. One placeholder "
+            "marks the place. Later events are listed as unverified, because their versions and positions may differ."
+        )
+        self._lose(LOST_STREAM, 1)
+
+    def _lose(self, stream_id: str, count: int) -> None:
+        for _ in range(count):
+            state, head = self._store.state, self._view.head(stream_id) or Head(-1)
+            state.position += 1
+            head = replace(head, version=head.version + 1)
+            row = placeholder(stream_id, head.version, state.position, state.epoch_us)
+            self._store.apply([RowsAppended([row], [False], [(stream_id, head)], state.epoch_us)], state)
+            self._losses.lose(stream_id, head.version, state.position, estimated=True)
+
+    def _apply(self, index: int, proposal: Proposal, original: StoreCommand, level: int) -> None:
+        view = self._view
+        view.doubted, view.least_revision = False, 0
+        command = self._adapted(original)
+        if command is None:
+            return
+        state = self._store.state
+        try:
+            change = decide(state, view, command, proposal.clock_us, proposal.reading_us, level=level).change
+        except ShoalError:
+            if self._shifted and isinstance(command, Append):
+                self._losses.refused += 1
+            return  # otherwise the command also failed when it was first applied
+        if change is None:
+            return
+        self._store.apply([change], state)
+        for each in simple_changes([change]):
+            if isinstance(each, RowsAppended):
+                if view.doubted or index <= self._start.probably:
+                    self._losses.doubt(each.rows[0][2])
+                for row in each.rows:
+                    if self._shifted or not self._knows_head(row[STREAM_ID]):
+                        self._losses.distrust(row[STREAM_ID], row[VERSION])
+
+    def _knows_head(self, stream_id: str) -> bool:
+        return self._start.heads_known or bool(
+            self._evidence.one("SELECT certain FROM stream WHERE name = ?", stream_id)
+        )
+
+    def _adapted(self, command: StoreCommand) -> StoreCommand | None:
+        """Return the command in a form that lost entries or rows cannot make fail, or None to leave it out."""
+        if isinstance(command, AppendAndSave) and (self._shifted or not self._evidence.is_whole("snapshot")):
+            self._view.least_revision = command.document.version - 1
+        if isinstance(command, Append):
+            writes = [
+                replace(w, expected_version=self._expect(w.stream_id, w.expected_version))
+                for w in command.writes
+            ]
+            return replace(command, writes=writes)
+        if isinstance(command, DeleteStream):
+            return replace(
+                command, expected_version=self._expect(command.stream_id, command.expected_version)
+            )
+        if isinstance(command, CutStream):
+            self._expect(command.stream_id, command.before_version)
+        # Its positions may now be those of other events. Without it, events are only delivered again.
+        return None if self._shifted and isinstance(command, Settle | ResetSubscription) else command
+
+    def _expect(self, stream_id: str, expected: int) -> int:
+        """Return the version to expect. If the sender had seen versions that are lost, add their placeholders first."""
+        if not self._shifted and self._knows_head(stream_id):
+            return expected
+        head = self._view.head(stream_id) or Head(-1)
+        if head.tombstoned or not 0 < expected - head.version <= _GAP_VERSIONS:
+            return expected
+        if not self._shifted:  # their positions already have placeholders in `$lost`
+            return ANY_VERSION
+        self._lose(stream_id, expected - head.version)
+        return expected

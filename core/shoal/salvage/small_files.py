@@ -1,0 +1,88 @@
+"""Carries the access tokens and the node's other small files over to the new directory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.errors import ConfigError
+from shoal.model.machine.shared_tokens import SharedTokens
+from shoal.salvage.directory import DamagedDirectory, read_small
+from shoal.salvage.losses import listed
+from shoal.salvage.report import Tokens
+from shoal.security.token_record import RECORD_FILE, TokenRecord, load_record
+from shoal.security.tokens import TOKENS_FILE, Shared, Token, TokenFile
+from shoal.system.durable import write_durably
+
+T = TypeVar("T")
+
+_REBUILT: Final = frozenset({"LOCK", "CACHE", "db", "journal", "reserve", "summaries", "lost+found"})
+
+
+def carry_tokens(directory: DamagedDirectory, target: Path, *, same_node: bool) -> Tokens:
+    """Write the tokens that are certainly not revoked. If that leaves none, the new node still demands a token."""
+    shared, record = directory.shared_tokens, _read(directory, target, RECORD_FILE, load_record)
+    has_file, has_record = ((directory.path / name).exists() for name in (TOKENS_FILE, RECORD_FILE))
+    # Without its record, a node that has no token file may still have demanded tokens.
+    unsure = has_record and record is None and directory.catalog is None
+    if not (has_file or shared.index or (record and record.index) or unsure):
+        return "none"
+    tokens = _read(directory, target, TOKENS_FILE, lambda path: TokenFile(path).tokens())
+    # The file of a node that shares its tokens may lag behind the log, so the log must be complete.
+    logged = directory.covers(directory.catalog_index, record.index if record else 0)
+    shares = shared.index > 0 or (has_record if record is None else record.shared)
+    if tokens is None or not same_node or (shares and not logged) or not _are_intact(tokens, shared):
+        TokenFile(target).share(lambda _, before: Shared([], before))
+        return "dropped"
+    revoked = set(shared.revoked)
+    kept = [token for token in tokens if token.id not in revoked]
+    # Without the record, the next start would bring back a token that only the file knows to be revoked.
+    before = TokenRecord(shared=shares, index=shared.index, seen=tuple(token.id for token in shared.tokens))
+    own = "" if directory.identity is None else directory.identity.incarnation.hex()
+    if shares:
+        seen = dict.fromkeys((*before.seen, *(record.seen if record else ())))
+        unshared = record.unshared if record else ()
+        record = replace(before, seen=tuple(seen), unshared=unshared, incarnation=own)
+    TokenFile(target).share(lambda _, empty: Shared(kept, record or empty))
+    return "kept"
+
+
+def _read(directory: DamagedDirectory, target: Path, name: str, load: Callable[[Path], T]) -> T | None:
+    """Load a copy of a small file with the node's own code. Returns None if the file is missing or damaged."""
+    write_durably(target / name, read_small(directory.path / name, directory.opener))
+    try:
+        return load(target)
+    except ConfigError:
+        return None
+    finally:
+        (target / name).unlink()
+
+
+def _are_intact(tokens: Sequence[Token], shared: SharedTokens) -> bool:
+    logged = {token.id: token for token in shared.tokens}
+    return all(token.sha256.startswith(token.id) and logged.get(token.id, token) == token for token in tokens)
+
+
+def carry_files(directory: DamagedDirectory, target: Path, *, same_node: bool) -> list[str]:
+    """Copy the node's records about its clock and its cluster, and return notes about what was left behind."""
+    left = []
+    for path in sorted(directory.path.iterdir()):
+        if path.name in (*_REBUILT, TOKENS_FILE, RECORD_FILE) or path.name.startswith("."):
+            continue
+        if path.suffix != ".json" or not path.is_file():
+            left.append(path.name)
+        elif same_node:
+            content = read_small(path, directory.opener)
+            with suppress(
+                ValueError
+            ):  # the node does without a record that is missing, but not with a damaged one
+                msgspec.json.decode(content)
+                write_durably(target / path.name, content)
+    oversized = directory.path / "db" / "oversized"
+    left += ["db/oversized"] if oversized.exists() else []
+    return [f"These were not copied, so copy them yourself if you need them: {listed(left)}."] if left else []

@@ -1,0 +1,198 @@
+"""Salvages one store: examines it, writes its new file, replays the journal, and counts what was kept."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+import apsw
+import msgspec
+
+from shoal.model.encoding.names import PRIVATE_PREFIX
+from shoal.model.machine.feature_levels import FIRST_LEVEL
+from shoal.salvage.backups import Backup, chain_of
+from shoal.salvage.directory import DamagedDirectory, DamagedStore
+from shoal.salvage.evidence import Evidence
+from shoal.salvage.examination import Examination
+from shoal.salvage.losses import Losses, listed
+from shoal.salvage.rebuild import COLLECTIONS, Rebuilder
+from shoal.salvage.replay import Replayer
+from shoal.salvage.report import StoreReport
+from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.files import make_directory
+from shoal.storage.disk.generation import FIRST_GENERATION, DataLayout
+from shoal.storage.engine.engine import CHECKPOINT_BYTES, store_file
+from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.queries import queries
+from shoal.storage.tables.schema import SCHEMAS
+from shoal.types import LOST_MARK
+
+Progress = Callable[[str, int, int], None]
+"""Takes the current step, such as "reading main", and how much of the step's total is done. It is called often."""
+
+CACHE_BYTES: Final = 16 * 1024 * 1024
+_TICK_ROWS: Final = 500
+
+
+class StoreSalvage:
+    """Writes the new files of the stores of `directory` at feature level `level`."""
+
+    def __init__(
+        self,
+        directory: DamagedDirectory,
+        backups: Sequence[Backup],
+        layout: DataLayout,
+        level: int,
+        dependencies: Dependencies,
+        progress: Progress,
+    ) -> None:
+        self._directory = directory
+        self._backups = sorted(backups, key=lambda each: each.index, reverse=True)
+        self._layout = layout
+        self._level = level
+        self._dependencies = dependencies
+        self._progress = progress
+        self.rechained = False
+        """Whether events may have other hashes than before."""
+        self.has_placeholders = False
+
+    def path_of(self, store: DamagedStore) -> Path:
+        """Return the path of a store's new file."""
+        return self._layout.of_store(FIRST_GENERATION, store.name) / store_file(
+            store.name, store.created_index
+        )
+
+    def salvage(self, store: DamagedStore) -> Losses:
+        """Write the new file of a store. It does not say yet which entry it has reached, or whose it is."""
+        with ExitStack() as stack:
+            examination = self._examine(store, stack)
+            path = self.path_of(store)
+            make_directory(self._dependencies.files, path.parent)
+            opened = partial(StoreDb, path, cache_bytes=CACHE_BYTES, vfs=self._dependencies.vfs)
+            with closing(opened(schema=SCHEMAS[self._level].store)) as new:
+                old = self._rebuild(examination, new)
+            with closing(opened(schema=SCHEMAS[self._level].store)) as new:
+                self._replay(examination, store, new)
+                if old := [name for name in old if _lacks_secrets(new, name)]:
+                    examination.losses.report.dropped.append(
+                        "These records are as old as the backup, and lack their passwords and keys: "
+                        f"{listed([name.removeprefix(PRIVATE_PREFIX) for name in old])}."
+                    )
+                self.rechained |= not examination.losses.nothing or examination.losses.report.from_backups > 0
+                self._count(new, examination.losses.finish(partial(_first_readable, new)))
+        return examination.losses
+
+    def _examine(self, store: DamagedStore, stack: ExitStack) -> Examination:
+        """Take the store from the journal alone if that is possible, because a replay cannot miss any damage."""
+        directory, key = self._directory, (store.name, store.created_index)
+        reached = max(store.applied_index, directory.catalog_index)
+        ends_well = not directory.journal.end_may_be_lost or store.meta is not None
+        backups = [each for each in self._backups if each.has(key)]
+        examination = self._begin(store, stack)
+        if (
+            ends_well
+            and directory.covers(store.created_index - 1, reached)
+            and all(b.related for b in backups)
+        ):
+            return examination
+        level = min(self._level, directory.level_after(reached))
+        if store.schema is not None:
+            level = min(
+                level,
+                max((n for n, each in SCHEMAS.items() if each.store <= store.schema), default=FIRST_LEVEL),
+            )
+        examination.of_file(backups, level, self._throttled(f"reading {store.name}"))
+        if examination.losses.nothing:
+            return examination
+        if ends_well and directory.covers(store.created_index - 1, reached):
+            return self._begin(store, stack)
+        for backup in (each for each in backups if each.same_history):
+            continued = ends_well and directory.covers(backup.index, reached)
+            newer = (
+                backup.index >= reached and backup.meta(store.name)["position"] >= examination.state.position
+            )
+            if (continued or (newer and reached >= store.created_index)) and (
+                chain := chain_of(backup, backups)
+            ):
+                examination = self._begin(store, stack)
+                examination.of_backups(chain, min(self._level, directory.level_after(backup.index)))
+                break
+        return examination
+
+    def _begin(self, store: DamagedStore, stack: ExitStack) -> Examination:
+        stack.close()
+        path = self._layout.directory(FIRST_GENERATION) / "salvage.scratch"
+        stack.callback(path.unlink, missing_ok=True)
+        evidence = stack.enter_context(closing(Evidence(path, self._dependencies.vfs)))
+        return Examination(evidence, self._directory, store, self._step)
+
+    def _rebuild(self, examination: Examination, new: StoreDb) -> list[str]:
+        evidence = examination.evidence
+        rebuilder = Rebuilder(evidence, examination.names, new, partial(_commit, new))
+        new.db.begin()
+        new.db.put_meta(**examination.settings)
+        total = evidence.one("SELECT count(*) FROM kept")
+        rebuilder.write(examination.state, self._step(f"writing {examination.losses.report.name}", total))
+        return rebuilder.from_backup
+
+    def _replay(self, examination: Examination, store: DamagedStore, new: StoreDb) -> None:
+        def commit(index: int) -> None:
+            _commit(new)
+            self._progress(
+                f"replaying the journal for {store.name}", index, self._directory.journal.last_index
+            )
+
+        replayer = Replayer(new, examination.evidence, examination.losses, examination.start)
+        aside = (self._dependencies.files, self._layout.root / "oversized")
+        commit(replayer.replay(self._directory, store, aside, commit))
+
+    def _count(self, new: StoreDb, report: StoreReport) -> None:
+        execute = new.connection.execute
+        report.events, placeholders = execute(
+            "SELECT count(*) - total(metadata_type IS ?1), total(metadata_type IS ?1) FROM event e "
+            "CROSS JOIN stream s ON s.id = e.stream WHERE e.version >= visible_from AND NOT tombstoned",
+            (LOST_MARK,),
+        ).get
+        report.events = int(report.events)
+        self.has_placeholders |= placeholders > 0
+        private = "stream >= ?1 AND stream < ?1 || x'ff'"
+        report.kept = {
+            "snapshots": execute(
+                f"SELECT count(*) FROM snapshot WHERE NOT ({private})", (PRIVATE_PREFIX,)
+            ).get,
+            "subscriptions": len(new.subscriptions()),
+            "policies": len(new.state.policies),
+        }
+        for name in COLLECTIONS:
+            sql = f"SELECT data, max(version) FROM snapshot WHERE {private} GROUP BY stream"
+            documents = execute(sql, (PRIVATE_PREFIX + name,))
+            report.kept[name] = len({item for data, _ in documents for item in msgspec.json.decode(data)})
+
+    def _throttled(self, step: str) -> Callable[[int, int], None]:
+        calls = count()
+        return lambda done, total: None if next(calls) % _TICK_ROWS else self._progress(step, done, total)
+
+    def _step(self, step: str, total: int) -> Callable[[], None]:
+        rows, show = count(), self._throttled(step)
+        return lambda: show(min(next(rows), total), total)
+
+
+def _lacks_secrets(store: StoreDb, document_id: str) -> bool:
+    """Whether a document from a backup is still in force, because the journal has not replaced it."""
+    sql = "SELECT metadata IS NULL FROM snapshot WHERE stream = ? ORDER BY version DESC LIMIT 1"
+    return bool(store.connection.execute(sql, (document_id,)).get)
+
+
+def _first_readable(store: StoreDb, stream_id: str) -> int:
+    head = queries.head(store.connection, stream_id)
+    return 0 if head is None else head.visible_from
+
+
+def _commit(store: StoreDb) -> None:
+    store.commit(0, 0)
+    if store.db.wal_bytes() >= CHECKPOINT_BYTES:
+        store.db.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)

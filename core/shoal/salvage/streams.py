@@ -1,0 +1,317 @@
+"""Decides for each stream where it ends, which of its events were deleted, and which rows are kept.
+
+A stream's version, its first readable version and its tombstone only ever advance, so the highest value in any copy
+counts. Where the current row of a stream is lost, its events are kept only if other tables rule out a delete.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from functools import lru_cache, partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from shoal.model.machine.deleted_ids import Deletion
+from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
+from shoal.salvage.chains import Pick, follow
+from shoal.salvage.evidence import Evidence, Source
+from shoal.salvage.names import Names
+from shoal.storage.tables.hash_chain import GENESIS
+from shoal.storage.tables.sizes_db import BLOCK
+
+_NEVER: Final = 2**62
+_IN_USE: Final = int(Source.ORPHAN)
+
+
+class Findings(msgspec.Struct):
+    """The streams about which the user must be told something."""
+
+    withheld: list[str] = []
+    """Their events are not returned, because they may have been deleted."""
+    vanished: list[str] = []
+    """Their outdated rows list events that the file no longer has, which are taken to be deleted."""
+    without_deletion: list[str] = []
+    """The record of how their earlier events were removed is lost."""
+
+
+class _Head(NamedTuple):
+    source: int
+    page: int
+    version: int
+    visible_from: int
+    tombstoned: int
+    chain: bytes
+
+
+class _Stream(msgspec.Struct):
+    number: int
+    name: str
+    version: int
+    visible_from: int
+    tombstoned: bool
+    certain: bool
+
+
+class Streams:
+    """Fills the tables `kept` and `stream`.
+
+    `has_deletions` says whether the file recorded deletes outside the streams' rows, as it does from feature level 2
+    on. `current_backup` says that a backup is at least as new as the file.
+    """
+
+    def __init__(
+        self, evidence: Evidence, names: Names, *, has_deletions: bool, current_backup: bool
+    ) -> None:
+        self._evidence = evidence
+        self._execute, self._one = evidence.execute, evidence.one
+        self._type_name = lru_cache(maxsize=20_000)(partial(names.name_of, "type"))
+        self._has_deletions = has_deletions
+        self._current_backup = current_backup
+        self._stale_pages: set[int] = set()
+        self.findings = Findings()
+
+    def decide(self, tick: Callable[[], None]) -> None:
+        """Check every chain, and then decide about every stream."""
+        named = "SELECT id, name FROM named WHERE kind = 'stream'"
+        for number, name in self._execute(named):
+            self._follow(number, name, tick)
+        for number, name in self._execute(named):
+            stream = self._merge(number, name)
+            if stream is not None:
+                if not (stream.tombstoned or self._current_backup):
+                    self._rule_out_deletes(stream)
+                self._store(stream)
+
+    def _heads(self, name: str) -> list[_Head]:
+        sql = "SELECT source, page, version, visible_from, tombstoned, chain FROM head WHERE name = ?"
+        return [*map(_Head._make, self._execute(sql, (name,)))]
+
+    def _deletions(self, number: int) -> list[Any]:
+        sql = (
+            "SELECT version, chain, epoch_us, total, known_from, life_from, uncounted FROM deletion WHERE stream = ? "
+            "ORDER BY version DESC, source"
+        )
+        return list(self._execute(sql, (number,)))
+
+    # -- chains ----------------------------------------------------------------------------------
+
+    def _follow(self, number: int, name: str, tick: Callable[[], None]) -> None:
+        heads = self._heads(name)
+        anchors: defaultdict[int, list[bytes]] = defaultdict(list)
+        for version, chain, *_ in (*((head.version, head.chain) for head in heads), *self._deletions(number)):
+            anchors[version].append(chain)
+        rows = self._evidence.candidates("stream = ? ORDER BY version, source", number)
+        for pick in follow(name, rows, anchors, self._type_name):
+            fields = (pick.position, number, pick.version, pick.number, pick.verified)
+            if pick.verified:
+                self._keep_verified(fields)
+            elif self._fits(number, pick):
+                self._execute("INSERT OR IGNORE INTO kept VALUES (?,?,?,?,?)", fields)
+            tick()
+        version, visible_from = self._least_head(number)
+        self._stale_pages.update(
+            head.page
+            for head in heads
+            if head.source <= _IN_USE and (head.version < version or head.visible_from < visible_from)
+        )
+
+    def _least_head(self, number: int) -> tuple[int, int]:
+        """Return the least version and first readable version that the stream's events and deletions allow."""
+        deleted = max((version for version, *_ in self._deletions(number)), default=-1)
+        last = self._one(
+            "SELECT version FROM kept WHERE stream = ? AND verified ORDER BY version DESC", number
+        )
+        return max(deleted, -1 if last is None else last), deleted + 1
+
+    def _keep_verified(self, fields: tuple[int, int, int, int, bool]) -> None:
+        self._execute("INSERT OR IGNORE INTO kept VALUES (?,?,?,?,?)", fields)
+        if not self._evidence.connection.changes():
+            self._execute(
+                "DELETE FROM kept WHERE NOT verified AND (position = ? OR (stream = ? AND version = ?))",
+                fields[:3],
+            )
+            self._execute("INSERT OR IGNORE INTO kept VALUES (?,?,?,?,?)", fields)
+
+    def _fits(self, number: int, pick: Pick) -> bool:
+        """Whether the indexes agree with the stream, version and position of a row that cannot be verified."""
+        sql = (
+            "SELECT * FROM by_stream WHERE position = ?3 "
+            "UNION SELECT * FROM by_stream WHERE stream = ?1 AND version = ?2"
+        )
+        place = (number, pick.version, pick.position)
+        listed = self._execute(sql, place).fetchall()
+        return not listed or place in listed
+
+    def _drop_misplaced(self, stream: _Stream) -> None:
+        """Drop the unverified rows whose version or position contradicts the rows around them."""
+        sql = "SELECT position, version FROM kept WHERE stream = ? AND NOT verified"
+        for position, version in self._execute(sql, (stream.number,)).fetchall():
+            around = (
+                "SELECT position, version FROM kept WHERE stream = ? AND version < ? ORDER BY version DESC LIMIT 1",
+                (
+                    "SELECT position, version FROM kept WHERE stream = ? AND version > ? AND verified "
+                    "ORDER BY version LIMIT 1"
+                ),
+            )
+            others = [
+                row for each in around for row in self._execute(each, (stream.number, version)).fetchall()
+            ]
+            crowded = any((position - at) / (version - other) < 1 for at, other in [(0, -1), *others])
+            if crowded or version > stream.version:
+                self._execute("DELETE FROM kept WHERE position = ?", (position,))
+
+    # -- heads -----------------------------------------------------------------------------------
+
+    def _merge(self, number: int, name: str) -> _Stream | None:
+        heads = self._heads(name)
+        version, visible_from = self._least_head(number)
+        version = max([version, *(head.version for head in heads)])
+        visible_from = max([visible_from, *(head.visible_from for head in heads)])
+        version = max(version, self._listed_beyond(number, version))
+        certain = self._current_backup or any(
+            head.source in (Source.TREE, Source.ORPHAN)
+            and head.page not in self._stale_pages
+            and (head.version, head.visible_from) == (version, visible_from)
+            for head in heads
+        )
+        if not certain:
+            version = self._extend(number, version)
+        if version < 0 and not heads:
+            return None
+        stream = _Stream(number, name, version, visible_from, any(head.tombstoned for head in heads), certain)
+        self._drop_misplaced(stream)
+        return stream
+
+    def _listed_beyond(self, number: int, version: int) -> int:
+        """Return the stream's highest version above `version` that two different trees know, or `version`."""
+        sql = (
+            "SELECT version FROM by_stream x WHERE stream = ? AND version > ? AND EXISTS "
+            "(SELECT 1 FROM by_id i WHERE i.position = x.position AND i.stream = x.stream) "
+            "AND NOT EXISTS (SELECT 1 FROM kept k WHERE k.position = x.position AND k.version != x.version) "
+            "AND (version = ?2 + 1 OR EXISTS (SELECT 1 FROM by_stream p WHERE p.stream = x.stream "
+            "AND p.version = x.version - 1)) ORDER BY version DESC"
+        )
+        found = self._one(sql, number, version)
+        return version if found is None else int(found)
+
+    def _extend(self, number: int, version: int) -> int:
+        """Return the last of the versions that follow `version` without a break in any one tree."""
+        sql = (
+            "SELECT 1 FROM by_stream x WHERE stream = ?1 AND version = ?2 "
+            "AND NOT EXISTS (SELECT 1 FROM kept WHERE position = x.position) "
+            "UNION SELECT 1 FROM kept WHERE stream = ?1 AND version = ?2"
+        )
+        while self._one(sql, number, version + 1):
+            version += 1
+        return version
+
+    # -- deletes ---------------------------------------------------------------------------------
+
+    def _first_trace(self, stream: _Stream) -> int:
+        """Return the first readable version that the file still has a row or an index entry for."""
+        number, start, end = stream.number, stream.visible_from, stream.version + 1
+        row = self._one(
+            "SELECT version FROM candidate WHERE stream = ? AND version >= ? AND source <= ? ORDER BY version",
+            *(number, start, _IN_USE),
+        )
+        if row == start:
+            return start
+        listed = self._one(
+            "SELECT version FROM by_stream WHERE stream = ? AND version >= ? ORDER BY version", number, start
+        )
+        first = min(each for each in (row, listed, end) if each is not None)
+        sql = "SELECT position FROM by_stream WHERE stream = ?1 AND version = ?2 UNION "
+        position = self._one(
+            sql + "SELECT position FROM candidate WHERE stream = ?1 AND version = ?2", number, first
+        )
+        earlier = self._one(
+            "SELECT count(*) FROM by_id i WHERE stream = ? AND position < ? AND NOT EXISTS "
+            "(SELECT 1 FROM candidate c WHERE c.position = i.position AND c.source <= ?)",
+            *(number, position or _NEVER, _IN_USE),
+        )
+        return int(max(start, first - earlier))
+
+    def _rule_out_deletes(self, stream: _Stream) -> None:
+        """Keep only the events that are known not to be deleted.
+
+        A delete removes rows in the order of their versions, and the table `reclaim` lists the stream until all are
+        gone. A row that is in use therefore proves that it and all later ones are readable, unless it is listed.
+        """
+        whole, end = self._evidence.is_whole, stream.version + 1
+        if stream.visible_from >= end:
+            return
+        first = self._first_trace(stream)
+        witnesses = sum(map(whole, ("event", "event_by_stream", "event_by_id")))
+        gone = first > stream.visible_from and witnesses > 1
+        pending = not whole("reclaim") or self._one("SELECT 1 FROM reclaim WHERE stream = ?", stream.number)
+        if gone:
+            self.findings.vanished.append(stream.name)
+            stream.visible_from, stream.certain = first, False
+            # A soft delete would have left a record.
+            stream.tombstoned = first == end and whole("deletion")
+        if stream.certain:
+            safe_from = first if witnesses else stream.visible_from
+        elif pending or not self._records_deletes(stream):
+            safe_from = end
+        else:
+            safe_from = stream.visible_from if first < end and whole("deletion") else first
+        sql = "DELETE FROM kept WHERE stream = ? AND version >= ? AND version < ?"
+        self._execute(sql, (stream.number, stream.visible_from, safe_from))
+        if self._evidence.connection.changes():
+            self.findings.withheld.append(stream.name)
+
+    def _records_deletes(self, stream: _Stream) -> bool:
+        """Whether a delete of the stream would have removed rows. At feature level 1, it changed only the head."""
+        if not self._has_deletions or stream.visible_from:
+            return self._has_deletions
+        # Sizes are stored from level 2 on, so a size that includes the first event shows that the stream is younger.
+        stored = self._one("SELECT bytes FROM first_size WHERE stream = ?", stream.number)
+        rows = self._evidence.candidates(
+            "number IN (SELECT candidate FROM kept WHERE stream = ? AND version < ? AND verified)",
+            stream.number,
+            BLOCK,
+        )
+        sizes = (
+            row_bytes(row.hashed(stream.name, self._type_name(row.type) or "")) + EVENT_ROW_BYTES
+            for row in rows
+        )
+        return stored is not None and stored >= sum(sizes)
+
+    # -- the result ------------------------------------------------------------------------------
+
+    def _store(self, stream: _Stream) -> None:
+        first, chain, deletion = stream.visible_from, GENESIS, None
+        if stream.tombstoned:
+            first = stream.visible_from = stream.version + 1
+        elif not self._has_deletions:
+            first = 0  # at feature level 1, the rows of deleted events stay
+        elif first:
+            chain, deletion = self._deletion_of(stream)
+        head = (stream.number, stream.name, stream.version, stream.visible_from, stream.tombstoned)
+        encoded = None if deletion is None else msgspec.msgpack.encode(deletion)
+        self._execute(
+            "INSERT INTO stream VALUES (?,?,?,?,?,?,?,?,?)", (*head, first, stream.certain, chain, encoded)
+        )
+
+    def _deletion_of(self, stream: _Stream) -> tuple[bytes, Deletion]:
+        """Return the hash of the last removed event, and the record of its removal."""
+        last = stream.visible_from - 1
+        found = self._deletions(stream.number)
+        if found and found[0][0] == last:
+            return found[0][1], Deletion(*found[0][2:])
+        sql = (
+            "SELECT chain FROM candidate WHERE stream = ? AND version = ? AND chain NOT NULL ORDER BY source"
+        )
+        chain = self._one(sql, stream.number, last)
+        if (
+            not found and chain is not None and self._evidence.is_whole("deletion")
+        ):  # deleted at feature level 1
+            return chain, Deletion(_NEVER, _NEVER, 0)
+        if last == stream.version:
+            return chain or GENESIS, Deletion(_NEVER, _NEVER, 0)
+        # Take it for a cut, so that an aggregate is refused rather than computed from a part of its events.
+        self.findings.without_deletion.append(stream.name)
+        recreated_from = (found[0][0] + 1 if found[0][5] is None else found[0][5]) if found else 0
+        return chain or GENESIS, Deletion(0, 0, stream.visible_from, recreated_from, 0)
