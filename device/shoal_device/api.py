@@ -14,7 +14,15 @@ import msgspec
 from aiohttp import web
 
 from shoal.errors import DiskFull, InvalidRequest, NotFound, ShoalError, StorageError, TooBusy, Unavailable
-from shoal.firmware.device import CHUNK_BYTES, SERVICE_PATTERN, DeviceStatus, Install, LogText, Upload
+from shoal.firmware.device import (
+    CHUNK_BYTES,
+    SERVICE_PATTERN,
+    DeviceStatus,
+    Install,
+    LogText,
+    SalvageStatus,
+    Upload,
+)
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import UpdateStatus
 from shoal.http.agent_proxy import PREFIX
@@ -28,6 +36,7 @@ from shoal.types import JSON, Limits
 from shoal_device import apps
 from shoal_device.logs import read_log
 from shoal_device.paths import BoardPaths
+from shoal_device.salvage.orders import SalvageOrders
 from shoal_device.updates.service import UpdateService
 from shoal_device.updates.updater import Updater
 from shoal_device.uploads import Uploads
@@ -70,6 +79,7 @@ class DeviceApi:
         self._budget = MemoryBudget(_LIMITS)
         self._app_uploads = Uploads(paths.app_uploads, max_bytes=apps.ARCHIVE_BYTES, max_files=2)
         self._app_lock = asyncio.Lock()
+        self._salvage = SalvageOrders(paths)
         self._handlers: dict[tuple[str, str], Handler] = {
             ("GET", ""): self._status,
             ("POST", "/reboot"): self._reboot,
@@ -84,6 +94,10 @@ class DeviceApi:
             ("POST", "/confirm"): self._confirm,
             ("POST", "/ignore-app"): self._ignore_app,
             ("POST", "/rollback"): self._rollback,
+            **_upload_handlers("/backups/{sha256}", self._salvage.backups),
+            ("POST", "/salvage"): self._start_salvage,
+            ("GET", "/salvage"): self._salvage_status,
+            ("DELETE", "/salvage"): self._delete_damaged,
         }
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -170,6 +184,18 @@ class DeviceApi:
         updater, system = await self._updater()
         _require_same_boot(request, system)
         await updater.rollback(system)
+
+    async def _start_salvage(self, request: Request) -> None:
+        system = await system_status(self._paths)
+        updater = await self._updates.updater_if_any(system)
+        update = None if updater is None else updater.status()
+        await asyncio.to_thread(self._salvage.start, request.body, system, update)
+
+    async def _salvage_status(self, _request: Request) -> SalvageStatus:
+        return await asyncio.to_thread(self._salvage.status, await system_status(self._paths))
+
+    async def _delete_damaged(self, _request: Request) -> None:
+        await asyncio.to_thread(self._salvage.delete_damaged)
 
     async def _log(self, request: Request) -> LogText:
         service = request.ids["service"]

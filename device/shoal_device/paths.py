@@ -36,6 +36,13 @@ class BoardPaths:
         self.app_data = self.data / "app-data"
         self.app_uploads = self.data / "app-uploads"
         self.broker_data = self.data / "broker"
+        self.salvage = self.data / "salvage"
+        self.salvage_order = self.salvage / "order.json"
+        """While this file exists, init runs the salvage instead of the store."""
+        self.salvage_result = self.salvage / "result.json"
+        self.salvage_backups = self.salvage / "backups"
+        self.salvaged_store = self.salvage / "new"
+        self.damaged_store = self.salvage / "damaged"
 
         self.run = root / "run/shoal"
         self.status = self.run / "status.json"
@@ -44,6 +51,7 @@ class BoardPaths:
         self.agent_socket = self.run / "agent"
         self.broker_problem = self.run / "broker-problem"
         """The file in which the agent records why the store refused an input connector for the MQTT broker."""
+        self.salvage_progress = self.run / "salvage.json"
         self.reboot_request = self.run / "reboot"
         """Creating this file makes init reboot the board, with the file's content as the reboot argument."""
 

@@ -34,6 +34,8 @@ def public_reason(status: SystemStatus) -> str:
     """Return why the board needs repair. Anyone may read the text, so it quotes no logs or settings."""
     if status.data != "ok":
         why = f"its data partition is {'missing or damaged' if status.data == 'missing' else status.data}"
+    elif "salvage" in status.services:
+        why = "its store was damaged, and is being salvaged"
     elif "store" not in status.services:
         why = "its card has no usable settings from `shoal provision`"
     elif status.repair:

@@ -95,7 +95,7 @@ class Uploads:
         return self._directory / sha256, self._directory / f"{sha256}.part"
 
     def _evict_oldest(self) -> None:
-        self._directory.mkdir(0o700, exist_ok=True)
+        self._directory.mkdir(0o700, parents=True, exist_ok=True)
         sync_directory(self._directory.parent)
         newest_first = sorted(self._directory.iterdir(), key=lambda file: -file.stat().st_mtime_ns)
         for file in newest_first[self._max_files - 1 :]:

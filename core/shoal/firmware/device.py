@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -15,6 +15,8 @@ SERVICE_PATTERN: Final = "^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"
 RANGE_PATTERN: Final = "^bytes ([0-9]{1,15})-([0-9]{1,15})/([0-9]{1,15})$"
 CHUNK_BYTES: Final = 256 * 1024
 """The largest chunk of an upload."""
+SALVAGE_BACKUPS: Final = 256
+"""The largest number of backup files for one salvage."""
 SLOWEST_RESPONSE_S: Final = 300
 """How long a request that writes to a slow card may take."""
 
@@ -96,3 +98,38 @@ class InstallBundle(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sha256: Annotated[str, Meta(pattern=SHA256_PATTERN)]
     reboot: bool = True
     force: bool = False
+
+
+class StartSalvage(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Asks a board to replace its data directory with a salvaged one. Repeating a request's `id` changes nothing.
+
+    `token_id` names the admin token that stays valid if the others have to be dropped. `backups` are the SHA-256
+    digests of completed uploads. A member of a larger cluster is refused unless `alone` is true. With `check_only`,
+    the board only says whether it would refuse.
+    """
+
+    id: Annotated[str, Meta(min_length=1, max_length=64)]
+    token_id: Annotated[str, Meta(max_length=64)]
+    backups: Annotated[
+        tuple[Annotated[str, Meta(pattern=SHA256_PATTERN)], ...], Meta(max_length=SALVAGE_BACKUPS)
+    ] = ()
+    alone: bool = False
+    check_only: bool = False
+
+
+class SalvageStatus(msgspec.Struct, frozen=True):
+    """The state of a board's latest salvage. `done` and `total` measure the current `step`.
+
+    `report` is what `shoal salvage --json` prints. After a failure, `error` says why, and the board has its former
+    data directory. The board responds on `repair_port` while its node is stopped, and otherwise on `node_port`.
+    """
+
+    state: Literal["none", "running", "done", "failed"]
+    id: str = ""
+    step: str = ""
+    done: int = 0
+    total: int = 0
+    report: dict[str, Any] | None = None
+    error: str = ""
+    node_port: int = 0
+    repair_port: int = 0

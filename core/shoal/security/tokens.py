@@ -67,8 +67,12 @@ def make_token(
 ) -> tuple[str, Token]:
     """Create a token. Returns its text, which is shown once, and the record to store."""
     text = _PREFIX + random_bytes(_RANDOM_BYTES).hex()
-    digest = _digest(text)
-    return text, Token(digest[:12], digest, role, name, tuple(streams), created_us)
+    return text, Token(token_id(text), _digest(text), role, name, tuple(streams), created_us)
+
+
+def token_id(text: str) -> str:
+    """Return the id of the token with this text. The id is not secret."""
+    return _digest(text)[:12]
 
 
 def check_sendable(text: str) -> None:

@@ -67,6 +67,24 @@ def make_directories(path: Path, mode: int = 0o700) -> None:
         os.close(descriptor)
 
 
+def make_directory_like(path: Path, model: Path) -> None:
+    """Create a directory that can take the place of `model`. As root, give it the owner and mode of `model`.
+
+    An existing directory is treated likewise if it is empty, and is otherwise left alone.
+    """
+    make_directories(path)
+    if not is_root() or any(path.iterdir()):
+        return
+    wanted = model.stat()
+    descriptor = os.open(path.resolve(), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        with if_supported():
+            os.fchown(descriptor, wanted.st_uid, wanted.st_gid)
+            os.fchmod(descriptor, stat.S_IMODE(wanted.st_mode) | stat.S_IRWXU)
+    finally:
+        os.close(descriptor)
+
+
 def prepare_file(path: Path) -> None:
     """If running as root, create the file `path` and give it to the owner of its directory.
 

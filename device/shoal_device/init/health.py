@@ -100,7 +100,9 @@ class StoreHealth:
         self._report(data, failure, too_many=too_many)
         card_stops_store = data in {"read-only", "missing"} or (data == "full" and failure is not None)
         self.repair = store is None or too_many or card_stops_store or failure == _CONFIGURATION_REFUSED
-        if store is None or not heartbeat.is_overdue(uptime_s):
+        if store is None:  # the time of a salvage must not count against the start that follows it
+            heartbeat.expect_start(uptime_s)
+        if not heartbeat.is_overdue(uptime_s):
             return "none"
         if data == "ok" and not self.repair:
             # Reset the board only if a note of this crash could be saved. The limit on resets works by counting these

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Mapping
 
@@ -34,7 +35,11 @@ class Programs:
         agent += ("--node", settings.node_id, "--interval", str(settings.reading_interval_s))
         services = {"agent": Service(agent, oom_score=500)}
         if self._client is not None:
-            services["store"] = self._store()
+            # Unlike Path.exists, this does not raise if the card cannot be read.
+            if os.path.exists(paths.salvage_order):  # noqa: PTH110
+                services["salvage"] = self._salvage()
+            else:
+                services["store"] = self._store()
             with self._problems.trying("create access tokens for its programs"):
                 env = {**self._client, "SHOAL_TOKEN": self._tokens.of("agent", "admin")}
                 services["agent"] = Service(agent, env, oom_score=500)
@@ -53,6 +58,11 @@ class Programs:
         return Service(
             (sys.executable, "-m", "shoal", "--config", str(self._paths.store_config)), env, STORE_USER
         )
+
+    def _salvage(self) -> Service:
+        command = (sys.executable, "-m", "shoal_device.salvage.job", "--root", str(self._paths.root))
+        # The usual temporary directory is in RAM, which is too small for the files that SQLite sorts in.
+        return Service(command, {"TMPDIR": str(self._paths.salvage)}, oom_score=900)
 
     def _app(self, client: Mapping[str, str]) -> Service:
         directory = self._paths.current_app.resolve()

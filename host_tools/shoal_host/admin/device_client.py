@@ -8,10 +8,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import msgspec
 
+from shoal.base.address import join_address
 from shoal.base.backoff import backoff
 from shoal.client.http_request import HttpExchange, HttpRequest, tls_context_for
 from shoal.errors import BodyTooLarge, DiskFull, Unavailable, Unreachable
@@ -35,6 +36,11 @@ class DeviceClient:
     def __init__(self, url: str, exchange: HttpExchange) -> None:
         self.url = url.rstrip("/")
         self._exchange = exchange
+
+    def at_port(self, port: int) -> DeviceClient:
+        """Return a client for another port of the same board, with the same token and connections."""
+        parts = urlsplit(self.url)
+        return DeviceClient(f"{parts.scheme}://{join_address(parts.hostname or '', port)}", self._exchange)
 
     async def status(self) -> DeviceStatus:
         """The state of the board."""

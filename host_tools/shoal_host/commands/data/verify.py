@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from pathlib import Path
 
@@ -123,8 +124,8 @@ def _verify_events(path: Path, *, as_json: bool) -> None:
 
 
 def _advice(data_dir: Path) -> str:
-    db = data_dir / "db"
+    damaged, new = (shlex.quote(f"{data_dir.resolve()}{suffix}") for suffix in ("", "-salvaged"))
     return (
-        f"If only the database is damaged: move it away (mv {db} {db}.damaged) and start the node, which rebuilds it "
-        "if the journal is complete and otherwise refuses to start. Or restore a backup"
+        "To copy everything that can still be read into a healthy directory, run: "
+        f"shoal salvage --data-dir {damaged} --to {new}"
     )

@@ -10,15 +10,19 @@ from shoal.firmware.device import DeviceStatus
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.admin.device_output import describe_service, print_log
 from shoal_host.arguments.options import NAME, Target, target_options
+from shoal_host.commands.firmware.device_salvage import salvage
 from shoal_host.terminal.output import local_time, print_result
 
 
 @click.group()
 def device() -> None:
-    """Show the state and logs of a board, and restart it.
+    """Show the state and logs of a board, restart it, and salvage its data.
 
     The board has to run shoal's firmware image, and the token needs the role admin.
     """
+
+
+device.add_command(salvage)
 
 
 @device.command(epilog="\b\nExamples:\n  shoal device status --url https://barn.local:4589\n")
@@ -35,7 +39,9 @@ def _status_lines(found: DeviceStatus) -> Iterator[str]:
     yield f"The store is {'ready' if system.store_ready else 'not ready'}, and the data partition is {system.data}."
     if system.release.interfaces:
         yield f"Enabled interfaces: {', '.join(system.release.interfaces)}"
-    if system.repair:
+    if "salvage" in system.services:
+        yield "The board is salvaging its data: `shoal device salvage --report` shows the progress."
+    elif system.repair:
         yield "The board is waiting for repair."
     for name, service in sorted(system.services.items()):
         yield f"  {name}: {describe_service(service)}"

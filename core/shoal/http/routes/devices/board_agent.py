@@ -16,6 +16,8 @@ from shoal.firmware.device import (
     LogText,
     RemoveAppQuery,
     RestartQuery,
+    SalvageStatus,
+    StartSalvage,
     Upload,
 )
 from shoal.firmware.update import UpdateStatus
@@ -86,4 +88,15 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _route("POST", "/confirm", "Confirm the firmware version that is on trial", UpdateStatus),
     _route("POST", "/ignore-app", "Let the version on trial pass without the user's program", UpdateStatus),
     _route("POST", "/rollback", "Restart with the previous version", status=202, query=RestartQuery),
+    *_upload_routes("/backups/{sha256}", "a backup for a salvage"),
+    _route(
+        "POST",
+        "/salvage",
+        "Stop the node, and begin to salvage its data",
+        status=202,
+        body=Body(StartSalvage, (JSON,)),
+        problems=(NotFound, AlreadyExists),
+    ),
+    _route("GET", "/salvage", "Get the progress or the result of the latest salvage", SalvageStatus),
+    _route("DELETE", "/salvage", "Delete the damaged data directory that a salvage has kept", status=204),
 )

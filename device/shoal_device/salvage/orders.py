@@ -1,0 +1,154 @@
+"""The agent's part of a salvage: it checks a request, leaves an order for init, and reports the progress."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from shoal.base.address import split_address
+from shoal.errors import AlreadyExists, DiskFull, InvalidRequest, StorageError
+from shoal.firmware.device import SALVAGE_BACKUPS, SalvageStatus, StartSalvage
+from shoal.firmware.layout import MIB
+from shoal.firmware.status import SystemStatus
+from shoal.firmware.update import UpdateStatus
+from shoal.security.tokens import Token, TokenFile
+from shoal.system.durable import sync_directory, write_durably
+from shoal_device import repair
+from shoal_device.paths import BoardPaths
+from shoal_device.salvage.records import Order, read_record, store_config
+from shoal_device.uploads import RESERVE_BYTES, Uploads
+
+_BACKUP_BYTES: Final = 2**40
+"""In practice, the free space limits the size of a backup."""
+_WRITABLE: Final = frozenset({"ok", "full"})
+_ELSEWHERE: Final = "follow 'Replace a worn card' in docs/firmware.md, and salvage the data on the new card"
+
+
+def backup_uploads(paths: BoardPaths) -> Uploads:
+    """Return the backups that were uploaded for the next salvage."""
+    return Uploads(paths.salvage_backups, max_bytes=_BACKUP_BYTES, max_files=SALVAGE_BACKUPS)
+
+
+def admin_token(data_dir: Path, token_id: str) -> Token:
+    """Return the valid admin token for all streams that has this id. Raises InvalidRequest, ConfigError."""
+    for token in TokenFile(data_dir).tokens():
+        if token.id == token_id and token.grants("admin") and not token.streams:
+            return token
+    raise InvalidRequest(
+        f"the board has no admin token with the id {token_id!r}, so a salvage could lock you out: use another token",
+        pointer="token_id",
+    )
+
+
+class SalvageOrders:
+    """Accepts orders for a salvage. All methods block, are thread-safe, and may raise ShoalError or OSError."""
+
+    def __init__(self, paths: BoardPaths) -> None:
+        self._paths = paths
+        self._lock = threading.Lock()
+        self.backups = backup_uploads(paths)
+
+    def status(self, system: SystemStatus) -> SalvageStatus:
+        """The state of the latest salvage."""
+        found = self._latest()
+        if found.state == "running" and system.data not in _WRITABLE:
+            found = SalvageStatus("failed", found.id, error=_unwritable(system))
+        node_port = split_address(store_config(self._paths).listen)[1]
+        return msgspec.structs.replace(found, node_port=node_port, repair_port=repair.REPAIR_PORT)
+
+    def start(self, request: StartSalvage, system: SystemStatus, update: UpdateStatus | None) -> None:
+        """Order a salvage. A refused request changes nothing, and the node keeps running."""
+        paths = self._paths
+        with self._lock:
+            if self._latest().id == request.id:
+                return
+            self._require_idle()
+            if paths.damaged_store.exists():
+                raise AlreadyExists(
+                    "the board has been salvaged, and still has the damaged directory: `shoal device salvage --report` "
+                    "shows the result. Before another salvage, run `shoal device salvage --delete-damaged`"
+                )
+            _require_ready(system, update)
+            admin_token(paths.store, request.token_id)
+            if not request.alone:
+                self._require_single()
+            self._require_space([self.backups.file(each) for each in request.backups])
+            if not request.check_only:
+                paths.salvage.mkdir(0o700, exist_ok=True)
+                sync_directory(paths.data)
+                paths.salvage_result.unlink(missing_ok=True)
+                write_durably(
+                    paths.salvage_order, msgspec.json.encode(Order(request, paths.store.stat().st_ino))
+                )
+
+    def delete_damaged(self) -> None:
+        """Delete the damaged directory, the report and any uploaded backups."""
+        with self._lock:
+            self._require_idle()
+            if self._paths.salvage.exists():
+                shutil.rmtree(self._paths.salvage)
+
+    def _latest(self) -> SalvageStatus:
+        paths = self._paths
+        if (order := read_record(paths.salvage_order, Order)) is not None:
+            progress = read_record(paths.salvage_progress, SalvageStatus)
+            if progress is not None and progress.id == order.request.id:
+                return progress
+            return SalvageStatus("running", order.request.id, "stopping the node")
+        result = read_record(paths.salvage_result, SalvageStatus)
+        # A report is written before the directories are exchanged, and counts only afterwards.
+        if result is None or (result.state == "done" and not paths.damaged_store.exists()):
+            return SalvageStatus("none")
+        return result
+
+    def _require_idle(self) -> None:
+        if self._paths.salvage_order.exists():
+            raise AlreadyExists("a salvage is running: `shoal device salvage --report` waits for its result")
+
+    def _require_single(self) -> None:
+        # Imported late, because the agent runs all the time and rarely needs the storage code.
+        from shoal.salvage.run import role_of
+
+        if role_of(store_config(self._paths)) != "single":
+            raise InvalidRequest(
+                "other nodes have this board's events too, so repair it from them, which loses nothing: see "
+                "'Damaged data' in docs/operations.md. Only if they are lost for good, pass --alone, which makes "
+                "this board a new cluster of its own",
+                pointer="alone",
+            )
+
+    def _require_space(self, backups: list[Path]) -> None:
+        files = [*backups, *(each for each in self._paths.store.rglob("*") if each.is_file())]
+        needed, free = sum(map(_size, files)) + RESERVE_BYTES, shutil.disk_usage(self._paths.data).free
+        if needed > free:
+            raise DiskFull(
+                f"a salvage needs {needed // MIB + 1} MiB for a second copy of the data, but the card has only "
+                f"{free // MIB} MiB free: {_ELSEWHERE}, which must be larger"
+            )
+
+
+def _size(file: Path) -> int:
+    try:
+        return file.stat().st_size
+    except FileNotFoundError:  # a running node removes old files
+        return 0
+
+
+def _unwritable(system: SystemStatus) -> str:
+    return f"the data partition is {system.data}, so the board cannot salvage its data: {_ELSEWHERE}"
+
+
+def _require_ready(system: SystemStatus, update: UpdateStatus | None) -> None:
+    if system.data not in _WRITABLE:
+        raise StorageError(_unwritable(system), outcome="not-applied")
+    if "store" not in system.services:
+        raise InvalidRequest("the board has no usable settings for its node: see `shoal device status`")
+    if update is not None and update.phase == "trying":
+        raise InvalidRequest(
+            "the board's firmware is on trial, and the previous version may be unable to read a salvaged store: "
+            "keep this version with `shoal ota confirm` first"
+        )

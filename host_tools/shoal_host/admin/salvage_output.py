@@ -1,0 +1,112 @@
+"""Shows the progress and the report of a salvage, whether it runs on this machine or on a board."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from shoal.errors import StorageError
+from shoal_host.terminal.exits import USAGE, Failure, one_line, visible
+from shoal_host.terminal.progress import ProgressBar, steps
+
+if TYPE_CHECKING:
+    from shoal.salvage.report import Positions, Report, StoreReport, Versions
+    from shoal.salvage.run import Progress
+    from shoal.storage.transfer.backup_file import BackupFile
+
+_LINE_PERCENT: Final = 10
+"""The progress is shown in steps of this size, because each is a line of its own in a log file."""
+
+
+def checked_backups(files: Sequence[Path]) -> list[BackupFile]:
+    """Read and check backup files. A damaged one is a usage error, because exit code 7 means a finished salvage."""
+    from shoal.storage.transfer.backup_file import BackupFile
+
+    with ProgressBar("checking the backups", in_bytes=True) as work:
+        try:
+            return [BackupFile(path, work.advance) for path in files]
+        except StorageError as error:
+            raise Failure(f"{error.detail}; salvage without this file", USAGE) from error
+
+
+@contextmanager
+def showing_progress(*, quiet: bool) -> Iterator[Progress]:
+    """Yield a function that shows a step and its progress on stderr. `quiet` applies if that is not a terminal."""
+    shown = ""
+    with steps(quiet=quiet) as show:
+
+        def progress(step: str, done: int, total: int) -> None:
+            nonlocal shown
+            percent = 100 * done // total // _LINE_PERCENT * _LINE_PERCENT if total else 0
+            text = f"{step}, {percent}%" if percent else step
+            if text != shown:
+                shown = text
+                show(one_line(text))
+
+        yield progress
+
+
+def report_lines(report: Report, *, without_tokens: str) -> Iterator[str]:
+    """Yield the report as lines for people. `without_tokens` says what to do if the tokens were dropped."""
+    for store in report.stores:
+        yield from _store_lines(store)
+    for sentence in report.unknown:
+        yield f"Cannot be known: {sentence}"
+    yield from report.notes
+    if report.identity_kept:
+        yield f"The node keeps its identity: {report.node_id} of cluster {report.cluster_id}."
+    else:
+        yield f"This is a new single node: {report.node_id} of cluster {report.cluster_id}."
+    if report.new_history:
+        yield "The stores have new histories: clients must discard their saved positions."
+    if report.tokens == "dropped":
+        yield f"The access tokens were dropped, because a revoked one could be among them. {without_tokens}"
+    elif report.tokens == "kept":
+        yield "The access tokens were kept."
+    if any(store.lost_events for store in report.stores):
+        yield "Each lost event has a placeholder of the type $lost, which readers and consumers receive."
+    if report.level > report.level_before:
+        yield f"The data is now at feature level {report.level}, which earlier releases cannot open."
+    yield _verdict(report)
+
+
+def _verdict(report: Report) -> str:
+    if report.complete:
+        return "Nothing was lost."
+    if lost := sum(store.lost_events for store in report.stores):
+        return f"Lost in all: {_events(lost)}. A backup that has them would fill the gaps: see --backup."
+    return "No event is known to be lost, but the result may be incomplete, as listed above."
+
+
+def _store_lines(store: StoreReport) -> Iterator[str]:
+    backups = f" ({store.from_backups:,} from backups)" if store.from_backups else ""
+    yield f"Store {visible(store.name)}: {_events(store.events)} saved{backups}, {store.lost_events:,} lost."
+    yield from _stream_lines("lost", store.lost)
+    if store.lost_positions:
+        yield f"  lost, stream unknown (see the stream $lost): {_ranges('position', store.lost_positions)}"
+    yield from _stream_lines("kept, but no hash could verify it", store.unverified)
+    for sentence in store.dropped:
+        yield f"  dropped: {sentence}"
+    for sentence in store.unknown:
+        yield f"  cannot be known: {sentence}"
+    if kept := [f"{noun} {count:,}" for noun, count in store.kept.items() if count]:
+        yield f"  also kept: {', '.join(kept)}"
+
+
+def _stream_lines(what: str, ranges: Sequence[Versions]) -> Iterator[str]:
+    streams: dict[str, list[Versions]] = {}
+    for each in ranges:
+        streams.setdefault(each.stream, []).append(each)
+    for stream, versions in sorted(streams.items()):
+        yield f"  {what}: stream {visible(stream)}, {_ranges('version', versions)}"
+
+
+def _ranges(noun: str, ranges: Sequence[Versions] | Sequence[Positions]) -> str:
+    parts = [str(each.first) if each.count == 1 else f"{each.first} to {each.last}" for each in ranges]
+    return f"{noun}{'' if sum(each.count for each in ranges) == 1 else 's'} {', '.join(parts)}"
+
+
+def _events(count: int) -> str:
+    return "1 event" if count == 1 else f"{count:,} events"

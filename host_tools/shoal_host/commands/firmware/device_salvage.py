@@ -1,0 +1,203 @@
+"""`shoal device salvage`: has a board salvage its own data directory."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Final, TypeVar
+
+import click
+import msgspec
+
+from shoal.errors import DiskFull, NotFound, StorageError, Unavailable
+from shoal.firmware.device import SALVAGE_BACKUPS, SalvageStatus, StartSalvage
+from shoal.security.tokens import token_id
+from shoal_host.admin.device_client import DeviceClient, with_device
+from shoal_host.admin.salvage_output import checked_backups, report_lines, showing_progress
+from shoal_host.arguments.options import Target, examples, target_options
+from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, Interrupted, exiting_with
+from shoal_host.terminal.output import note, print_result
+
+T = TypeVar("T")
+Show = Callable[[str, int, int], None]
+
+POLL_S: Final = 1.0
+SILENCE_S: Final = 600.0
+"""How long a board may be unreachable, which is long enough for a restart with a check of its file system."""
+START_S: Final = 300.0
+_AGAIN: Final = (
+    "a salvage that has begun continues on the board, and `shoal device salvage --report` shows its result"
+)
+
+
+@click.command(
+    epilog=examples(
+        "shoal device salvage --url https://barn.local:4589",
+        "shoal device salvage --url https://barn.local:4592 --backup monday.shoal",
+        "shoal device salvage --report",
+    )
+)
+@click.option(
+    "--backup",
+    "backups",
+    multiple=True,
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="A backup on this computer, to fill the gaps from. May be repeated.",
+)
+@click.option(
+    "--alone", is_flag=True, help="Salvage a member of a cluster whose other boards are lost for good."
+)
+@click.option(
+    "--report", is_flag=True, help="Start nothing, but wait for the latest salvage and show its result."
+)
+@click.option("--delete-damaged", is_flag=True, help="Only delete the damaged directory and its report.")
+@target_options
+def salvage(
+    *,
+    backups: tuple[Path, ...],
+    alone: bool,
+    report: bool,
+    delete_damaged: bool,
+    target: Target,
+    as_json: bool,
+) -> None:
+    """Replace a board's damaged data with what can still be read.
+
+    The board stops its node, does what `shoal salvage` does, and starts the node on the result. It keeps its keys,
+    its settings, its program and the damaged directory, so the card needs room for a second copy of the data. The
+    salvage continues after a lost connection or a power cut. If the node does not run, use the repair port, 4592.
+
+    If the access tokens have to be dropped, the token of this command stays valid.
+
+    The report, --json and the exit code are those of `shoal salvage`: 0 if nothing was lost, and 7 if something was or
+    may have been lost. The JSON document has "store_ready" instead of "data_dir".
+    """
+    if report + delete_damaged + bool(backups or alone) > 1:
+        raise click.UsageError("--report and --delete-damaged start no salvage, so use each by itself")
+    if len(backups) > SALVAGE_BACKUPS:
+        raise click.UsageError(f"a board takes at most {SALVAGE_BACKUPS} backups")
+    if delete_damaged:
+        with_device(target, _delete_damaged)
+        print_result({"deleted": True}, "The board has no damaged directory now.", as_json=as_json)
+        return
+    checked_backups(backups)
+    request = (
+        None if report else StartSalvage(secrets.token_hex(8), token_id(target.token or ""), alone=alone)
+    )
+    try:
+        with showing_progress(quiet=as_json) as show:
+            found, ready = with_device(target, lambda client: _salvage(client, request, backups, show))
+    except KeyboardInterrupt:
+        interrupted = Interrupted()
+        interrupted.add_note(_AGAIN)
+        raise interrupted from None
+    except DiskFull as error:
+        raise Failure(error.detail, UNAVAILABLE) from error
+    except StorageError as error:  # its usual exit code would claim that the salvage is done
+        raise Failure(error.detail) from error
+    _print_report(found, ready=ready, as_json=as_json)
+
+
+class _Board:
+    """Reaches a board on whichever port responds, because its node stops and starts during a salvage."""
+
+    def __init__(self, client: DeviceClient, status: SalvageStatus, show: Show) -> None:
+        others = (client.at_port(port) for port in (status.repair_port, status.node_port))
+        self._clients = [client, *(other for other in others if other.url != client.url)]
+        self._show = show
+
+    async def ask(self, call: Callable[[DeviceClient], Awaitable[T]]) -> T:
+        """Make a call that is safe to repeat. Raises Failure if the board stays silent for `SILENCE_S`."""
+        deadline_s = time.monotonic() + SILENCE_S
+        while True:
+            for _ in range(len(self._clients)):
+                try:
+                    return await call(self._clients[0])
+                except DiskFull:
+                    raise
+                except Unavailable as error:
+                    if time.monotonic() >= deadline_s:
+                        raise Failure(
+                            f"the board does not respond ({error}); {_AGAIN}", UNAVAILABLE
+                        ) from error
+                    self._clients.append(self._clients.pop(0))
+            self._show("waiting for the board to respond", 0, 0)
+            await asyncio.sleep(POLL_S)
+
+
+async def _salvage(
+    client: DeviceClient, request: StartSalvage | None, backups: Sequence[Path], show: Show
+) -> tuple[SalvageStatus, bool]:
+    """Send `request` unless it is None. Return the finished salvage, and whether the node has started afterwards."""
+    status = await _first_status(client)
+    board, names = _Board(client, status, show), {}
+    if request is not None:
+        # Ask before the uploads, which may take long.
+        await client.change("POST", "/salvage", msgspec.structs.replace(request, check_only=True))
+        for file in backups:
+            names[await _upload(board, file, show)] = file
+        order = msgspec.structs.replace(request, backups=tuple(names))
+        await board.ask(lambda each: each.change("POST", "/salvage", order))
+    elif status.state == "none":
+        raise NotFound("the board has no report: `shoal device salvage` starts a salvage")
+    while (status := await board.ask(lambda each: each.get("/salvage", SalvageStatus))).state == "running":
+        show(status.step, status.done, status.total)
+        await asyncio.sleep(POLL_S)
+    if status.state != "done":
+        reason = status.error or "see `shoal device logs salvage`"
+        for sha256, file in names.items():
+            reason = reason.replace(sha256, f"{sha256[:8]} ({file})")
+        raise Failure(f"the salvage failed, and the board has its former data: {reason}")
+    deadline_s = time.monotonic() + START_S
+    while not (ready := (await board.ask(DeviceClient.status)).system.store_ready):
+        if time.monotonic() >= deadline_s:
+            break
+        show("starting the node", 0, 0)
+        await asyncio.sleep(POLL_S)
+    return status, ready
+
+
+async def _upload(board: _Board, file: Path, show: Show) -> str:
+    return await board.ask(
+        lambda client: client.upload(
+            "/backups", file, lambda done, total: show(f"sending {file}", done, total)
+        )
+    )
+
+
+async def _first_status(client: DeviceClient) -> SalvageStatus:
+    system = (await client.status()).system
+    try:
+        return await client.get("/salvage", SalvageStatus)
+    except NotFound:
+        raise Failure(
+            f"the firmware of {system.name}, version {system.release.version}, is too old to salvage its data: "
+            "update it with `shoal ota push`, or put the card into a Linux computer and run `shoal salvage` there"
+        ) from None
+
+
+async def _delete_damaged(client: DeviceClient) -> None:
+    await _first_status(client)
+    await client.change("DELETE", "/salvage")
+
+
+def _print_report(found: SalvageStatus, *, ready: bool, as_json: bool) -> None:
+    from shoal.salvage.report import Report
+
+    report = msgspec.convert(found.report, Report)
+    document = {"store_ready": ready, "complete": report.complete} | (found.report or {})
+    others = "Only the token that started the salvage is still valid."
+    with exiting_with(0 if report.complete else DAMAGED):
+        print_result(document, *report_lines(report, without_tokens=others), as_json=as_json)
+        if not as_json:
+            note(
+                "The node is running again."
+                if ready
+                else "The node has not started: see `shoal device status`."
+            )
+            note("Make a backup now, and replace the card soon, because a worn card gets worse.")
+            note("`shoal device salvage --delete-damaged` frees the space of the damaged directory.")
