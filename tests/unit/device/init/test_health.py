@@ -118,3 +118,10 @@ def test_an_invalid_configuration_enters_repair_mode_without_a_reset(tmp_path: P
     assert board.check(999, ServiceStatus(None, 3, "exit code 2")) == "restart-store"
     assert board.health.repair
     assert "node_id: is another one" in board.logged[0]
+
+
+def test_a_long_salvage_does_not_count_against_the_next_start_of_the_store(tmp_path: Path) -> None:
+    board = Booted(tmp_path)
+    assert board.check(3_600, store=None) == "none"
+    assert board.check(3_601) == "none"
+    assert board.check(4_000) == "reset-board"
