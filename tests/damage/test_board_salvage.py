@@ -243,7 +243,7 @@ def test_a_board_whose_node_cannot_start_is_salvaged_with_a_backup(
         file.write(bytes(100))
     board.power_on()
     until_responding(board, board.repair_url)
-    shoal(board, "device", "salvage", url=board.repair_url, token="unknown", code=6)  # noqa: S106 - not a secret
+    shoal(board, "device", "salvage", url=board.repair_url, token="unknown", code=6)
     backup = ("--backup", original / "monday.shoal")
     document = json.loads(
         shoal(board, "device", "salvage", *backup, "--json", url=board.repair_url, code=0).stdout

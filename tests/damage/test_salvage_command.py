@@ -131,7 +131,7 @@ def test_the_report_names_every_kind_of_loss() -> None:
         unknown=["whether c was deleted."],
         dropped=["the snapshot of a."],
     )
-    report = Report("farm", "n2", False, 3, 4, True, "dropped", [store], ["the end of the log."])  # noqa: FBT003
+    report = Report("farm", "n2", False, 3, 4, True, "dropped", [store], ["the end of the log."])
     text = "\n".join(report_lines(report, without_tokens="Create new ones."))
     for expected in (
         "stream a, versions 1 to 2, 9\n",
