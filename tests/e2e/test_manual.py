@@ -25,6 +25,7 @@ import pytest
 import shoal
 from shoal_host.local.cluster_layout import free_ports
 from shoal_host.local.nats_servers import find_server
+from tests.damage.worn_store import make_store, zero_a_page
 from tests.support.fixtures.micropython import needs_micropython
 from tests.support.processes.shoald import Shoald, clean_environ, free_port
 
@@ -139,6 +140,14 @@ async def test_a_node_accepts_a_token_that_was_created_before_it_started(tmp_pat
         curl = ("curl", "-sS", f"http://{address}/v1/events")
         assert "unauthorized" in await output_of(*curl, cwd=tmp_path)
         assert '"events"' in await output_of(*curl, "-H", f"Authorization: Bearer {token}", cwd=tmp_path)
+
+
+@pytest.mark.slow
+async def test_a_damaged_directory_is_salvaged(tmp_path: Path) -> None:
+    await asyncio.to_thread(make_store, tmp_path / "shoal-data", tmp_path / "monday.shoal")
+    await asyncio.to_thread(zero_a_page, tmp_path / "shoal-data")
+    block = TITLED["salvage"]
+    assert_printed(block.expected_output, await output_of("bash", "-ec", block.text, cwd=tmp_path))
 
 
 class Boards:
