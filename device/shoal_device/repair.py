@@ -30,6 +30,11 @@ GRACE_S: Final = 60
 """The agent opens its fallback listener, the repair port, once the store has not been ready for this long."""
 
 
+def port() -> int:
+    """Return the number of the repair port."""
+    return REPAIR_PORT
+
+
 def public_reason(status: SystemStatus) -> str:
     """Return why the board needs repair. Anyone may read the text, so it quotes no logs or settings."""
     if status.data != "ok":
@@ -85,7 +90,7 @@ class RepairPort:
             # HTTPS is configured but unusable. Refuse requests, so that no token is accepted over plain HTTP.
             handler = self._refuse
             self._report(f"the repair port accepts no tokens: {error}")
-        address = join_address(split_address(settings.listen)[0], REPAIR_PORT)
+        address = join_address(split_address(settings.listen)[0], port())
         connections = Connections(handler, limit=32, header_timeout_s=10)
         async with AsyncExitStack() as stack:
             stack.push_async_callback(connections.drain, 2)

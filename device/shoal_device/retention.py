@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.errors import BeginningRemoved, Forbidden, InvalidRequest, NotFound, StreamNotFound
+from shoal.errors import BeginningRemoved, EventsLost, Forbidden, InvalidRequest, NotFound, StreamNotFound
 from shoal.store.api import Store
 from shoal.types import ANY_VERSION, NewEvent
 
@@ -71,6 +71,8 @@ class DefaultRetention:
             if MARK in (await self._store.aggregate(readings)).state:
                 return True
         except BeginningRemoved:  # a user has already removed old readings, so set no default policy
+            return True
+        except EventsLost:  # the marker may be among them, and a policy that a user removed must not return
             return True
         except StreamNotFound:  # no reading is stored yet, so the stream does not exist
             pass

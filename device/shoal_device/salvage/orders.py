@@ -58,7 +58,7 @@ class SalvageOrders:
         if found.state == "running" and system.data not in _WRITABLE:
             found = SalvageStatus("failed", found.id, error=_unwritable(system))
         node_port = split_address(store_config(self._paths).listen)[1]
-        return msgspec.structs.replace(found, node_port=node_port, repair_port=repair.REPAIR_PORT)
+        return msgspec.structs.replace(found, node_port=node_port, repair_port=repair.port())
 
     def start(self, request: StartSalvage, system: SystemStatus, update: UpdateStatus | None) -> None:
         """Order a salvage. A refused request changes nothing, and the node keeps running."""
