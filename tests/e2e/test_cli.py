@@ -247,7 +247,7 @@ async def test_verify_after_a_kill_counts_what_only_the_journal_has(node: Shoald
     path.write_bytes(data[:4200] + bytes([data[4200] ^ 1]) + data[4201:])
     damaged = await shoal("verify", *where)
     assert damaged.code == 7
-    assert "move it away (mv" in damaged.out
+    assert "shoal salvage --data-dir" in damaged.out
 
 
 @pytest.mark.soak
