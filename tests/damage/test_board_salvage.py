@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 
 from shoal.errors import AlreadyExists, DiskFull, InvalidRequest, NotFound, StorageError
 from shoal.firmware.device import StartSalvage
@@ -24,6 +25,7 @@ from shoal_device.salvage import job
 from shoal_device.salvage.orders import SalvageOrders
 from shoal_host.admin.device_client import DeviceClient
 from shoal_host.commands.firmware import device_salvage
+from shoal_host.group import main
 from tests.damage.worn_store import EVENTS, contents, database_of, make_store, zero_a_page
 from tests.support.fixtures.board_files import publish
 from tests.support.fixtures.cli import run
@@ -181,7 +183,8 @@ def test_only_the_requests_token_survives_if_the_tokens_are_dropped(
 
 
 def shoal(board: SupervisedBoard, *arguments: object, code: int, url: str = "", token: str = ""):
-    result = run(*map(str, arguments), "--url", url or board.url, "--token", token or board.token)
+    target = ("--url", url or board.url, "--token", token or board.token)
+    result = CliRunner().invoke(main, (*map(str, arguments), *target), catch_exceptions=False)
     assert result.exit_code == code, result.output + board.logs()
     return result
 
@@ -222,9 +225,7 @@ def test_a_running_board_is_salvaged_through_a_power_cut(
     assert "The node is running again." in result.stderr
     assert shoal(board, "device", "salvage", "--report", code=7).stdout == result.stdout
     shoal(board, "append", "freezer", "measured", '{"n":601}', token=weak, code=0)
-    events = [
-        json.loads(line) for line in shoal(board, "read", "freezer", "--json", code=0).stdout.splitlines()
-    ]
+    events = json.loads(shoal(board, "read", "freezer", "--count", 1000, "--json", code=0).stdout)["events"]
     assert [event["data"].get("n") for event in events] == [
         None if n in lost else n for n in range(EVENTS + 2)
     ]
@@ -250,4 +251,4 @@ def test_a_board_whose_node_cannot_start_is_salvaged_with_a_backup(
     )
     assert (document["store_ready"], document["stores"][0]["events"]) == (True, EVENTS)
     assert not board.paths.salvage_backups.exists()
-    assert '"n":50' in shoal(board, "read", "freezer", "--json", code=0).stdout
+    assert '"n":50' in shoal(board, "read", "freezer", "--count", 1000, "--json", code=0).stdout

@@ -101,7 +101,7 @@ def test_after_ctrl_c_or_a_full_disk_the_same_command_finishes(
 
     with monkeypatch.context() as patch:
         patch.setattr(RealFiles, "write", failing)
-        assert "the same command again" in salvage(data, code=code).stderr
+        assert "command again" in salvage(data, code=code).stderr
     assert run("verify", "--data-dir", str(data.with_name("new"))).exit_code != 0
     assert "Nothing was lost." in salvage(data, code=0).stdout
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from shoal.errors import StorageError
 from shoal_host.terminal.exits import USAGE, Failure, one_line, visible
-from shoal_host.terminal.progress import ProgressBar, steps
+from shoal_host.terminal.progress import SHOW_AFTER_S, ProgressBar, steps
 
 if TYPE_CHECKING:
     from shoal.salvage.report import Positions, Report, StoreReport, Versions
@@ -34,16 +35,15 @@ def checked_backups(files: Sequence[Path]) -> list[BackupFile]:
 @contextmanager
 def showing_progress(*, quiet: bool) -> Iterator[Progress]:
     """Yield a function that shows a step and its progress on stderr. `quiet` applies if that is not a terminal."""
-    shown = ""
+    shown, due_s = ("", 0), 0.0
     with steps(quiet=quiet) as show:
 
         def progress(step: str, done: int, total: int) -> None:
-            nonlocal shown
+            nonlocal shown, due_s
             percent = 100 * done // total // _LINE_PERCENT * _LINE_PERCENT if total else 0
-            text = f"{step}, {percent}%" if percent else step
-            if text != shown:
-                shown = text
-                show(one_line(text))
+            if step != shown[0] or (percent != shown[1] and time.monotonic() >= due_s):
+                shown, due_s = (step, percent), time.monotonic() + SHOW_AFTER_S
+                show(one_line(f"{step}, {percent}%" if percent else step))
 
         yield progress
 
@@ -65,10 +65,11 @@ def report_lines(report: Report, *, without_tokens: str) -> Iterator[str]:
         yield f"The access tokens were dropped, because a revoked one could be among them. {without_tokens}"
     elif report.tokens == "kept":
         yield "The access tokens were kept."
-    if any(store.lost_events for store in report.stores):
+    gaps = any(store.lost_events for store in report.stores)
+    if gaps:
         yield "Each lost event has a placeholder of the type $lost, which readers and consumers receive."
-    if report.level > report.level_before:
-        yield f"The data is now at feature level {report.level}, which earlier releases cannot open."
+    if gaps or report.level > report.level_before:
+        yield f"The data is at feature level {report.level}, which earlier releases cannot open."
     yield _verdict(report)
 
 
@@ -76,7 +77,7 @@ def _verdict(report: Report) -> str:
     if report.complete:
         return "Nothing was lost."
     if lost := sum(store.lost_events for store in report.stores):
-        return f"Lost in all: {_events(lost)}. A backup that has them would fill the gaps: see --backup."
+        return f"Lost in all: {_events(lost)}."
     return "No event is known to be lost, but the result may be incomplete, as listed above."
 
 

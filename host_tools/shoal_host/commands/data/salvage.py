@@ -85,7 +85,7 @@ def salvage(
 
     With --json it prints one document: {"data_dir", "complete", "cluster_id", "node_id", "identity_kept",
     "level_before", "level", "new_history", "tokens", "stores", "unknown", "notes"}. Each store has {"name", "events",
-    "from_backups", "lost", "lost_positions", "unverified", "unknown", "kept", "dropped"}.
+    "from_backups", "lost", "lost_positions", "estimated", "unverified", "unknown", "kept", "dropped"}.
     """
     from shoal.__main__ import read_config
     from shoal.salvage.run import role_of
