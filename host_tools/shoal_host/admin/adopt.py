@@ -20,9 +20,11 @@ from shoal.base.decimals import exact_value
 from shoal.client.http_request import HttpRequest
 from shoal.config import Config, StoreConfig
 from shoal.errors import AlreadyExists, InvalidRequest, StreamNotFound, StreamTombstoned
+from shoal.model.lost import LOST_TYPE
 from shoal.node.node import Node
 from shoal.store.api import Store
-from shoal.types import Consistency, Event, NewEvent, Snapshot
+from shoal.store.common.pages import following
+from shoal.types import Consistency, Event, EventFilter, NewEvent, Snapshot
 from shoal_host.admin.cluster_client import open_cluster, views
 from shoal_host.admin.diagnosis import best_view, on_jetstream
 from shoal_host.arguments.options import Target, environment
@@ -64,6 +66,7 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
         copies: list[_StoreCopy] = []
         work = stack.enter_context(ProgressBar("events copied to the cluster"))
         for name in sorted(name for name, store in node.stores.items() if store.head > 0):
+            await _require_no_gap(node.store(name))
             await _make_store(target, name)
             remote = await stack.enter_async_context(environment().connect(replace(target, store=name)))
             copies.append(_StoreCopy(name, node.store(name), remote, work))
@@ -104,6 +107,21 @@ async def _require_no_member(node: Node, target: Target) -> None:
             f"directory. To retire the member instead, run `shoal cluster remove {name}` and repeat this command",
             pointer="--adopt",
         )
+
+
+async def _require_no_gap(store: Store) -> None:
+    """Raise InvalidRequest if the store has a placeholder of a lost event, because no append can copy it."""
+    after: int | None = 0
+    while after is not None:
+        page = await store.streams.read_events(EventFilter((LOST_TYPE,)), after, PAGE, consistency="local")
+        if lost := next((event for event in page.events if event.lost), None):
+            raise InvalidRequest(
+                f"no event was written: version {lost.version} of stream {lost.stream_id!r} in store {store.name!r} "
+                "was lost to damage, and a copy would hide that gap. To keep the gap, start this node and let the "
+                "other nodes join it. To do without, use `shoal export` and `shoal import --no-snapshot`",
+                pointer="--adopt",
+            )
+        after = following(page, "forward")
 
 
 def _warn_unconfirmed(node: Node) -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 
 from shoal.errors import InvalidRequest
 from shoal.store.api import Store
+from shoal.store.common.pages import first_survivor
 from shoal.types import Event
 from shoal_host.arguments.amounts import DURATIONS_MS, duration_us
 from shoal_host.arguments.times import read_time
@@ -67,23 +69,23 @@ async def of_time(store: Store, since_us: int, until_us: int) -> EventRange:
 
     Raises InvalidRequest if no event matches, or if a non-matching event lies between two matching events.
     """
-    streams = store.streams
-    begin = await streams.read_all(None, 1, since=since_us, until=until_us)
-    end = await streams.read_all(None, 1, "backward", since=since_us, until=until_us)
+    read = store.streams.read_all
+    begin = await first_survivor(partial(read, None, since=since_us, until=until_us))
+    end = await first_survivor(partial(read, None, direction="backward", since=since_us, until=until_us))
     if not begin or not end:
         raise InvalidRequest("no event has a time in this range", pointer="--events-of")
-    first, last = begin[0].position, end[0].position
-    before = await streams.read_all(first, 1, until=since_us - 1)
-    after = await streams.read_all(first, 1, since=until_us + 1)
-    for other in (*before, *after):
-        if other.position < last:
+    first, last = begin.position, end.position
+    before = await first_survivor(partial(read, first, until=since_us - 1))
+    after = await first_survivor(partial(read, first, since=until_us + 1))
+    for other in (before, after):
+        if other is not None and other.position < last:
             raise InvalidRequest(
                 f"events in this time range are at positions {first} to {last}, "
                 f"but the event at {other.position} has another time, outside the range: "
                 "correct the events before and after it with --from-position and --to-position",
                 pointer="--events-of",
             )
-    return EventRange(begin[0], end[0])
+    return EventRange(begin, end)
 
 
 def shown_shift(shift_us: int) -> str:

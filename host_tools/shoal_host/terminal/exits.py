@@ -53,6 +53,7 @@ _EXIT_CODES: Final[tuple[tuple[type[errors.ShoalError], int], ...]] = (
     (errors.Unavailable, UNAVAILABLE),
     (errors.DataDirLocked, UNAVAILABLE),
     (errors.StorageError, DAMAGED),
+    (errors.EventsLost, DAMAGED),
 )
 
 _ADVICE: Final[tuple[tuple[type[errors.ShoalError], str], ...]] = (

@@ -64,7 +64,7 @@ def local_time(epoch_us: int) -> str:
 def print_event(event: Event) -> None:
     """Print an event's time, stream, version, type and data on one line."""
     place = f"{visible(event.stream_id)}@{event.version}"
-    payload = brief_payload(event.data_raw, event.content_type)
+    payload = "(lost to damage)" if event.lost else brief_payload(event.data_raw, event.content_type)
     click.echo(f"{local_time(event.clock_us)}  {place}  {visible(event.event_type)}  {payload}")
 
 

@@ -35,7 +35,7 @@ from shoal_host.terminal.signals import run_until_signalled
 @click.option(
     "--no-snapshot",
     is_flag=True,
-    help="Import a stream even if its beginning is missing and has no snapshot, which makes its aggregate wrong.",
+    help="Import a stream even if it has a gap, or lacks its beginning and a snapshot. Its aggregate is then wrong.",
 )
 @click.option("--reuse-ids", is_flag=True, help="Also import events whose ids belonged to a deleted stream.")
 @click.option(

@@ -12,6 +12,7 @@ import click
 from shoal.errors import NotFound, StreamNotFound, StreamTombstoned
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.api import Store
+from shoal.store.common.pages import first_survivor
 from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams, timestamp
 from shoal_host.arguments.amounts import Age, WarnOfMinutes
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
@@ -137,8 +138,9 @@ async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us
             continue
         # The stream may have been deleted or shortened in the meantime.
         with suppress(NotFound, StreamNotFound, StreamTombstoned):
-            later = await store.streams.read(each.stream_id, each.first_version + 1, 1, until=until)
-            if later:
+            if await first_survivor(
+                partial(store.streams.read, each.stream_id, each.first_version + 1, until=until)
+            ):
                 young = await store.streams.read_event(each.stream_id, each.first_version)
                 notes.append(
                     f"older events of {visible(each.stream_id)} stay because they come after "

@@ -125,6 +125,8 @@ def _line(event: TracedEvent, depth: int) -> str:
         visible(event.event_id),
     ]
     parts.append(local_time(event.clock_us))
+    if event.lost:
+        parts.append("(lost to damage: it may have been a part of this)")
     if event.ambiguous:
         parts.append("(ambiguous: other streams have this id)")
     if depth > INDENTED_LEVELS:
