@@ -12,6 +12,7 @@ A writer of placeholders must keep these rules, and has nothing else to store:
   `LOST_STREAM`.
 - Placeholders go straight into a database that no node has open, and never into the log. A running node relies on
   this: it has no placeholders in memory, and a file without placeholders never gains one.
+- The journal begins after the first entry, as after a restore, so that a new member gets a copy of the database.
 """
 
 from __future__ import annotations
