@@ -27,7 +27,7 @@ from shoal.types import ANY_VERSION, Condition, NewEvent, Query, QueryItem, Stre
 from shoal_host.group import main
 from tests.support.archives import archived, disk, with_archives
 from tests.support.fixtures.backups import back_up, restored
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster, until, voters
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import image, opened, small
 from tests.support.placeholders import time_at, with_gaps
@@ -185,13 +185,19 @@ async def test_an_export_shows_the_gaps_and_an_import_stops_at_them(tmp_path: Pa
 
 @pytest.mark.slow
 async def test_new_members_get_the_placeholders_and_decide_alike(
-    data_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    data_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with opened(small(data_dir)) as node:
         first = replace(small(tmp_path / "n1"), node_id="n1", cluster_id="reef")
         await restored([await back_up(node, tmp_path / "backup")], first.data_dir, first)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
-        leader = await cluster.grow(2)
+        leader = await cluster.grow(1)
+        await cluster.start("n2")
+        await leader.change("join", address=cluster.peer_address("n2"))
+        await until(lambda: "switches to these copies" in caplog.text)
+        await cluster.stop("n2")  # as the supervisor of a real node does
+        await cluster.start("n2")
+        await until(lambda: voters(leader) == 2)
         refused = await command(
             "cluster", "add", "n3", "--adopt", str(data_dir), "--url", leader.http.url, code=2
         )
