@@ -62,7 +62,7 @@ async def book(store: Store, after: int) -> int:
 
 
 async def marks(store: Store) -> list[bool]:
-    return [event.lost for event in await store.streams.read("s", consistency="local")]
+    return [event.lost for event in await store.streams.read("s")]
 
 
 async def command(*arguments: str, code: int = 0) -> Result:
@@ -202,14 +202,15 @@ async def test_new_members_get_the_placeholders_and_decide_alike(
             "cluster", "add", "n3", "--adopt", str(data_dir), "--url", leader.http.url, code=2
         )
         assert "version 3 of stream 's' in store 'main' was lost" in refused.stderr
-        stores = [member.shoald.node.store("main") for member in cluster.up.values()]
-        for store in stores:
-            with pytest.raises(ConditionFailed) as refusal:
-                await book(store, 0)
-            assert refusal.value.lost
-            await book(store, 5)
-        await until(lambda: [store.head for store in stores] == [12, 12])
-        assert [await marks(store) for store in stores] == [MARKS, MARKS]
+        for member in cluster.up.values():
+            async with shoal.connect(member.http.url) as store:
+                with pytest.raises(ConditionFailed) as refusal:
+                    await book(store, 0)
+                assert refusal.value.lost
+                await book(store, 5)
+        for member in cluster.up.values():
+            read = await member.http.call("GET", "/v1/events?consistency=linearizable")
+            assert [event.get("lost", False) for event in read.json["events"]] == [*MARKS, *[False] * 4]
 
 
 RELEASED_CLIENT = """
