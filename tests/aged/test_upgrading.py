@@ -8,10 +8,10 @@ from tests.support.aged.checks import check, check_outsiders, lead, settle
 from tests.support.aged.past import install
 
 PREVIOUS = ("to-be-upgraded-99698b2",)
-AT_AN_EARLIER_LEVEL = ("to-be-upgraded-b6116b1",)
+EARLIER = (*PREVIOUS, "to-be-upgraded-b6116b1")
 
 
-@pytest.mark.aged(kinds=PREVIOUS + AT_AN_EARLIER_LEVEL)
+@pytest.mark.aged(kinds=EARLIER)
 def test_a_rolling_update_is_taken_back_after_a_node_was_replaced(cluster):
     previous = cluster["board-4"].release
     for name in ("board-2", "board-4", "board-3"):
@@ -35,7 +35,7 @@ def test_a_node_of_the_new_release_is_added_while_the_previous_release_leads(clu
     check_outsiders(cluster)
 
 
-@pytest.mark.aged(kinds=AT_AN_EARLIER_LEVEL)
+@pytest.mark.aged(kinds=EARLIER)
 def test_an_update_is_confirmed_only_when_every_member_runs_it(cluster):
     previous = cluster["board-4"].release
     install(cluster, None, "board-2", "board-3")

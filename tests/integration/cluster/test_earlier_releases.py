@@ -30,7 +30,7 @@ async def confirm(member):
     return process.returncode, output.decode()
 
 
-@pytest.mark.parametrize("release", ["b6116b1"], indirect=True)
+@pytest.mark.parametrize("release", ["b6116b1", "99698b2"], indirect=True)
 async def test_confirm_fails_until_the_leader_knows_the_latest_level(release, tmp_path):
     async with cluster(tmp_path, release) as members:
         await replace_release(members[1:], None, members)
