@@ -16,6 +16,7 @@ MADE_WITH = {
     errors.EventDeleted: lambda: errors.EventDeleted("s", "e-1"),
     errors.OtherHistory: lambda: errors.OtherHistory("a1", "b2"),
     errors.BeginningRemoved: lambda: errors.BeginningRemoved("s", 3),
+    errors.EventsLost: lambda: errors.EventsLost("s", 3),
     errors.StreamNotFound: lambda: errors.StreamNotFound("s"),
     errors.StreamTombstoned: lambda: errors.StreamTombstoned("s"),
     errors.ConfigError: lambda: errors.ConfigError("data_dir", "is a file"),
