@@ -86,6 +86,13 @@ SETS: Final = (
         {"SHOAL_POWER_CUT_INSTALL_IMAGES": "300"},
     ),
     LongSet(
+        "salvage",
+        4,
+        "1,000 salvages of damaged directories and 3,000 reads of damaged files",
+        ("tests/property/test_salvage.py", "tests/unit/salvage", "-k", "damage_costs_only"),
+        expected_s=200,
+    ),
+    LongSet(
         "mutants",
         1,
         "40 rules of consensus broken on purpose",

@@ -143,11 +143,18 @@ def _read_segment(path: Path, opener: Opener) -> _Segment:
         head, salts = None, _possible_salts(data)
         problems.append(str(error))
     records = next(filter(None, (list(valid_records(data, HEADER_BYTES, salt)) for salt in salts)), [])
-    end = HEADER_BYTES
+    end, chain = HEADER_BYTES, 0
     for record in records:
-        if record.offset != end:
-            problems.append(f"the records from byte {end} to byte {record.offset} are damaged")
-        end = record.end
+        if record.offset != end or chain not in (0, RECORD_HEAD.unpack_from(data, end)[5]):
+            problems.append(f"the records before byte {record.offset} are damaged")
+        end, chain = record.end, record.checksum
+    last = records[-1] if records else None
+    if problems:
+        # A block that was written to the wrong place has valid records, which must not seem to replace later entries.
+        unique = {record.checksum: record for record in records}.values()
+        records = sorted(unique, key=lambda record: (record.synced_to, record.term, record.index))
+    # A record that is out of its place may have overwritten the real end.
+    displaced = last is not None and (last is not records[-1] or last.synced_to > last.offset)
     remains = data.count(0, end) < len(data) - end
     if remains:
         problems.append(f"the record at byte {end} is incomplete or damaged")
@@ -159,7 +166,7 @@ def _read_segment(path: Path, opener: Opener) -> _Segment:
     proven = (
         end % BLOCK_BYTES != 0 and end < len(data) and not any(at <= end < at + BLOCK_BYTES for at in errors)
     )
-    return _Segment(head, records, problems, proven and not remains and not short)
+    return _Segment(head, records, problems, proven and not (remains or short or displaced))
 
 
 def _possible_salts(data: bytes) -> list[int]:

@@ -69,7 +69,8 @@ class Found(msgspec.Struct, frozen=True, gc=False):
 class Gap(msgspec.Struct, frozen=True):
     """A place where rows may be missing: those with keys above `after`, up to and including `before`.
 
-    None means that there is no bound. `partial` has the leading values of a single broken row, if known.
+    None means that there is no bound, and the bounds are keys from the same file, which damage can have changed too.
+    `partial` has the leading values of a single broken row, if known.
     """
 
     tree: str

@@ -1,0 +1,49 @@
+"""Damages aged data directories at random, and checks everything that `shoal salvage` promises."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from shoal.testing.power_cut import scratch_root
+from tests.support.damage.cases import Case, draw, faults_of
+from tests.support.damage.harm import Harm
+from tests.support.damage.oracle import Oracle
+from tests.support.damage.past import Past, live
+from tests.support.simulation.seeds import FIRST_SEED, in_soak
+
+PASTS = 4
+"""These are stopped and killed nodes, each with and without shared tokens."""
+Aged = Callable[[int], tuple[Past, Oracle]]
+
+
+@pytest.fixture(scope="module")
+def aged(tmp_path_factory: pytest.TempPathFactory) -> Aged:
+    @cache
+    def make(kind: int) -> tuple[Past, Oracle]:
+        past = live(FIRST_SEED + kind, tmp_path_factory.mktemp("past"))
+        return past, Oracle(past)
+
+    return make
+
+
+@pytest.fixture
+def home() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="shoal-salvage-", dir=scratch_root()) as path:
+        yield Path(path)
+
+
+@pytest.mark.parametrize("kind", range(in_soak(PASTS, otherwise=2)))
+def test_an_undamaged_directory_is_salvaged_whole(aged: Aged, home: Path, kind: int) -> None:
+    past, oracle = aged(kind)
+    assert faults_of(Case(past, Harm(past.files), oracle.hits(past.files), 0), home) == []
+
+
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(1_000, otherwise=12)))
+def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home: Path, seed: int) -> None:
+    case = draw(*aged(seed % in_soak(PASTS, otherwise=2)), seed)
+    assert faults_of(case, home) == [], str(case)

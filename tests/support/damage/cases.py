@@ -1,0 +1,271 @@
+"""Damages a past, salvages it, and checks the result against the truth."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+
+from shoal.errors import StreamTombstoned
+from shoal.model.lost import LOST_STREAM, LOST_TYPE
+from shoal.node.node import Dependencies
+from shoal.salvage.report import Report, StoreReport, Versions
+from shoal.salvage.run import salvage
+from shoal.security.tokens import TokenFile
+from shoal.storage.verify import verify
+from shoal.testing.clock import START_US, FakeClock
+from shoal.types import ANY_VERSION, Event, NewEvent
+from tests.support.damage.contents import Contents, contents_of
+from tests.support.damage.harm import Harm, harm
+from tests.support.damage.oracle import Hits, Oracle
+from tests.support.damage.past import Life, Past, config_of, image_of, write_image
+from tests.support.fixtures.nodes import inline, opened
+
+_LATER_US = START_US + 30 * 86_400 * 10**6
+
+
+@dataclass
+class Case:
+    """Damage to a past. The salvage gets the first `backups` of the past's backups."""
+
+    past: Past
+    harm: Harm
+    hits: Hits
+    backups: int
+
+    @property
+    def backup_index(self) -> int:
+        """The last log entry that the backups have."""
+        return self.past.backups[self.backups - 1][1] if self.backups else 0
+
+    def __str__(self) -> str:
+        return f"{'killed' if self.past.killed else 'stopped'}, {self.backups} backups, {'; '.join(self.harm.done)}"
+
+
+def draw(past: Past, oracle: Oracle, seed: int) -> Case:
+    """Return the damage that `seed` determines."""
+    random = Random(seed)
+    done = harm(random, past.files, past.earlier, oracle.groups)
+    return Case(past, done, oracle.hits(done.files), random.choice((0, 0, 0, 1, 2)))
+
+
+def faults_of(case: Case, home: Path) -> list[str]:
+    """Salvage the damaged files below `home`, and describe every promise that the salvage has broken."""
+    damaged, target = home / "damaged", home / "new"
+    write_image(case.harm.files, damaged)
+    backups = [backup for backup, _ in case.past.backups[: case.backups]]
+    dependencies = Dependencies(clock=FakeClock(_LATER_US), workers=inline)
+    report = salvage(
+        config_of(damaged), config_of(target), backups, dependencies, lambda *_: None, opener=case.harm.open
+    )
+    faults = [] if image_of(damaged) == case.harm.files else ["the damaged directory was changed"]
+    faults += [f"verify refuses the result: {problem}" for problem in verify(target).problems]
+    faults += _token_faults(case, report, TokenFile(target))
+    return faults + asyncio.run(_node_faults(case, report, target, dependencies))
+
+
+async def _node_faults(case: Case, report: Report, target: Path, dependencies: Dependencies) -> list[str]:
+    past = case.past
+    async with opened(config_of(target), dependencies) as node:
+        stores = await contents_of(node)
+        if not stores.keys() == past.stores.keys() == {each.name for each in report.stores}:
+            return [f"the stores are {list(stores)}, and the report has {[s.name for s in report.stores]}"]
+        faults = []
+        for listed in report.stores:
+            judge = _StoreJudge(case, report, listed, stores[listed.name])
+            faults += [f"{listed.name}: {fault}" for fault in judge.faults()]
+        if report.identity_kept and node.consensus.own.node_id != past.node_id:
+            faults.append("the node has another identity than the report says")
+        if report.tokens != "dropped" and case.hits.catalog.safe_index == past.last_index:
+            shared = {token.id for token in node.shared_tokens.tokens}
+            if shared & {token.id for token in past.revoked_tokens}:
+                faults.append("the catalogue has a revoked token")
+        main, before = node.store("main"), stores["main"]
+        if main.feature_level != report.level:
+            faults.append(f"the feature level is {main.feature_level}, but the report says {report.level}")
+        try:
+            await main.streams.append("hard", ANY_VERSION, [NewEvent("e", 1)])
+            if "hard" not in case.hits.stores["main"].streams:
+                faults.append("a stream that was deleted for ever accepts an append")
+        except StreamTombstoned:
+            pass
+        await main.streams.append("afterwards", ANY_VERSION, [NewEvent("e", 1)])
+        if (await main.streams.read("afterwards"))[0].position <= before.head:
+            faults.append("a new event reuses a position")
+    return faults
+
+
+def _token_faults(case: Case, report: Report, file: TokenFile) -> Iterator[str]:
+    past, tokens = case.past, set(file.tokens())
+    if not file.requires_token():
+        yield "the new node lets everybody in"
+    if {token.sha256 for token in tokens} & {token.sha256 for token in past.revoked_tokens}:
+        yield "a revoked token is valid again"
+    intact = all(
+        case.harm.files[name] == past.files[name] for name in past.files if name.startswith("tokens")
+    )
+    if report.tokens == "dropped":
+        if tokens:
+            yield "the report says that the tokens were dropped, but some are left"
+        if intact and not case.hits.catalog.rows and not _hit_files(case, "catalog", "journal"):
+            yield "the tokens were dropped although nothing that holds them was hit"
+    # The file has no checksum, so a changed character shows only if the catalogue has a copy.
+    elif tokens != set(past.valid_tokens) and (intact or (past.shares_tokens and not case.hits.catalog.rows)):
+        yield f"the tokens have changed, but the report says {report.tokens!r}"
+
+
+def _hit_files(case: Case, *parts: str) -> bool:
+    changed = (name for name, content in case.past.files.items() if case.harm.files[name] != content)
+    return any(part in name for name in changed for part in parts)
+
+
+def _versions(ranges: Iterable[Versions]) -> set[tuple[str, int]]:
+    return {(each.stream, version) for each in ranges for version in range(each.first, each.last + 1)}
+
+
+def _key(event: Event) -> tuple[str, int]:
+    return event.stream_id, event.version
+
+
+class _StoreJudge:
+    """Compares one salvaged store with its past and with the report."""
+
+    def __init__(self, case: Case, report: Report, listed: StoreReport, now: Contents) -> None:
+        self.case, self.report, self.listed, self.now = case, report, listed, now
+        self.truth, self.lives = case.past.stores[listed.name], case.past.lives[listed.name]
+        self.hits = case.hits.stores[listed.name]
+        self.safe_index = max(self.hits.safe_index, case.backup_index)
+        self.lost, self.unverified = _versions(listed.lost), _versions(listed.unverified)
+        self.positions = {at for each in listed.lost_positions for at in range(each.first, each.last + 1)}
+        self.in_doubt = bool(listed.unknown or report.unknown)
+        self.end_is_lost = self.safe_index < case.past.last_index
+        self.stale = any(listed.name in name for name in case.harm.stale)
+
+    def faults(self) -> Iterator[str]:
+        """Yield one description for each kind of fault, with its first positions."""
+        kinds: dict[str, list[int]] = {}
+        for position in sorted(self.lives.keys() | self.now.events.keys()):
+            for fault in self._faults_at(position, self.lives.get(position), self.now.events.get(position)):
+                kinds.setdefault(fault, []).append(position)
+        yield from (f"{fault}: {len(positions)} from {positions[:5]}" for fault, positions in kinds.items())
+        yield from self._report_faults()
+        yield from self._other_faults()
+
+    def _is_hit(self, life: Life) -> bool:
+        event, hits = life.event, self.hits
+        named = event.stream_id in hits.streams or event.event_type in hits.types
+        return named or event.position in hits.positions or life.born > hits.safe_index
+
+    def _may_be_lost(self, life: Life) -> bool:
+        if life.born > self.case.backup_index:
+            return self._is_hit(life)
+        # An older backup cannot tell whether a stream whose own row is gone was deleted since.
+        return (
+            life.event.stream_id in self.hits.streams and self.case.backup_index < self.case.past.last_index
+        )
+
+    def _faults_at(self, position: int, life: Life | None, event: Event | None) -> Iterator[str]:
+        if event is not None and event.lost:
+            yield from self._placeholder_faults(event, life)
+        elif event is not None:
+            yield from self._event_faults(event, life)
+        if life is None or life.died is not None or (event is not None and not event.lost):
+            return
+        if not self._may_be_lost(life):
+            yield "lost, although " + (
+                "a backup has it" if life.born <= self.case.backup_index else "not hit"
+            )
+        if event is not None or _key(life.event) in self.unverified:
+            return
+        if position <= self.now.head:
+            yield "missing without a placeholder"
+        elif not (self.in_doubt and self.report.new_history) and not self.case.hits.end_is_invisible:
+            yield "missing from the end, without a word or without a new history"
+
+    def _placeholder_faults(self, event: Event, life: Life | None) -> Iterator[str]:
+        if event.event_type != LOST_TYPE or self.report.level < 4:
+            yield "a placeholder has the wrong type or feature level"
+        if event.stream_id == LOST_STREAM:
+            if life is not None and life.died is not None and not self.hits.rows and not self.end_is_lost:
+                yield "a deleted event has a placeholder, although no row was hit"
+        elif life is None or _key(life.event) != _key(event):
+            yield "a placeholder has the wrong stream or version for its position"
+        elif (
+            life.died is not None
+            and life.died <= self.safe_index
+            and event.stream_id not in self.hits.streams
+        ):
+            yield "a deleted event has a placeholder in its stream"
+
+    def _event_faults(self, event: Event, life: Life | None) -> Iterator[str]:
+        unverified = _key(event) in self.unverified
+        truth = self.truth.events.get(event.position)
+        if life is None or event != (truth or life.event):
+            # Times are corrected when they are read, so they change if the corrections were lost.
+            corrected = life and life.event.__reduce__()[1][:11] == event.__reduce__()[1][:11]
+            if not unverified and not (corrected and (truth is None or self._lost_corrections())):
+                yield "altered, and not listed as unverified"
+                return
+        if life is None:
+            return
+        if life.died is not None and life.died <= self.safe_index:
+            yield "deleted or removed, and now revived"
+        elif life.died is not None and not self.in_doubt and not self.case.hits.end_is_invisible:
+            yield "its deletion was in the lost end of the log, and the report has no doubt"
+        if unverified and not self._may_be_unverified(life):
+            yield "listed as unverified, although neither it nor the event before it was hit"
+
+    def _lost_corrections(self) -> bool:
+        return "meta" in self.hits.rows and not self.listed.complete
+
+    def _may_be_unverified(self, life: Life) -> bool:
+        stream_id, version = _key(life.event)
+        before = next(
+            (each for each in self.lives.values() if _key(each.event) == (stream_id, version - 1)), None
+        )
+        if before is None or before.died is not None:
+            return self._is_hit(life) or bool(version and ("deletion" in self.hits.rows or self.stale))
+        return self._is_hit(life) or self._is_hit(before)
+
+    def _report_faults(self) -> Iterator[str]:
+        events, report = self.now.events.values(), self.report
+        if {_key(each) for each in events if each.lost and each.stream_id != LOST_STREAM} != self.lost:
+            yield "the report lists other versions than those that have placeholders"
+        if {
+            each.position for each in events if each.lost and each.stream_id == LOST_STREAM
+        } != self.positions:
+            yield "the report lists other positions than those that have placeholders in $lost"
+        if self.listed.events != sum(not each.lost for each in events):
+            yield f"the report counts {self.listed.events} events, but {len(events)} can be read"
+        if report.new_history == (self.now.history == self.truth.history):
+            yield f"the report says new_history={report.new_history}, which is wrong"
+        if self.now.head < self.truth.head and not report.new_history and not self.case.hits.end_is_invisible:
+            yield "positions will be used again, but the history is the same"
+        if not _hit_files(self.case, "journal") and not report.identity_kept:
+            yield "the node has lost its identity, although the journal is intact"
+        if not _hit_files(self.case, "journal", self.listed.name) and not self.listed.complete:
+            yield "the report has doubts about a store whose files are intact"
+
+    def _other_faults(self) -> Iterator[str]:
+        """Check snapshots, subscriptions and so on. They have no chain, so an outdated one may go unnoticed."""
+        ever, name = self.case.past.ever, self.listed.name
+        for key in self.truth.others.keys() | self.now.others.keys():
+            was, now = self.truth.others.get(key), self.now.others.get(key)
+            if was == now:
+                continue
+            stream_is_hit = key[0] in ("snapshot", "parked") and bool(
+                self.hits.streams or self.hits.positions
+            )
+            hit = key[0] in self.hits.rows or (key[0] == "parked" and "subscription" in self.hits.rows)
+            # A backup leaves out the secrets of an alarm, which are the metadata of its snapshot.
+            known = [each[:5] if key[0] == "snapshot" else each for each in ever.get((name, *key), ())]
+            if now is not None and (now[:5] if key[0] == "snapshot" else now) not in known:
+                yield f"{key} was altered"
+            elif not (hit or self.stale or self.end_is_lost or (stream_is_hit and now is None)):
+                yield f"{key} is {'outdated or revived' if now else 'lost'}, although it was not hit"
+            elif self.report.complete and not (
+                self.stale or self.case.hits.end_is_invisible or (was and now)
+            ):
+                yield f"{key} is {'revived' if now else 'lost'}, but the report says that nothing was lost"
