@@ -138,6 +138,7 @@ class _StoreJudge:
         self.hits = case.hits.stores[listed.name]
         self.safe_index = max(self.hits.safe_index, case.backup_index)
         self.lost, self.unverified = _versions(listed.lost), _versions(listed.unverified)
+        self.estimated = _versions(listed.estimated)
         self.positions = {at for each in listed.lost_positions for at in range(each.first, each.last + 1)}
         self.in_doubt = bool(listed.unknown or report.unknown)
         self.end_is_lost = self.safe_index < case.past.last_index
@@ -177,7 +178,7 @@ class _StoreJudge:
             yield "lost, although " + (
                 "a backup has it" if life.born <= self.case.backup_index else "not hit"
             )
-        if event is not None or _key(life.event) in self.unverified:
+        if event is not None or _key(life.event) in self.unverified | self.estimated:
             return
         if position <= self.now.head:
             yield "missing without a placeholder"
@@ -190,6 +191,9 @@ class _StoreJudge:
         if event.stream_id == LOST_STREAM:
             if life is not None and life.died is not None and not self.hits.rows and not self.end_is_lost:
                 yield "a deleted event has a placeholder, although no row was hit"
+        elif _key(event) in self.estimated:
+            if not self.in_doubt:
+                yield "a placeholder's position is a guess, and the report has no doubt"
         elif life is None or _key(life.event) != _key(event):
             yield "a placeholder has the wrong stream or version for its position"
         elif (
