@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -32,7 +33,9 @@ START_S: Final = 60.0
 LOOK_S: Final = 3_600.0
 """How often a waiting node looks whether a verification is due."""
 REST_RATIO: Final = 19
-"""Each step is followed by a rest that is this many times as long, but within `REST_S`."""
+"""Each step is followed by a rest of this many times its processor time, but within `REST_S`."""
+WAIT_RATIO: Final = 2
+"""The rest is also this many times the step's duration, to spare a slow disk. More would stall on a busy board."""
 REST_S: Final = (0.01, 10.0)
 SAVE_WAITING_MS: Final = 6 * 3_600_000
 SAVE_WORKING_MS: Final = 10 * 60_000
@@ -88,6 +91,7 @@ class Scrub:
         self._progress = _Progress(engine.identity.incarnation)
         self._observed_ms = self._saved_ms = self._clock.monotonic_ms()
         self._save_after_ms = 0
+        self._processor_s = 0.0
         self._task: asyncio.Task[None] | None = None
         self._check: GradualCheck | None = None
         self._has_looked = self._is_stepping = self._closed = False
@@ -158,10 +162,17 @@ class Scrub:
     async def _timed_step(self, worker: Worker, place: _Place) -> float:
         """Take one step, and return for how many seconds to rest."""
         async with self._files_lock:
-            began_ms, self._is_stepping = self._clock.monotonic_ms(), True
+            began_ms, self._is_stepping, self._processor_s = self._clock.monotonic_ms(), True, 0.0
             await self._step(worker, place)
             self._is_stepping = False
-        return min(max(REST_RATIO * (self._clock.monotonic_ms() - began_ms) / 1000, REST_S[0]), REST_S[1])
+        took_s = (self._clock.monotonic_ms() - began_ms) / 1000
+        return min(max(REST_RATIO * self._processor_s, WAIT_RATIO * took_s, REST_S[0]), REST_S[1])
+
+    def _measured(self, check: GradualCheck) -> tuple[list[tuple[str, Effect]], bool]:
+        began_s = time.thread_time()
+        result = check.step()
+        self._processor_s = time.thread_time() - began_s
+        return result
 
     async def _step(self, worker: Worker, place: _Place) -> None:
         path = self._files().get(place.store)
@@ -173,7 +184,7 @@ class Scrub:
                 place.file, place.bookmark = file, Bookmark()
             if self._check is None:
                 self._check = GradualCheck(path, place.store, place.bookmark, self._dependencies.vfs)
-            problems, finished = await run_job(worker, self._check.step)
+            problems, finished = await run_job(worker, partial(self._measured, self._check))
             if self._files().get(place.store) != path:
                 return  # the store was dropped during the step
             if self._closed and (problems or finished):

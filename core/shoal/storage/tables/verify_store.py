@@ -41,7 +41,7 @@ ROW_BYTES: Final = 2_048
 """A large row counts as one more row of a slice for each ROW_BYTES."""
 COUNTED_ROWS: Final = 32
 """Counting this many index entries counts as one row of a slice."""
-FOLLOWED_STREAMS = 5_000
+FOLLOWED_STREAMS = 20_000
 """For how many streams the last hash is kept in memory. For the others, the preceding event is looked up."""
 _DAMAGED_VALUE = (UnicodeDecodeError, msgspec.MsgspecError, TypeError, ValueError)
 """The errors that decoding a damaged text, number or list can raise."""
@@ -160,6 +160,8 @@ class StoreVerifier:
         self._slice_rows = slice_rows or SLICE_ROWS
         self._indexes = IndexScans(connection, self._at.sums, self._look_up, self._report, self._at.altered)
         self._last_of_stream: dict[int, tuple[int, bytes]] = {}
+        # A caller that asks for small slices also wants little memory to be used.
+        self._followed_streams = min(FOLLOWED_STREAMS, 8 * self._slice_rows)
         self._recomputed: dict[bytes, bytes] = {}
         self._last_position = 0
         self._uncovered_block = -1
@@ -484,7 +486,7 @@ class StoreVerifier:
         `base` precedes the first event that the stream still has.
         """
         last = self._last_of_stream.get(stream)
-        if last is None and len(self._last_of_stream) >= FOLLOWED_STREAMS:
+        if last is None and len(self._last_of_stream) >= self._followed_streams:
             self._last_of_stream.clear()
         if base[0] == version - 1:
             return base
