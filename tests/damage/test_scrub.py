@@ -205,9 +205,10 @@ async def test_a_check_continues_in_the_new_files_after_a_compaction(tmp_path):
         await node.store("main").streams.delete("gone", hard=True)
         while node.engine.directory.name == "g1":
             await commit(node)
+        await board.change("../g2/main-*.db", "UPDATE event SET data = x'31' WHERE position = 1")
         await board.run_for(HOUR_S)
         assert board.scrub.finished_us is not None
-    assert board.found == []
+    assert set(board.found) == {("main", Effect("altered", (1, 1)))}
 
 
 async def test_trouble_that_is_not_damage_postpones_the_check(tmp_path, monkeypatch, caplog):

@@ -13,7 +13,8 @@ import msgspec
 import pytest
 
 from shoal.storage.tables import verify_store
-from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.database import Database, open_connection
+from shoal.storage.tables.schema import STORE_MIGRATIONS
 from shoal.storage.tables.verify_indexes import EVENT_INDEXES, OTHER_INDEXES
 from shoal.storage.tables.verify_store import Bookmark, Effect, Findings, StoreVerifier
 from shoal.storage.verify import GradualCheck
@@ -100,7 +101,7 @@ def test_more_streams_than_are_followed_are_verified_as_well(path, monkeypatch):
 def test_every_tree_of_the_schema_is_checked(path):
     """A new table or index needs a check, too. Zeroing its root shows whether anything reads it."""
     trees = execute(path, "SELECT name, rootpage FROM sqlite_schema")
-    indexes = {each.tree.index for each in EVENT_INDEXES} | {each.name for each in OTHER_INDEXES}
+    indexes = {each.tree.by for each in EVENT_INDEXES} | {each.name for each in OTHER_INDEXES}
     assert {
         name for (name,) in execute(path, "SELECT name FROM sqlite_schema WHERE type = 'index'")
     } <= indexes
@@ -230,3 +231,15 @@ def test_random_damage_never_ends_a_check_and_is_not_missed_where_sqlite_sees_it
         overwrite(path, at, bytes([intact[at] ^ 1 << random.randrange(8)]))
         if verified(path).ok:
             assert execute(path, "PRAGMA integrity_check") == [("ok",)], at
+
+
+def test_a_new_feature_level_during_a_check_is_not_damage(tmp_path):
+    with closing(Database(tmp_path / "main-1.db", STORE_MIGRATIONS, cache_bytes=0, schema=2)) as database:
+        database.commit(1, 1)
+        with closing(GradualCheck(database.path, "main", Bookmark(), None)) as check:
+            steps = [check.step(), check.step()]
+            database.migrate_durably(len(STORE_MIGRATIONS))
+            steps += [check.step() for _ in range(20)]
+    assert steps[1] == ([], False)
+    assert steps[-1] == ([], True)
+    assert not any(found for found, _ in steps)

@@ -139,17 +139,7 @@ class Scrub:
         progress.place = progress.place or _Place()
         worker = self._dependencies.workers("verify", 1)
         try:
-            while progress.place is not None and not self._closed:
-                rest_s = await self._timed_step(worker, progress.place)
-                if self._closed:
-                    break
-                self._observe()
-                if progress.place is None:
-                    progress.schedule = finished_at(self._clock.wall())
-                    self._save()
-                else:
-                    self._save_if_due(SAVE_WORKING_MS)
-                    await sleep(rest_s)
+            await self._verify(worker, sleep)
         except (OSError, apsw.CantOpenError, apsw.BusyError, apsw.IOError, apsw.ProtocolError) as error:
             _log.warning("the background verification cannot read now, and continues in an hour: %s", error)
         finally:
@@ -158,6 +148,18 @@ class Scrub:
             await run_job(worker, trim_heap)
             await run_job(self._helper, worker.close)
             self._is_stepping = False
+
+    async def _verify(self, worker: Worker, sleep: Callable[[float], Awaitable[None]]) -> None:
+        while (place := self._progress.place) is not None:
+            rest_s = await self._timed_step(worker, place)
+            if self._closed:
+                return
+            self._observe()
+            if self._progress.place is not None:
+                self._save_if_due(SAVE_WORKING_MS)
+                await sleep(rest_s)
+        self._progress.schedule = finished_at(self._clock.wall())
+        self._save()
 
     async def _timed_step(self, worker: Worker, place: _Place) -> float:
         """Take one step, and return for how many seconds to rest."""

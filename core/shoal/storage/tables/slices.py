@@ -41,18 +41,18 @@ class Scan(NamedTuple):
 
 
 class Tree(NamedTuple):
-    """One of SQLite's B-trees: the rows of `table`, or an `index` of it."""
+    """One of SQLite's B-trees: the rows of `table`, or the index of it that `by` names."""
 
     table: str
-    index: str = ""
+    by: str = ""
 
     def named(self, alias: str) -> str:
         """Return the SQL that reads this tree, and no other, under the name `alias`."""
-        return f"{self.table} {alias} " + (f"INDEXED BY {self.index}" if self.index else "NOT INDEXED")
+        return f"{self.table} {alias} " + (f"INDEXED BY {self.by}" if self.by else "NOT INDEXED")
 
     def __str__(self) -> str:
-        is_table = not self.index or self.index.startswith("sqlite_")
-        return f"table {self.table}" if is_table else f"index {self.index}"
+        is_table = not self.by or self.by.startswith("sqlite_")
+        return f"table {self.table}" if is_table else f"index {self.by}"
 
 
 def read_slice(connection: apsw.Connection, scan: Scan, after: Key, rows: int, report: Report) -> Key | None:
@@ -64,7 +64,8 @@ def read_slice(connection: apsw.Connection, scan: Scan, after: Key, rows: int, r
     try:
         with closing(connection.execute(*_select(scan, after))) as cursor:
             for row in cursor:
-                key, can_be_found = row[:width], row[width]
+                key: Key = row[:width]
+                can_be_found = row[width]
                 if can_be_found and scan.ends is not None and scan.ends(key):
                     return None
                 rows -= 1 + (scan.check(row[width + 1 :]) or 0)
@@ -118,7 +119,7 @@ def _skip(connection: apsw.Connection, scan: Scan, failed: Key) -> Key | None:
             return False
         return bool(found) or len(key) == 1 or can_continue(key[:-1])
 
-    key = failed or (0,)
+    key: Key = failed or (0,)
     while key:
         *same, bad = key
         for good in _values_behind(bad):
