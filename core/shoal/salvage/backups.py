@@ -11,6 +11,7 @@ from shoal.salvage.names import Names
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.storage.transfer.chunk_format import ChunkReader, Events, Manifest, Rows
 from shoal.storage.transfer.importer import is_supported
+from shoal.types import MAX_VERSION
 
 _CHAIN_COLUMN = 13
 
@@ -87,13 +88,13 @@ def shared_through(evidence: Evidence, backup: Backup, key: tuple[str, int]) -> 
     )
 
 
-def add_names(evidence: Evidence, backup: Backup, name: str) -> None:
-    """Add the names in a backup, and the heads of its streams if they are of the same history."""
+def add_names(evidence: Evidence, backup: Backup, name: str, *, heads: bool) -> None:
+    """Add the names in a backup, and perhaps the heads of its streams."""
     for table, row in backup.rows(name, "stream", "type", "tag"):
-        if backup.same_history:
+        if heads:
             evidence.add(table, Source.BACKUP, row)
         else:
-            evidence.claim(table, row[0], row[1], "other history")
+            evidence.claim(table, row[0], row[1], "backup" if backup.same_history else "other history")
 
 
 def add_rows(
@@ -104,7 +105,7 @@ def add_rows(
     through: int,
     tick: Callable[[], None],
 ) -> None:
-    """Add a backup's deletions, and its events up to position `through`, under the ids that `names` has settled."""
+    """Add a backup's events up to position `through`, and its deletions too if that is MAX_VERSION."""
     execute = evidence.execute
     execute("CREATE TABLE theirs (kind, id, own, PRIMARY KEY (kind, id)) WITHOUT ROWID")
     for table, (number, name, *_) in backup.rows(key[0], "stream", "type"):
@@ -118,7 +119,7 @@ def add_rows(
         if position <= through and number is not None and type_name is not None:
             evidence.add("event", Source.BACKUP, (position, number, version, type_name, *rest))
         tick()
-    for _, (stream, *fields, _) in backup.rows(key[0], "deletion") if backup.same_history else ():
+    for _, (stream, *fields, _) in backup.rows(key[0], "deletion") if through == MAX_VERSION else ():
         number = evidence.one(own, "stream", stream)
         execute("INSERT INTO deletion VALUES (?,?,?,?,?,?,?,?,?)", (Source.BACKUP, number, *fields))
     execute("DROP TABLE theirs")

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.lost import LOST_STREAM
-from shoal.model.machine.commands import Append
+from shoal.model.machine.commands import Append, AppendAndSave, SaveSnapshot
 from shoal.model.machine.feature_levels import CUTS
 from shoal.model.machine.machine import StoreState
 from shoal.salvage.backups import Backup, add_copied, add_names, add_rows, shared_through
@@ -20,6 +20,7 @@ from shoal.salvage.names import Names
 from shoal.salvage.replay import Start
 from shoal.salvage.sqlite_pages import Found, open_database
 from shoal.salvage.streams import Streams
+from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import CORRECTIONS, STORE_MIGRATIONS
 from shoal.types import MAX_VERSION
 
@@ -60,16 +61,26 @@ class Examination:
         """Take the store as it is in a backup. `chain` begins with the last increment."""
         with open_database(self._store.path, STORE_MIGRATIONS, opener=self._directory.opener) as file:
             rows = (item.values for item in file.walk("snapshot") if isinstance(item, Found))
-            documents = {row[:2]: row for row in rows if row[0].startswith(_WITH_SECRETS)}
+            documents = {
+                row[:2]: row[:-1]
+                for row in rows
+                if row[0].startswith(_WITH_SECRETS) and row_digest(row[:-1]) == row[-1]
+            }
+        for _, _, command in commands_of(self._directory, self._store):
+            saved = command.document if isinstance(command, AppendAndSave) else command
+            if isinstance(saved, SaveSnapshot) and saved.stream_id.startswith(_WITH_SECRETS):
+                fields = (saved.stream_id, saved.version, 0, saved.data, None, saved.metadata, None)
+                documents[fields[:2]] = fields
         self._add_backups(chain)
         for table, row in chain[0].rows(self._store.name, *COPIED):
             source = Source.TREE
             if table == "snapshot" and row[0].startswith(_WITH_SECRETS):
-                # A backup leaves secrets out, but the file has them for each document that has not changed since.
+                # A backup leaves secrets out, but the file or the journal may have them.
                 own = documents.get((row[0], row[1]))
                 source = Source.BACKUP
                 if own is not None and own[3] == row[3]:
-                    self.evidence.add(table, Source.TREE, own)
+                    whole = (*row[:5], *own[5:7])
+                    self.evidence.add(table, Source.TREE, (*whole, row_digest(whole)))
             self.evidence.add(table, source, row)
         self._decide(chain[0].meta(self._store.name), None, level, current_backup=True)
 
@@ -86,15 +97,18 @@ class Examination:
         for _, (name, *_) in evidence.others("snapshot"):
             evidence.claim("stream", 0, name, "snapshot")
         add_logged_names(evidence, self._directory, store)
-        self._add_backups(backups)
+        # A backup that is ahead of the file gives only events, because the journal is replayed from the file's entry.
+        file_index = (
+            max(store.applied_index if store.meta else 0, self._directory.catalog_index) or MAX_VERSION
+        )
+        limit = store.applied_index if store.meta else file_index
+        earlier = [each for each in backups if each.same_history and each.index <= limit]
+        self._add_backups(earlier, [each for each in backups if each not in earlier])
         reached = Matcher(evidence, self.names).match(self._directory, store)
-        newest = next((each for each in backups if each.same_history), None)
+        newest, meta = next(iter(earlier), None), store.meta
         if newest is not None:
             add_copied(evidence, newest, store.name)
-        file_index = store.applied_index if store.meta else self._directory.catalog_index or MAX_VERSION
-        current = newest is not None and newest.index >= file_index
-        meta = newest.meta(store.name) if newest is not None and current else store.meta
-        self._decide(meta, reached, level, current_backup=current)
+        self._decide(meta, reached, level, current_backup=newest is not None and newest.index == file_index)
         if meta is None and newest is not None and CORRECTIONS in (older := newest.meta(store.name)):
             self.settings[CORRECTIONS] = older[CORRECTIONS]
         self.losses.report.dropped += [
@@ -103,27 +117,21 @@ class Examination:
             if not evidence.is_whole(tree)
         ]
 
-    def _add_backups(self, backups: Sequence[Backup]) -> None:
-        evidence, name = self.evidence, self._store.name
-        through = [
-            MAX_VERSION if each.same_history else shared_through(evidence, each, self._key)
-            for each in backups
-        ]
-        usable = [(backup, position) for backup, position in zip(backups, through, strict=True) if position]
-        for backup, _ in usable:
-            backup.related = True
-            add_names(evidence, backup, name)
+    def _add_backups(self, earlier: Sequence[Backup], others: Sequence[Backup] = ()) -> None:
+        """Add all of the `earlier` backups, and those events of the `others` that the file once had."""
+        evidence, meta = self.evidence, self._store.meta or {}
+        through = dict.fromkeys(earlier, MAX_VERSION)
+        for backup in others:
+            stated = int(meta.get("position", 0)) if backup.same_history else 0
+            if position := max(stated, shared_through(evidence, backup, self._key)):
+                backup.related, through[backup] = True, position
+        for backup in through:
+            add_names(evidence, backup, self._store.name, heads=backup in earlier)
         self.names.resolve()
-        for backup, position in usable:
+        for backup, position in through.items():
             total = max(store.after for store in backup.file.foot.stores if store.key == self._key)
-            add_rows(
-                evidence,
-                self.names,
-                backup,
-                self._key,
-                position,
-                self._step(f"reading {backup.file.path.name}", total),
-            )
+            tick = self._step(f"reading {backup.file.path.name}", total)
+            add_rows(evidence, self.names, backup, self._key, position, tick)
 
     def _decide(
         self, meta: dict[str, Any] | None, reached: Reached | None, level: int, *, current_backup: bool
@@ -188,21 +196,27 @@ class Examination:
             report.dropped.append(
                 "Retention policies and corrections of times may be lost: check and set them again."
             )
-        after = max(index, directory.journal.first_index - 1) if reached is None else reached.entry
-        lacking = 0 if reached is None else end - reached.position
-        for entry, _, command in commands_of(directory, self._store):
-            if lacking > 0 and entry > after and isinstance(command, Append):
-                lacking -= sum(len(write.events) for write in command.writes)
-                after = entry if lacking <= 0 else after
-        if lacking > 0:  # the file is ahead of the journal
-            after = max(after, directory.journal.last_index)
-        self.start = Start(after, index, directory.catalog_index, heads_known)
-        complete = self.evidence.is_whole("event") or (heads_known and self.evidence.is_whole("stream"))
-        if lacking or not (complete or reached):
+        whole = self.evidence.is_whole
+        if reached is not None:
+            after, exact = self._entry_at_end(reached)
+        elif whole("event"):  # so the journal's appends, which left no trace, are all still to come
+            after, exact = max(index, directory.journal.first_index - 1), True
+        elif heads_known and whole("stream") and end and directory.catalog_index:
+            after, exact = directory.catalog_index, False
+        else:  # the replay then reports the entries that are not in the journal as lost
+            after, exact = index, False
+        self.start = Start(after, index, directory.catalog_index, heads_known, exact)
+        if not exact:
             self.losses.new_history = True
-            report.unknown.append(
-                f"The record of the last position is lost. There may have been events after {end}."
-            )
+            report.unknown.append(f"The last position is not recorded, so events may be lost after {end}.")
+
+    def _entry_at_end(self, reached: Reached) -> tuple[int, bool]:
+        """Return the entry that appended the store's last position, and whether the numbers of events add up."""
+        after, lacking = reached.entry, self.state.position - reached.position
+        for entry, _, command in commands_of(self._directory, self._store):
+            if entry > reached.entry and isinstance(command, Append) and (lacking > 0 or entry == after):
+                after, lacking = entry, lacking - sum(len(write.events) for write in command.writes)
+        return (self._directory.journal.last_index if lacking > 0 else after), lacking == 0
 
     def _describe(self, streams: Streams) -> None:
         losses, findings = self.losses, streams.findings

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from shoal.errors import StorageError
 from shoal.model.lost import LOST_STREAM
@@ -16,11 +16,25 @@ _LISTED: Final = (
     "SELECT 1 FROM by_type WHERE position = ?1 UNION ALL SELECT 1 FROM by_id WHERE position = ?1 "
     "UNION ALL SELECT 1 FROM by_stream WHERE position = ?1"
 )
+_HINTS: Final = (
+    "SELECT count(DISTINCT position) FROM by_id x WHERE stream = ? AND position > ? AND position < ? "
+    "AND NOT EXISTS (SELECT 1 FROM kept WHERE position = x.position)"
+)
 _OF_NO_KNOWN_STREAM: Final = (
     "SELECT count(*), count(s.id), total(NOT s.certain AND NOT s.tombstoned) FROM (SELECT stream FROM by_id "
     "WHERE position = ?1 UNION ALL SELECT stream FROM by_stream WHERE position = ?1) x "
     "LEFT JOIN stream s ON s.id = x.stream"
 )
+
+
+class _Run(NamedTuple):
+    """Missing versions of a stream, whose positions lie between `after` and `before`."""
+
+    before: int
+    stream: int
+    last: int
+    first: int
+    after: int
 
 
 class Gaps:
@@ -47,23 +61,24 @@ class Gaps:
         if not self._one("SELECT 1 FROM run"):
             return
         # Positions that an index lists held events. Others may have been emptied by retention.
-        if not any(self._guess(pool) for pool in (self._listed(), self._suspect(), self._free())):
+        pools = (self._listed, self._suspect, self._free)
+        if not any(self._guess(pool(), hinted=hinted) for hinted in (True, False) for pool in pools):
             raise StorageError(
                 "the rows that are left contradict each other about the positions of the lost events. This is a "
                 "defect in shoal: please report it, and keep the damaged directory"
             )
         self._execute("INSERT INTO kept SELECT position, stream, version, NULL, 0 FROM guess")
 
-    def _runs(self, stream: int, first: int, last: int) -> Iterator[tuple[int, int, int, int, int]]:
-        """Yield each run of missing versions as a row of the table `run`, with the positions around it."""
+    def _runs(self, stream: int, first: int, last: int) -> Iterator[_Run]:
+        """Yield each run of missing versions."""
         sql = "SELECT version, position FROM kept WHERE stream = ? ORDER BY version"
         expected, after = first, 0
         for version, position in self._execute(sql, (stream,)):
             if version > expected:
-                yield position, stream, version - 1, expected, after
+                yield _Run(position, stream, version - 1, expected, after)
             expected, after = max(first, version + 1), position
         if expected <= last:
-            yield self._end + 1, stream, last, expected, after
+            yield _Run(self._end + 1, stream, last, expected, after)
 
     def _from_versions(self, before: int, stream: int, last: int, first: int, after: int) -> None:
         sql = (
@@ -90,31 +105,43 @@ class Gaps:
     def _lose(self, position: int, stream: int, version: int) -> None:
         self._execute("INSERT INTO kept VALUES (?,?,?,NULL,1)", (position, stream, version))
 
-    def _guess(self, pool: Iterator[int]) -> bool:
+    def _guess(self, pool: Iterator[int], *, hinted: bool) -> bool:
         """Try to place every run at positions from `pool`, which descend.
 
         Each event gets the latest position that it can have had, so that a subscription or a condition that begins
-        before its real position still meets its placeholder.
+        before its real position still meets its placeholder. If `hinted`, a position whose stream is in the index of
+        ids goes to that stream only.
         """
         self._execute("DELETE FROM guess")
-        runs = self._execute("SELECT * FROM run ORDER BY before DESC")
+        runs = map(_Run._make, self._execute("SELECT * FROM run ORDER BY before DESC"))
         following = next(runs, None)
-        active: list[tuple[int, int, int, int]] = []
+        active: dict[int, _Run] = {}
+        hints: dict[int, int] = {}
+        wanting: list[tuple[int, int, int]] = []  # the run that must end soonest is first
         for position in pool:
-            while following is not None and following[0] > position:
-                _, stream, last, first, after = following
-                heapq.heappush(active, (-after, stream, first, last))
-                following = next(runs, None)
-            if not active:
-                if following is None:
-                    break
+            while following is not None and following.before > position:
+                run, following = following, next(runs, None)
+                if active.setdefault(run.stream, run) is not run:
+                    return False
+                size = run.last - run.first + 1
+                hints[run.stream] = hinted and min(size, self._one(_HINTS, run.stream, run.after, run.before))
+                if size > hints[run.stream]:
+                    heapq.heappush(wanting, (-run.after, run.stream, size - hints[run.stream]))
+            stream = self._one("SELECT stream FROM by_id WHERE position = ?", position) if hinted else None
+            if stream is None and wanting:
+                bound, stream, wanted = heapq.heappop(wanting)
+                if wanted > 1:
+                    heapq.heappush(wanting, (bound, stream, wanted - 1))
+            elif hints.get(stream):
+                hints[stream] -= 1
+            else:
                 continue
-            bound, stream, first, last = heapq.heappop(active)
-            if position <= -bound:
+            run = active.pop(stream)
+            if position <= run.after:
                 return False
-            self._execute("INSERT INTO guess VALUES (?,?,?)", (position, stream, last))
-            if last > first:
-                heapq.heappush(active, (bound, stream, first, last - 1))
+            self._execute("INSERT INTO guess VALUES (?,?,?)", (position, stream, run.last))
+            if run.last > run.first:
+                active[stream] = run._replace(last=run.last - 1)
         return not active and following is None
 
     # -- positions without an event --------------------------------------------------------------
@@ -190,7 +217,13 @@ class Gaps:
         if counted >= self._end and not (recounted and doubtful):
             return
         indexed = any(map(self._evidence.is_whole, EVENT_TREES[1:]))
-        for position in self._listed() if indexed else self._suspect():
+        # An index that looks whole may be outdated, so it is believed only if it explains enough positions.
+        enough = indexed and sum(1 for _ in self._unowned(self._listed())) >= self._end - counted
+        yield from self._unowned(self._listed() if enough else self._suspect())
+
+    def _unowned(self, positions: Iterator[int]) -> Iterator[int]:
+        """Yield the positions that are not known to have held a deleted event."""
+        for position in positions:
             entries, known, open_ended = self._execute(_OF_NO_KNOWN_STREAM, (position,)).get
             if not entries or not known or open_ended:
                 yield position

@@ -56,12 +56,14 @@ class Start(msgspec.Struct, frozen=True):
     - The file has the effects of all entries up to `after`, but its meta table only of those up to `meta_after`.
     - It probably also has those up to `probably`, in which case they change nothing when they are applied again.
     - `heads_known` says that the last version of every stream is known.
+    - `exact` says that the next event gets its original position.
     """
 
     after: int
     meta_after: int
     probably: int = 0
     heads_known: bool = True
+    exact: bool = True
 
 
 class _View(SqlView):
@@ -118,7 +120,7 @@ class Replayer:
         self._view = _View(store, evidence)
         self._losses = losses
         self._start = start
-        self._shifted = False
+        self._shifted = not start.exact
         """Whether entries were skipped, so that later events may not get their original versions and positions."""
 
     def replay(
