@@ -11,7 +11,8 @@ A writer of placeholders must keep these rules, and has nothing else to store:
 - The versions of each stream stay consecutive. A placeholder whose stream is unknown gets the next version of
   `LOST_STREAM`.
 - Placeholders go straight into a database that no node has open, and never into the log. A running node relies on
-  this: it has no placeholders in memory, and a file without placeholders never gains one.
+  this: it has no placeholders in memory, and a file without placeholders never gains one. A writer that also
+  queries the file calls `shoal.storage.queries.placeholders.note_new_placeholders`.
 - The journal begins after the first entry, as after a restore, so that a new member gets a copy of the database.
 """
 

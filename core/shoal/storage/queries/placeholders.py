@@ -36,12 +36,17 @@ _SELECTED: Final = (
 _NOTHING_HIDDEN: Final[Mapping[str, int]] = MappingProxyType({})
 _position_of: Final = itemgetter(POSITION)
 _type_numbers: Final[WeakKeyDictionary[apsw.Connection, int | None]] = WeakKeyDictionary()
-"""The results of `_type_number`. They stay valid, because an open file never gains placeholders."""
+"""The results of `_type_number`. They stay valid, because a node's file never gains placeholders."""
 
 
 def has_placeholders(connection: apsw.Connection) -> bool:
     """Whether the file may have placeholders. Only the first call for a connection reads the file."""
     return _type_number(connection) is not None
+
+
+def note_new_placeholders(connection: apsw.Connection) -> None:
+    """Make later queries on `connection` see the placeholders that a salvage has just written through it."""
+    _type_numbers.pop(connection, None)
 
 
 def is_placeholder(connection: apsw.Connection, position: int) -> bool:
