@@ -8,15 +8,19 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
+import aiohttp
 import apsw
 import pytest
 from click.testing import CliRunner
 
+import shoal
 from shoal.errors import DatabaseCorrupt, JournalCorrupt, StreamNotFound
+from shoal.model.reads.series import Fields, SeriesQuery
 from shoal.node.node import Node
 from shoal.storage.engine import engine
 from shoal.storage.engine.damage import DAMAGE, KEPT, Damage, with_damage
 from shoal.store import retention
+from shoal.store.common.ports import Scope
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
 from shoal_host.group import main
 from tests.support.fixtures.alarms import hurry, set_alarm, shown
@@ -274,6 +278,8 @@ async def test_every_read_refuses_an_event_that_was_reported_as_altered(data, co
         await failure(store.snapshots.list("a"))
         await store.snapshots.delete("a")
         await failure(store.aggregate("a"))
+        await failure(store.scans.series(SeriesQuery("t0", None, Fields(("n",)), None, None, 10), Scope()))
+        assert await store.streams.read_all(since="2100-01-01T00:00:00Z") == []
         assert len(await store.streams.read("a", 0, 149)) == 149
         assert len(await store.streams.read("a", 150, None)) == 150
         assert (await store.aggregate("b")).version == 299
@@ -449,3 +455,25 @@ async def test_health_an_alarm_and_an_output_report_the_damage(data, tmp_path, l
         assert doctor.exit_code != 0
         assert re.search("FAILS.*is damaged", doctor.output)
         assert (await node.call("GET", "/v1/backup")).code == "database-corrupt"
+
+
+@pytest.mark.slow
+async def test_a_backup_reports_the_damage_that_it_meets_and_a_live_response_ends_with_it(data, large):
+    lost = zero_page_with(data, f"<{HIT}>")
+    async with running_node(data) as node:
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await node.call("GET", "/v1/backup")
+        assert (
+            f"positions {lost[0]} to {lost[-1]}" in (await node.call("GET", "/v1/health")).json["problems"][0]
+        )
+        live = await node.call("GET", "/v1/events?after=0", headers={"Accept": "text/event-stream"})
+        assert b"database-corrupt" in live.body.partition(b"event: end\n")[2]
+        async with shoal.connect(node.url) as store:
+            got = []
+
+            async def follow() -> None:
+                async for each in store.streams.tail(EventFilter(), 0):
+                    got.append(each.position)  # noqa: PERF401 - the loop ends with an error
+
+            await failure(follow())
+            assert got == [*range(1, lost.start)]

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from shoal.client import wire
 from shoal.client.node_selection import Endpoint
+from shoal.client.problems import error_of
 from shoal.client.selections import filter_params, fits_parameters, require_int, stream_path, time_params
 from shoal.client.sse import Message, Parser
 from shoal.client.transport import HttpTransport
@@ -95,6 +96,8 @@ class RemoteTail:
                 return None
             self._caught_up = True
             return CaughtUp(position)
+        if message.event == "end":
+            raise error_of(500, message.data)
         if message.event != "message":
             return None
         event = wire.decode(message.data, event_json.ReadEvent).event()

@@ -16,7 +16,7 @@ from aiohttp.http import RawRequestMessage
 
 from shoal.base.address import is_loopback, split_address
 from shoal.config import DEFAULT_STORE, Config, valid_store_name
-from shoal.errors import ConfigError, InvalidRequest, ShoalError
+from shoal.errors import ConfigError, DatabaseCorrupt, InvalidRequest, ShoalError
 from shoal.http import openapi
 from shoal.http.page import PAGE_PATH, page_file
 from shoal.http.protocol import negotiation, params, preconditions, problems
@@ -334,8 +334,8 @@ def _problem(request: web.BaseRequest, path: str, error: ShoalError) -> web.Stre
 
     If part of a response has already been sent, raises ConnectionResetError instead.
     """
-    # A ConfigError is not logged here, because the authenticator has already logged it.
-    if problems.status_of(error) == 500 and not isinstance(error, ConfigError):
+    # The authenticator has already logged a ConfigError, and the node has logged its damage.
+    if problems.status_of(error) == 500 and not isinstance(error, ConfigError | DatabaseCorrupt):
         _log.error("%s %s failed", request.method, path, exc_info=error)
     elif request.writer.output_size > 0:
         _log.warning("the response to %s %s is truncated: %s", request.method, path, error)

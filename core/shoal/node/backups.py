@@ -15,6 +15,8 @@ from itertools import chain
 from tempfile import SpooledTemporaryFile
 from typing import Final
 
+import apsw
+
 import shoal
 from shoal.base.futures import uninterrupted
 from shoal.errors import DatabaseCorrupt, InvalidRequest, TooBusy, Unavailable
@@ -23,6 +25,7 @@ from shoal.raft.history import history_id
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.transfer.backup_file import BackupHead, BackupWriter, Foot, Since, decode_since
 from shoal.storage.transfer.chunk_format import Manifest, encode_cursor
+from shoal.storage.transfer.exporter import Exporter
 
 PART_BYTES: Final = 256 * 1024
 IN_MEMORY_BYTES: Final = 1024 * 1024
@@ -48,12 +51,24 @@ class Backups:
             raise TooBusy("another backup of this node is being made: try again when it is done")
         self._busy = True
         worker, opened = self._node.dependencies.workers("backup", 1), ExitStack()
+        exporter = self._node.make_exporter(anonymous=True)
+        opened.callback(exporter.close)
         try:
-            async with aclosing(self._generate(worker, opened, before)) as parts:
+            async with aclosing(self._generate(worker, opened, exporter, before)) as parts:
                 async for part in parts:
                     yield part
+        except apsw.Error as error:
+            if exporter.damage is None:
+                raise
+            self._node.report_damage(exporter.damage)
+            raise self._refusal() from error
         finally:
             await uninterrupted(self._finish(worker, opened))
+
+    def _refusal(self) -> DatabaseCorrupt:
+        return DatabaseCorrupt(
+            f"no usable backup can be made, because {' '.join(self._node.info()['damage'])}"
+        )
 
     async def _finish(self, worker: Worker, opened: ExitStack) -> None:
         """Close the backup's resources on the worker thread, because that thread may still be reading from them."""
@@ -64,13 +79,11 @@ class Backups:
             self._busy = False
 
     async def _generate(
-        self, worker: Worker, opened: ExitStack, before: Since | None
+        self, worker: Worker, opened: ExitStack, exporter: Exporter, before: Since | None
     ) -> AsyncGenerator[bytes, None]:
         node, writer = self._node, BackupWriter()
         if before is None and any(each.positions or each.snapshot for each in node.engine.damage):
-            raise DatabaseCorrupt(f"a full backup could not be restored, because {node.info()['damage'][0]}")
-        exporter = node.make_exporter(anonymous=True)
-        opened.callback(exporter.close)
+            raise self._refusal()
         head = self._head(before)
         cursor = None if before is None else encode_cursor(before.stores)
         # Start the export through `hold`, which first commits pending writes to SQLite so that the exporter sees them.

@@ -15,7 +15,15 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from shoal.errors import InvalidRequest, NotFound, ShoalError, ShuttingDown, StreamNotFound, StreamTombstoned
+from shoal.errors import (
+    DatabaseCorrupt,
+    InvalidRequest,
+    NotFound,
+    ShoalError,
+    ShuttingDown,
+    StreamNotFound,
+    StreamTombstoned,
+)
 from shoal.http.formats.ndjson import one_line
 from shoal.http.formats.subscription_bodies import delivered
 from shoal.http.protocol import cancellation, negotiation, problems
@@ -154,9 +162,11 @@ async def _deliver(
     except ShuttingDown:
         raise
     except ShoalError as error:
-        if not response.prepared or problems.status_of(error) == 500:
+        # Damage is always reported, because a client that merely reconnects would meet it again without end.
+        is_damage = isinstance(error, DatabaseCorrupt)
+        if not response.prepared or (problems.status_of(error) == 500 and not is_damage):
             raise
-        if sends_end:
+        if sends_end or is_damage:
             writer.abort_if_partial()
             await response.write(b"event: end\ndata: %b\n\n" % problems.encode(error))
         # NotFound means that the store was dropped, which the client learns when it reconnects.

@@ -24,7 +24,7 @@ from shoal.storage.engine.damage import Damage, Kind, is_corrupt, numbered
 from shoal.storage.engine.soundness import Misleading, check_head
 from shoal.storage.queries import queries
 from shoal.storage.queries.filters import happened_at
-from shoal.store.common.ports import Bounds
+from shoal.store.common.ports import Bounds, Need, ScanView
 from shoal.types import EventFilter, Snapshot
 
 SEARCH_S: Final = 1.0
@@ -40,6 +40,13 @@ OF_VERSIONS: Final = (
     queries.removable,
 )
 """The queries whose first arguments are a stream id, and the lowest and the highest version."""
+_OF_ONE_STREAM: Final = (
+    queries.head,
+    queries.snapshots,
+    queries.covering_snapshot,
+    queries.surplus,
+    queries.version_after,
+)
 _WHOLE_ROW: Final = "position, substr(data, -1), substr(metadata, -1), chain"
 _AT_POSITIONS: Final = f"SELECT {_WHOLE_ROW} FROM event WHERE position BETWEEN ? AND ? LIMIT ?"  # noqa: S608
 _OF_STREAM: Final = (
@@ -198,24 +205,24 @@ def _refuse_unseen(
     ranges: Sequence[tuple[int, int]],
 ) -> None:
     """Raise Unreadable if the query has summed up an altered event, or may have passed over one."""
+    span = _span_in(arguments)
     if query in OF_VERSIONS:
         stream_id, low, high = arguments[:3]
         if query is queries.stream_rows or query is queries.stream_rows_within:
             low, high = _versions_covered(arguments, found)
+        sql = f"SELECT version, position {_OF_STREAM} AND +position BETWEEN ? AND ?"
         for first, last in ranges:
-            sql = f"SELECT version, position {_OF_STREAM} AND +position BETWEEN ? AND ?"
-            for version, at in connection.execute(sql, (stream_id, low, high, first, last)):
-                raise _altered(Part((at, at), stream_id, (version, version)))
+            for version, at in connection.execute(sql, (stream_id, low, high, first, last)).fetchall():
+                if span is None or _may_be_within(connection, at, span):
+                    raise _altered(Part((at, at), stream_id, (version, version)))
         return
     series = _argument(arguments, SeriesQuery)
     searched = _positions_covered(query, arguments, found)
     for at in (at for first, last in ranges for at in range(first, last + 1)):
         if series is not None and _may_be_in_series(connection, at, series):
             raise _altered(Part((at, at)))
-        if (
-            searched is not None
-            and at in searched
-            and (_judges_content(arguments) or _is_misfiled(connection, at))
+        if at in searched and (
+            _is_misfiled(connection, at) if span is None else _may_be_within(connection, at, span)
         ):
             raise _altered(Part((at, at)))
 
@@ -233,25 +240,31 @@ def _versions_covered(arguments: Sequence[Any], found: Any) -> tuple[int, int]:
     return (last, high) if backward else (low, last)
 
 
-def _positions_covered(query: Callable[..., Any], arguments: Sequence[Any], found: Any) -> range | None:
-    """Return the positions that a search accounts for, or None if the query is not a search by position."""
+def _positions_covered(query: Callable[..., Any], arguments: Sequence[Any], found: Any) -> range:
+    """Return the positions that a search accounts for. There are none unless the query searches by position."""
     if query is queries.first_match:
         return range(arguments[1], (arguments[2] if found is None else found.position) + 1)
     bounds = _argument(arguments, Bounds)
     if bounds is None or not isinstance(found, tuple) or not isinstance(reached := found[-1], int):
-        return None
+        return range(0)
     return (
         range(reached, bounds.high + 1) if bounds.direction == "backward" else range(bounds.low, reached + 1)
     )
 
 
-def _judges_content(arguments: Sequence[Any]) -> bool:
-    """Whether the query filters by time, which an altered event may have wrong."""
+def _span_in(arguments: Sequence[Any]) -> Span | None:
+    """Return the times that a query is limited to, if it is."""
     selector = _argument(arguments, Selector)
     selection = _argument(arguments, EventFilter) if selector is None else selector.selection
-    return _argument(arguments, Span) is not None or (
-        selection is not None and span_of(selection) is not None
-    )
+    span: Span | None = _argument(arguments, Span) if selection is None else span_of(selection)
+    return span
+
+
+def _may_be_within(connection: apsw.Connection, position: int, span: Span) -> bool:
+    """Whether the event may have happened in `span`. Its time may be altered, so its neighbours' times count too."""
+    time_us = happened_at(connection)
+    sql = f"SELECT min({time_us}) <= ? AND max({time_us}) >= ? FROM event e WHERE e.position BETWEEN ? AND ?"  # noqa: S608
+    return connection.execute(sql, (span.until_us, span.since_us, position - 1, position + 1)).get != 0
 
 
 def _is_misfiled(connection: apsw.Connection, position: int) -> bool:
@@ -265,10 +278,7 @@ def _is_misfiled(connection: apsw.Connection, position: int) -> bool:
 
 
 def _may_be_in_series(connection: apsw.Connection, position: int, series: SeriesQuery) -> bool:
-    """Whether the series may include the event. Its time may be altered, so its neighbours' times count too."""
-    time_us, span = happened_at(connection), series.span(ALWAYS)
-    sql = f"SELECT min({time_us}) <= ? AND max({time_us}) >= ? FROM event e WHERE e.position BETWEEN ? AND ?"  # noqa: S608
-    if connection.execute(sql, (span.until_us, span.since_us, position - 1, position + 1)).get == 0:
+    if not _may_be_within(connection, position, series.span(ALWAYS)):
         return False
     sql = (
         "SELECT ifnull(s.name = ?, 1) AND ifnull(t.name = ?, 1) FROM event e JOIN stream s ON s.id = e.stream "
@@ -295,16 +305,33 @@ def _locate(connection: apsw.Connection, query: Callable[..., Any], arguments: S
         low, high = arguments[1:3]
     elif bounds is not None:
         low, high = bounds.low, bounds.high
+    elif _argument(arguments, SeriesQuery) is not None:
+        low, high = 1, _argument(arguments, ScanView).base
     else:
-        return Part(stream_id=arguments[0] if query is queries.head else None)
+        return Part(stream_id=_stream_of(query, arguments))
     if selector is not None and selector.stream_id is not None:
         return _after_position(connection, selector.stream_id, low - 1, high)
+    return Part(unreadable_positions(connection, low, high, backward=backward))
+
+
+def _stream_of(query: Callable[..., Any], arguments: Sequence[Any]) -> str | None:
+    """Return the one stream that a lookup concerns, or None."""
+    if (need := _argument(arguments, Need)) is not None:
+        streams = {*need.heads, *need.ids}
+        return streams.pop() if len(streams) == 1 else None
+    return arguments[0] if query in _OF_ONE_STREAM else None
+
+
+def unreadable_positions(
+    connection: apsw.Connection, low: int, high: int, *, backward: bool = False
+) -> tuple[int, int] | None:
+    """Return the first run of positions from `low` to `high` that cannot be read, if one is found in time."""
 
     def readable(first: int, last: int) -> bool:
         # Without the limit, SQLite would step on to the following row, which may lie on a damaged page.
         return _succeeds(connection, _AT_POSITIONS, (first, last, last - first + 1))
 
-    return Part(_failing(readable, low, high, backward=backward))
+    return _failing(readable, low, high, backward=backward)
 
 
 def _after_position(connection: apsw.Connection, stream_id: str, after: int, high: int) -> Part:

@@ -7,7 +7,7 @@ Events are immutable, so they are sent first, in many short reads. All other tab
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,8 @@ import msgspec
 from shoal.errors import StorageError, TooBusy
 from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.raft.log import Configuration
+from shoal.storage.engine.damage import Damage, is_corrupt
+from shoal.storage.engine.damaged_reads import unreadable_positions
 from shoal.storage.engine.engine import Engine
 from shoal.storage.tables.database import file_bytes, open_connection, read_meta, wal_bytes
 from shoal.storage.tables.hash_chain import row_digest
@@ -43,6 +45,7 @@ from shoal.storage.transfer.chunk_format import (
     rows_of,
     whole_digest,
 )
+from shoal.types import MAX_VERSION
 
 CACHE_BYTES = 512 * 1024
 _CATALOG = (CATALOG_STORE, 0)
@@ -73,6 +76,8 @@ class Exporter:
         self._held_files: dict[tuple[str, int], Path] = {}
         self.rechained_index = 0
         """After `begin`, the entry before which copies of events may have other hashes, because of a salvage."""
+        self.damage: Damage | None = None
+        """The damage that has ended the transfer, if any."""
 
     def begin(self, cursor: bytes | None) -> Manifest:
         """Plan the transfer of the databases, resuming from the receiver's `cursor` if there is one.
@@ -144,7 +149,8 @@ class Exporter:
             for _, chunk in self._events_of(store):
                 self._check_wal_size(path)
                 yield chunk
-            yield from self._tables(path, store.name, ends)
+            with self._noting_damage(store.name, self._connection(path), None):
+                yield from self._tables(path, store.name, ends)
             self._connections.pop(path).close()
         yield from self._tables(self._held_files[_CATALOG], CATALOG_STORE, ends)
         self.close()
@@ -203,7 +209,10 @@ class Exporter:
         sql = "SELECT * FROM event WHERE position > ? ORDER BY position"
         while True:
             after = self._sent.get(store.key, 0)
-            with closing(connection.execute(sql, (after,))) as found:
+            with (
+                self._noting_damage(store.name, connection, after),
+                closing(connection.execute(sql, (after,))) as found,
+            ):
                 last, rows = _packed(found)
             if last is None:
                 return
@@ -211,6 +220,19 @@ class Exporter:
             self._sent[store.key] = int(position)
             self._marks[store.key] = mark_of(last)
             yield len(rows), self._writer.write(Events(store.name, store.created_index, after, rows))
+
+    @contextmanager
+    def _noting_damage(self, store: str, connection: apsw.Connection, after: int | None) -> Iterator[None]:
+        """Set `damage` if the enclosed reads meet any. `after` is the position after which they read events."""
+        try:
+            yield
+        except apsw.Error as error:
+            if is_corrupt(error):
+                positions = (
+                    None if after is None else unreadable_positions(connection, after + 1, MAX_VERSION - 1)
+                )
+                self.damage = Damage(store, "unreadable", str(error), positions)
+            raise
 
     def _tables(self, path: Path, store: str, ends: list[TableEnd]) -> Iterator[bytes]:
         connection = self._connection(path)
