@@ -189,6 +189,30 @@ async def test_an_append_is_refused_if_its_place_in_the_index_is_damaged(data):
         assert not node.failed.done()
 
 
+async def test_a_page_that_the_disk_cannot_read_is_damage_too(data):
+    offset = database(data).read_bytes().rindex(f"<{HIT}>".encode()) // PAGE * PAGE
+
+    class WornFile(apsw.VFSFile):
+        def xRead(self, amount, at):  # noqa: N802 - the name that apsw calls
+            if (amount, at) == (PAGE, offset):
+                error = apsw.IOError("disk I/O error")
+                error.extendedresult = apsw.SQLITE_IOERR_READ
+                raise error
+            return super().xRead(amount, at)
+
+    class WornDisk(apsw.VFS):
+        def xOpen(self, name, flags):  # noqa: N802 - the name that apsw calls
+            return WornFile("", name, flags)
+
+    disk, dependencies = WornDisk("worn", ""), inline_dependencies()
+    dependencies.vfs = "worn"
+    async with opened(small(data), dependencies) as node:
+        streams = node.store("main").streams
+        assert HIT in span(await failure(streams.read_all(count=None)), "position")
+        await streams.append("a", ANY_VERSION, events(1))
+    disk.unregister()
+
+
 async def test_a_zeroed_last_page_of_a_large_event_is_not_served(data):
     zero_page_with(data, f"[{LARGE}]")
     async with node_on(data) as node:
@@ -350,18 +374,18 @@ async def test_damage_where_every_append_writes_prevents_the_start(data, large, 
     await failure(Node.open(small(data), dependencies=inline_dependencies()))
 
 
-async def test_an_event_that_cannot_be_written_stays_in_the_journal(data, large):
-    number = leaves(data, "type")[0]
-    intact = database(data).read_bytes()[(number - 1) * PAGE :][:PAGE]
-    write_page(data, number)
+async def test_an_event_that_cannot_be_written_is_saved_by_the_advised_command(data, large, tmp_path):
+    write_page(data, leaves(data, "sqlite_autoindex_type_1")[0])
     async with node_on(data) as node:
         await node.store("main").streams.append("c", ANY_VERSION, events(1))
         await commit(node)
         await failure(node.failed)
     await failure(Node.open(small(data), dependencies=inline_dependencies()))
-    write_page(data, number, intact)
-    async with node_on(data) as node:
+    arguments = ["salvage", "--data-dir", str(data), "--to", str(tmp_path / "new")]
+    assert (await asyncio.to_thread(CliRunner().invoke, main, arguments)).exit_code == 0
+    async with node_on(tmp_path / "new") as node:
         assert len(await node.store("main").streams.read("c")) == 1
+        assert node.info()["damage"] == []
 
 
 async def test_an_unreadable_list_of_damage_prevents_the_start(data):

@@ -33,7 +33,7 @@ STEP_EVENTS: Final = 256
 LARGE_BYTES: Final = 1_500
 """A row continues on overflow pages, in practice, only if its data or its metadata is larger than this."""
 
-OF_VERSIONS: Final = (
+OF_VERSIONS: Final[tuple[Callable[..., Any], ...]] = (
     queries.stream_rows,
     queries.stream_rows_within,
     queries.joined_payloads,
@@ -212,7 +212,7 @@ def _refuse_unseen(
             low, high = _versions_covered(arguments, found)
         sql = f"SELECT version, position {_OF_STREAM} AND +position BETWEEN ? AND ?"
         for first, last in ranges:
-            for version, at in connection.execute(sql, (stream_id, low, high, first, last)).fetchall():
+            for version, at in connection.execute(sql, (stream_id, low, high, first, last)):
                 if span is None or _may_be_within(connection, at, span):
                     raise _altered(Part((at, at), stream_id, (version, version)))
         return
@@ -264,7 +264,7 @@ def _may_be_within(connection: apsw.Connection, position: int, span: Span) -> bo
     """Whether the event may have happened in `span`. Its time may be altered, so its neighbours' times count too."""
     time_us = happened_at(connection)
     sql = f"SELECT min({time_us}) <= ? AND max({time_us}) >= ? FROM event e WHERE e.position BETWEEN ? AND ?"  # noqa: S608
-    return connection.execute(sql, (span.until_us, span.since_us, position - 1, position + 1)).get != 0
+    return bool(connection.execute(sql, (span.until_us, span.since_us, position - 1, position + 1)).get != 0)
 
 
 def _is_misfiled(connection: apsw.Connection, position: int) -> bool:
@@ -274,7 +274,7 @@ def _is_misfiled(connection: apsw.Connection, position: int) -> bool:
         "AND i.version = e.version AND i.position = e.position) OR NOT EXISTS (SELECT 1 FROM event i "
         "INDEXED BY event_by_type WHERE i.type = e.type AND i.position = e.position) FROM event e WHERE e.position = ?"
     )
-    return connection.execute(sql, (position,)).get != 0
+    return bool(connection.execute(sql, (position,)).get != 0)
 
 
 def _may_be_in_series(connection: apsw.Connection, position: int, series: SeriesQuery) -> bool:
@@ -338,7 +338,7 @@ def _after_position(connection: apsw.Connection, stream_id: str, after: int, hig
     try:
         low = queries.version_after(connection, stream_id, after) or 0
         end = queries.version_after(connection, stream_id, high) or 0
-    except apsw.CorruptError:
+    except (apsw.CorruptError, apsw.IOError):
         return Part(stream_id=stream_id)
     return _in_stream(connection, stream_id, low, end - 1, backward=False)
 
@@ -354,7 +354,7 @@ def _in_stream(connection: apsw.Connection, stream_id: str, low: int, high: int,
     try:
         sql = f"SELECT min(position), max(position) {_OF_STREAM}"
         first, last = connection.execute(sql, (stream_id, *versions)).get
-    except apsw.CorruptError:  # the damage is in the index, which alone knows the positions
+    except (apsw.CorruptError, apsw.IOError):  # the damage is in the index, which alone knows the positions
         return Part(None, stream_id, versions)
     return Part(None if first is None else (first, last), stream_id, versions)
 
