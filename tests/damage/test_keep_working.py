@@ -259,11 +259,15 @@ async def test_the_journal_is_kept_while_the_database_is_damaged(data):
         assert first.exists()
 
 
-async def test_retention_passes_over_a_damaged_stream(data):
+@pytest.mark.parametrize("in_snapshot", [False, True])
+async def test_retention_passes_over_a_damaged_stream(data, in_snapshot):
     zero_page_with(data, f"<{HIT}>")
     async with node_on(data) as node:
         store = node.store("main")
-        await store.snapshots.delete("a")
+        if in_snapshot:
+            node.report_damage(Damage("main", "altered", "its digest differs", snapshot=("a", 5)))
+        else:
+            await store.snapshots.delete("a")
         await store._context.submit(
             retention.retention_command("main", retention.RetentionPolicy("all", "*", None, 10, None)),
             "all",
@@ -435,6 +439,17 @@ async def test_a_consumer_gets_all_before_the_damage_and_then_the_error(
         stats = await subscriptions.stats("s")
         assert got[-1] <= stats.checkpoint < HIT
         assert stats.lag > 0
+
+
+async def test_an_event_before_the_damage_is_still_delivered_again(data):
+    first = zero_page_with(data, f"<{HIT}>").start
+    async with node_on(data) as node:
+        subscriptions = node.store("main").subscriptions
+        await subscriptions.create("all", None, "s", start_from=first - 2)
+        assert [each.position for each in await subscriptions.pull("s")] == [first - 1]
+        await subscriptions.leave("s", "default")
+        assert [each.position for each in await subscriptions.pull("s")] == [first - 1]
+        await failure(subscriptions.pull("s"))
 
 
 @pytest.mark.parametrize(

@@ -129,12 +129,7 @@ class Engine:
         try:
             self._check_identity(self.catalog)
             self.created = self._read_created()
-            if self.catalog.meta.get(STORES_DIGEST, self._stores_digest()) != self._stores_digest():
-                raise DatabaseCorrupt(f"{self.catalog.path}: the list of stores does not match its digest")
-            for name in self.created:
-                if not self.path_of(name).exists():
-                    self.notes.append(f"{self.path_of(name)} was missing; it is rebuilt from the journal")
-                self.stores[name] = self._open_store(name)
+            self._open_stores()
             self._saved_damage = (directory, load_damage(files, directory))
             for damage in self._saved_damage[1]:
                 self.note_damage(damage)
@@ -192,6 +187,15 @@ class Engine:
                 f"{database.path}: the database belongs to another journal; "
                 "a data directory must be copied or restored as a whole"
             )
+
+    def _open_stores(self) -> None:
+        if self.catalog.meta.get(STORES_DIGEST, self._stores_digest()) != self._stores_digest():
+            raise DatabaseCorrupt(f"{self.catalog.path}: the list of stores does not match its digest")
+        for name in self.created:
+            # The note is shown only if the start succeeds, and so only if the journal has all of the store's entries.
+            if not self.path_of(name).exists():
+                self.notes.append(f"{self.path_of(name)} was missing; it is rebuilt from the journal")
+            self.stores[name] = self._open_store(name)
 
     def _open_store(self, name: str) -> StoreDb:
         make_directory(self._files, self._store_directory(name))
