@@ -250,7 +250,8 @@ class Engine:
         for record in records:
             if record.index > self.applied_index + 1:
                 raise StorageError(
-                    f"the journal lacks entry {self.applied_index + 1}; restore the data directory as a whole"
+                    f"the journal lacks entry {self.applied_index + 1}; restore the data directory as a whole, "
+                    "or run `shoal salvage --data-dir DIR --to NEW`"
                 )
             count += 1
             if record.kind is Kind.NORMAL:

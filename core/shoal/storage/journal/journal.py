@@ -395,7 +395,7 @@ def open_journal(
         if not may_create:
             raise StorageError(
                 f"{directory}: the journal is missing though the database holds data. "
-                "Restore the data directory from a backup"
+                "Restore the data directory from a backup, or run `shoal salvage --data-dir DIR --to NEW`"
             )
         journal.identity = new_identity()
         journal._start_segment(journal._next_head(segment_bytes), spare=False)  # noqa: SLF001 - the class's factory
