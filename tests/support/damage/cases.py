@@ -8,8 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
+from msgspec.structs import astuple
+
 from shoal.errors import StreamTombstoned
 from shoal.model.lost import LOST_STREAM, LOST_TYPE
+from shoal.model.rows import CLOCK_US
 from shoal.node.node import Dependencies
 from shoal.salvage.report import Report, StoreReport, Versions
 from shoal.salvage.run import salvage
@@ -146,11 +149,22 @@ class _StoreJudge:
 
     def faults(self) -> Iterator[str]:
         """Yield one description for each kind of fault, with its first positions."""
-        kinds: dict[str, list[int]] = {}
-        for position in sorted(self.lives.keys() | self.now.events.keys()):
-            for fault in self._faults_at(position, self.lives.get(position), self.now.events.get(position)):
-                kinds.setdefault(fault, []).append(position)
-        yield from (f"{fault}: {len(positions)} from {positions[:5]}" for fault, positions in kinds.items())
+        found: list[tuple[str, int]] = []
+        by_id = {(life.event.stream_id, life.event.id_raw): life for life in self.lives.values()}
+        survivors = set()
+        for position, event in self.now.events.items():
+            if event.lost:
+                found += [(fault, position) for fault in self._placeholder_faults(event)]
+                continue
+            # An unverified event may have another position or another id, but hardly both.
+            life = by_id.get((event.stream_id, event.id_raw), self.lives.get(position))
+            found += [(fault, position) for fault in self._event_faults(event, life)]
+            survivors.add(life and life.event.position)
+        for position in self.truth.events.keys() - survivors:
+            found += [(fault, position) for fault in self._loss_faults(self.lives[position])]
+        for kind in dict(found):
+            positions = sorted(position for fault, position in found if fault == kind)
+            yield f"{kind}: {len(positions)} from {positions[:5]}"
         yield from self._report_faults()
         yield from self._other_faults()
 
@@ -167,25 +181,24 @@ class _StoreJudge:
             life.event.stream_id in self.hits.streams and self.case.backup_index < self.case.past.last_index
         )
 
-    def _faults_at(self, position: int, life: Life | None, event: Event | None) -> Iterator[str]:
-        if event is not None and event.lost:
-            yield from self._placeholder_faults(event, life)
-        elif event is not None:
-            yield from self._event_faults(event, life)
-        if life is None or life.died is not None or (event is not None and not event.lost):
-            return
+    def _loss_faults(self, life: Life) -> Iterator[str]:
         if not self._may_be_lost(life):
             yield "lost, although " + (
                 "a backup has it" if life.born <= self.case.backup_index else "not hit"
             )
-        if event is not None or _key(life.event) in self.unverified | self.estimated:
+        position = life.event.position
+        there = self.now.events.get(position)
+        if (there is not None and there.lost) or _key(life.event) in self.estimated:
             return
-        if position <= self.now.head:
+        # Without its entry or the record of the last position, nothing may show that an event ever existed.
+        traceless = life.born > self.safe_index or "meta" in self.hits.rows
+        if position <= self.now.head and not traceless:
             yield "missing without a placeholder"
         elif not (self.in_doubt and self.report.new_history) and not self.case.hits.end_is_invisible:
-            yield "missing from the end, without a word or without a new history"
+            yield "missing without a word, or without a new history"
 
-    def _placeholder_faults(self, event: Event, life: Life | None) -> Iterator[str]:
+    def _placeholder_faults(self, event: Event) -> Iterator[str]:
+        life = self.lives.get(event.position)
         if event.event_type != LOST_TYPE or self.report.level < 4:
             yield "a placeholder has the wrong type or feature level"
         if event.stream_id == LOST_STREAM:
@@ -205,13 +218,9 @@ class _StoreJudge:
 
     def _event_faults(self, event: Event, life: Life | None) -> Iterator[str]:
         unverified = _key(event) in self.unverified
-        truth = self.truth.events.get(event.position)
-        if life is None or event != (truth or life.event):
-            # Times are corrected when they are read, so they change if the corrections were lost.
-            corrected = life and life.event.__reduce__()[1][:11] == event.__reduce__()[1][:11]
-            if not unverified and not (corrected and (truth is None or self._lost_corrections())):
-                yield "altered, and not listed as unverified"
-                return
+        if not unverified and (life is None or not self._is_unchanged(event, life)):
+            yield "altered, and not listed as unverified"
+            return
         if life is None:
             return
         if life.died is not None and life.died <= self.safe_index:
@@ -221,10 +230,18 @@ class _StoreJudge:
         if unverified and not self._may_be_unverified(life):
             yield "listed as unverified, although neither it nor the event before it was hit"
 
-    def _lost_corrections(self) -> bool:
-        return "meta" in self.hits.rows and not self.listed.complete
+    def _is_unchanged(self, event: Event, life: Life) -> bool:
+        """Times are corrected when they are read, so they may change where the corrections were hit."""
+        truth = self.truth.events.get(life.event.position)
+        if truth is None or ("meta" in self.hits.rows and not self.listed.complete):
+            return astuple(event)[:CLOCK_US] == astuple(life.event)[:CLOCK_US]
+        return event == truth
 
     def _may_be_unverified(self, life: Life) -> bool:
+        # An entry has no versions or positions, so its events depend on the state that the file was in.
+        rows = self.hits.rows
+        if "meta" in rows or ("stream" in rows and life.born > self.hits.applied_index):
+            return True
         stream_id, version = _key(life.event)
         before = next(
             (each for each in self.lives.values() if _key(each.event) == (stream_id, version - 1)), None

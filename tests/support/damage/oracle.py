@@ -39,11 +39,13 @@ class StoreHits:
     """What damage did to one store.
 
     - `rows` has the rows that were hit, by table.
-    - `safe_index` is the last log entry that the database and the undamaged part of the journal reach together.
+    - `applied_index` is the last log entry in the database, and `safe_index` the last that it reaches together with the
+      undamaged part of the journal.
     - `positions`, `streams` and `types` are those of the hit events and names.
     """
 
     rows: dict[str, list[Any]]
+    applied_index: int
     safe_index: int
     positions: set[int]
     streams: set[str]
@@ -110,11 +112,11 @@ class Oracle:
             table: [row for row, extents in rows if any(now[a:b] != original[a:b] for a, b in extents)]
             for table, rows in state.rows.items()
         }
-        rows = defaultdict(list, {table: hit for table, hit in rows.items() if hit})
+        rows = {table: hit for table, hit in rows.items() if hit}
         safe = min((index - 1 for index in entries if index > state.applied), default=self._past.last_index)
         positions = {row[0] for row in rows.get("event", ())}
         streams, types = ({row[1] for row in rows.get(table, ())} for table in ("stream", "type"))
-        return StoreHits(rows, safe, positions, streams, types)
+        return StoreHits(rows, state.applied, safe, positions, streams, types)
 
     def _state(self, name: str, log_bytes: int) -> State:
         if (name, log_bytes) not in self._states:
