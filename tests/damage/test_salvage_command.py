@@ -82,7 +82,7 @@ def test_wrong_arguments_are_explained_and_change_nothing(data: Path, original: 
     assert not data.with_name("new").exists()
     data.with_name("new").mkdir()
     (data.with_name("new") / "thesis.txt").write_text("mine")
-    assert "not empty" in salvage(data, code=2).stderr
+    assert f"shoal: --to: {data.with_name('new')} is not empty" in salvage(data, code=2).stderr
     assert contents(data) == before
 
 

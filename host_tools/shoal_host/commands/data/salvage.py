@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Final
 import click
 import msgspec
 
-from shoal.errors import DataDirLocked, DiskFull, NotFound, StorageError
+from shoal.errors import ConfigError, DataDirLocked, DiskFull, NotFound, StorageError
 from shoal.system.ownership import make_directory_like
 from shoal_host.admin.salvage_output import checked_backups, report_lines, showing_progress
 from shoal_host.arguments.options import DIRECTORY, data_dir_option, examples, json_option
 from shoal_host.local.data_dir import in_use, refuse_cluster
 from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, Interrupted, exiting_with, one_line
 from shoal_host.terminal.output import note, print_result
+from shoal_host.terminal.progress import steps
 
 if TYPE_CHECKING:
     from shoal.config import Config
@@ -95,7 +96,10 @@ def salvage(
     names = {"node_id": node_id or damaged.node_id, "cluster_id": cluster_id or damaged.cluster_id}
     # The target does not get the node's configuration, whose store directories hold the damaged files.
     target = read_config({"data_dir": str(to), **names}, {})
-    if advice := _ADVICE.get(role_of(damaged)):
+    with steps(quiet=True) as show:
+        show("examining the damaged directory")
+        role = role_of(damaged)
+    if advice := _ADVICE.get(role):
         note(f"{advice} Use the result of this salvage only if the others are lost: it is a new single node.")
     report = _run(damaged, target, checked_backups(backups), quiet=as_json)
     new = shlex.quote(str(to))
@@ -128,6 +132,10 @@ def _run(damaged: Config, target: Config, backups: list[BackupFile], *, quiet: b
         make_directory_like(target.data_dir, damaged.data_dir)
         with showing_progress(quiet=quiet) as progress:
             return copy_readable(damaged, target, backups, Dependencies(), progress)
+    except ConfigError as error:
+        if error.facts.get("key") != "data_dir":
+            raise
+        raise ConfigError("--to", error.detail.removeprefix("data_dir: ")) from error
     except DiskFull as error:
         raise Failure(error.detail, UNAVAILABLE) from error
     except StorageError as error:  # its usual exit code would claim that the new directory is ready
