@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
@@ -84,7 +85,7 @@ def test_a_refused_request_leaves_the_node_running(
         )
     with (paths.store / "large").open("wb") as sparse:
         sparse.truncate(shutil.disk_usage(paths.data).total)
-    with pytest.raises(DiskFull, match="second copy"):
+    with pytest.raises(DiskFull, match="new copy"):
         order(board)
     (paths.store / "large").unlink()
     monkeypatch.setattr(library, "role_of", lambda _: "member")
@@ -163,6 +164,18 @@ def test_a_job_that_keeps_crashing_gives_the_board_its_node_back(board: Supervis
     status = orders.status(publish(board.paths))
     assert (status.state, "interrupted 5 times" in status.error) == ("failed", True)
     assert os.listdir(board.paths.salvage) == ["result.json"]  # noqa: PTH208 - the names are wanted
+    assert contents(board.paths.store) == before
+
+
+def test_a_card_that_fills_up_gets_its_space_and_its_node_back(board: SupervisedBoard) -> None:
+    def full(step: str, *_: int) -> None:
+        if step.startswith("verifying"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    orders, before = order(board), contents(board.paths.store)
+    job.carry_out(board.paths, full)
+    assert "no space" in orders.status(publish(board.paths)).error
+    assert list(board.paths.salvage.iterdir()) == [board.paths.salvage_result]
     assert contents(board.paths.store) == before
 
 
@@ -252,3 +265,22 @@ def test_a_board_whose_node_cannot_start_is_salvaged_with_a_backup(
     assert (document["store_ready"], document["stores"][0]["events"]) == (True, EVENTS)
     assert not board.paths.salvage_backups.exists()
     assert '"n":50' in shoal(board, "read", "freezer", "--count", 1000, "--json", code=0).stdout
+
+
+@pytest.mark.soak
+def test_a_board_that_becomes_a_new_node_starts_with_its_certificate_and_locks_nobody_out(
+    board: SupervisedBoard,
+) -> None:
+    (board.paths.store / "CACHE").write_text(
+        CLUSTER_ID
+    )  # like a member, a cache loses its identity and its tokens
+    other = TokenFile(board.paths.store).add("admin")
+    board.power_on()
+    until_responding(board, board.repair_url)
+    assert "--alone" in shoal(board, "device", "salvage", url=board.repair_url, code=2).stderr
+    result = shoal(board, "device", "salvage", "--alone", url=board.repair_url, code=7)
+    assert f"new single node: {NODE_ID} of cluster {CLUSTER_ID}" in result.stdout
+    assert "Only the token that started the salvage" in result.stdout
+    shoal(board, "append", "freezer", "measured", "{}", code=0)
+    shoal(board, "streams", token=other, code=6)
+    until_responding(board, board.url)

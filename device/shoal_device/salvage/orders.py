@@ -122,12 +122,14 @@ class SalvageOrders:
             )
 
     def _require_space(self, backups: list[Path]) -> None:
-        files = [*backups, *(each for each in self._paths.store.rglob("*") if each.is_file())]
-        needed, free = sum(map(_size, files)) + RESERVE_BYTES, shutil.disk_usage(self._paths.data).free
+        sizes = [_size(each) for each in self._paths.store.rglob("*") if each.is_file()]
+        # Beside the new files, a salvage keeps the rows of one store and of its backups in a temporary file.
+        needed = sum(sizes) + max(sizes, default=0) + 2 * sum(map(_size, backups)) + RESERVE_BYTES
+        free = shutil.disk_usage(self._paths.data).free
         if needed > free:
             raise DiskFull(
-                f"a salvage needs {needed // MIB + 1} MiB for a second copy of the data, but the card has only "
-                f"{free // MIB} MiB free: {_ELSEWHERE}, which must be larger"
+                f"a salvage needs {needed // MIB + 1} MiB for a new copy of the data and its temporary files, but "
+                f"the card has only {free // MIB} MiB free: {_ELSEWHERE}, which must be larger"
             )
 
 

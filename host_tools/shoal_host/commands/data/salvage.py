@@ -74,7 +74,7 @@ def salvage(
 ) -> None:
     """Copy everything that can still be read in a damaged data directory into a new one.
 
-    Stop the node first. The damaged directory is never changed, and the new one needs about as much space. If a
+    Stop the node first. The damaged directory is never changed, and the new one needs about twice its space. If a
     salvage is interrupted, run the same command again. For a shoal card, use `shoal device salvage`.
 
     The report lists what is lost, by stream and versions, and what cannot be known. Each lost event gets a

@@ -68,7 +68,7 @@ def salvage(
     """Replace a board's damaged data with what can still be read.
 
     The board stops its node, does what `shoal salvage` does, and starts the node on the result. It keeps its keys,
-    its settings, its program and the damaged directory, so the card needs room for a second copy of the data. The
+    its settings, its program and the damaged directory, so the card needs free space of twice the size of the data. The
     salvage continues after a lost connection or a power cut. If the node does not run, use the repair port, 4592.
 
     If the access tokens have to be dropped, the token of this command stays valid.
