@@ -9,6 +9,7 @@ import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import pytest
 from click.testing import CliRunner, Result
 from eventsourcing.dcb.api import DCBAppendCondition, DCBEvent, DCBQuery
@@ -21,11 +22,17 @@ from shoal.adapters.eventsourcing.datastore import Datastore
 from shoal.adapters.eventsourcing.dcb import ShoalDCBRecorder
 from shoal.adapters.eventsourcing.layout import Layout
 from shoal.adapters.eventsourcing.recorders import ShoalProcessRecorder
+from shoal.connectors.outputs.influxdb_points import to_lines
+from shoal.connectors.outputs.postgresql_table import to_rows
 from shoal.errors import ConditionFailed, EventsLost, WrongExpectedVersion
+from shoal.model.event_copies import Copies, encode_copies
+from shoal.model.lost import placeholder
 from shoal.store.api import Store
-from shoal.types import ANY_VERSION, Condition, NewEvent, Query, QueryItem, StreamWrite
+from shoal.testing.clock import FakeClock
+from shoal.types import ANY_VERSION, Condition, Event, NewEvent, Query, QueryItem, StreamWrite
 from shoal_host.group import main
 from tests.support.archives import archived, disk, with_archives
+from tests.support.fixtures.alarms import stepped
 from tests.support.fixtures.backups import back_up, restored
 from tests.support.fixtures.cluster import in_process_cluster, until, voters
 from tests.support.fixtures.http_node import running_node
@@ -211,6 +218,22 @@ async def test_new_members_get_the_placeholders_and_decide_alike(
         for member in cluster.up.values():
             read = await member.http.call("GET", "/v1/events?consistency=linearizable")
             assert [event.get("lost", False) for event in read.json["events"]] == [*MARKS, *[False] * 4]
+
+
+async def test_a_placeholder_is_no_sign_of_life_for_an_alarm(tmp_path: Path) -> None:
+    await with_gaps(tmp_path, [("s", None)])
+    async with stepped(tmp_path, FakeClock()) as alarms:
+        status = await alarms.set({"kind": "silent", "stream": "s"}, for_s=60)
+        assert "has had no event that this alarm counts" in status.warning
+
+
+def test_outputs_can_send_a_placeholder() -> None:
+    event = Event.of_row(placeholder("s", 3, 4, time_at(3)))
+    (row,), refused = to_rows([event])
+    assert (row[1:5], refused) == (("s", "$lost", "{}", None), {})
+    assert to_lines([event], set())[0][4].startswith("$lost,stream=s event_id=")
+    (copy,) = msgspec.json.decode(encode_copies([event]), type=Copies).events
+    assert (copy.event_type, copy.metadata_base64) == ("$lost", None)
 
 
 RELEASED_CLIENT = """
