@@ -11,9 +11,15 @@ from shoal.salvage.names import Names
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.storage.transfer.chunk_format import ChunkReader, Events, Manifest, Rows
 from shoal.storage.transfer.importer import is_supported
-from shoal.types import MAX_VERSION
+from shoal.types import LOST_MARK, MAX_VERSION
 
 _CHAIN_COLUMN = 13
+_DISPLACED = (
+    f"SELECT 1 FROM candidate WHERE position = ?1 AND metadata_type = '{LOST_MARK}' AND (stream, version) != (?2, ?3) "
+    "UNION ALL SELECT 1 FROM by_stream x WHERE stream = ?2 AND version = ?3 AND position != ?1 "
+    "AND EXISTS (SELECT 1 FROM candidate WHERE position = x.position AND stream = ?2 AND version = ?3)"
+)
+"""Finds what an earlier salvage has put at an event's position or version, but not at both."""
 
 
 class Backup:
@@ -116,7 +122,8 @@ def add_rows(
     own = "SELECT own FROM theirs WHERE kind = ? AND id = ?"
     for position, stream, version, event_type, *rest in backup.events(key):
         number, type_name = evidence.one(own, "stream", stream), evidence.one(own, "type", event_type)
-        if position <= through and number is not None and type_name is not None:
+        usable = position <= through and number is not None and type_name is not None
+        if usable and (through == MAX_VERSION or not evidence.one(_DISPLACED, position, number, version)):
             evidence.add("event", Source.BACKUP, (position, number, version, type_name, *rest))
         tick()
     for _, (stream, *fields, _) in backup.rows(key[0], "deletion") if through == MAX_VERSION else ():

@@ -21,12 +21,14 @@ from shoal.salvage.replay import Start
 from shoal.salvage.sqlite_pages import Found, open_database
 from shoal.salvage.streams import Streams
 from shoal.storage.tables.hash_chain import row_digest
-from shoal.storage.tables.schema import CORRECTIONS, STORE_MIGRATIONS
-from shoal.types import MAX_VERSION
+from shoal.storage.tables.schema import CORRECTIONS, RECHAINED, STORE_MIGRATIONS
+from shoal.types import LOST_MARK, MAX_VERSION
 
 Step = Callable[[str, int], Callable[[], None]]
 """Begins a step with a name and a number of rows, and returns the function to call after each row."""
 
+WITHHELD: Final = "withheld"
+"""A store's `meta` key. It says that placeholders may stand for deleted events, so no backup may replace them."""
 _WITH_SECRETS: Final = tuple(PRIVATE_PREFIX + name for name in ("alarms", "connectors", "devices/registry"))
 _PARTS: Final = {
     "snapshot": "Some snapshots, alarms, connectors or records of devices",
@@ -50,7 +52,7 @@ class Examination:
         self.losses = Losses(store.name)
         self.state = StoreState()
         self.settings: dict[str, Any] = {}
-        """The values of the meta table that hold retention policies and corrections of times."""
+        """The values of the meta table that the new file keeps, such as the retention policies."""
         self.start = Start(store.created_index - 1, store.created_index - 1)
         self._directory = directory
         self._store = store
@@ -102,7 +104,9 @@ class Examination:
             max(store.applied_index if store.meta else 0, self._directory.catalog_index) or MAX_VERSION
         )
         limit = store.applied_index if store.meta else file_index
-        earlier = [each for each in backups if each.same_history and each.index <= limit]
+        # So does one from before an earlier salvage, which may have moved the ends of streams.
+        salvaged = max((each or {}).get(RECHAINED, 0) for each in (store.meta, self._directory.catalog))
+        earlier = [each for each in backups if each.same_history and salvaged <= each.index <= limit]
         self._add_backups(earlier, [each for each in backups if each not in earlier])
         reached = Matcher(evidence, self.names).match(self._directory, store)
         newest, meta = next(iter(earlier), None), store.meta
@@ -132,6 +136,12 @@ class Examination:
             total = max(store.after for store in backup.file.foot.stores if store.key == self._key)
             tick = self._step(f"reading {backup.file.path.name}", total)
             add_rows(evidence, self.names, backup, self._key, position, tick)
+        if WITHHELD in meta or not meta:
+            evidence.execute(
+                "DELETE FROM candidate AS c WHERE source = ? AND EXISTS "
+                "(SELECT 1 FROM candidate WHERE position = c.position AND metadata_type = ? AND source != c.source)",
+                (Source.BACKUP, LOST_MARK),
+            )
 
     def _decide(
         self, meta: dict[str, Any] | None, reached: Reached | None, level: int, *, current_backup: bool
@@ -186,7 +196,7 @@ class Examination:
             meta is not None and meta.get("position") == end and (reached is None or reached.entry <= index)
         )
         self.settings = {
-            key: value for key, value in (meta or {}).items() if key in ("policies", CORRECTIONS)
+            key: value for key, value in (meta or {}).items() if key in ("policies", CORRECTIONS, WITHHELD)
         }
         if current:
             self.start = Start(index, index, 0, heads_known)
@@ -220,6 +230,8 @@ class Examination:
 
     def _describe(self, streams: Streams) -> None:
         losses, findings = self.losses, streams.findings
+        if findings.withheld:
+            self.settings[WITHHELD] = 1
         sql = (
             "SELECT name, k.version, position, candidate IS NULL, verified FROM kept k "
             "CROSS JOIN stream s ON s.id = k.stream "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
@@ -86,7 +86,11 @@ def salvage(
         stack.enter_context(_explaining(target.data_dir))
         begin_restoring(dependencies.files, layout)
         _clear(layout, dependencies.files)
-        report = _fill(directory, stores, given, target, dependencies, progress)
+        try:
+            report = _fill(directory, stores, given, target, dependencies, progress)
+        except BaseException:
+            _clear(layout, dependencies.files)  # the target may be on the same disk, which must not stay full
+            raise
         write_current(dependencies.files, layout.root, FIRST_GENERATION)
         return report
 
@@ -126,19 +130,23 @@ def _fill(
     members = directory.configuration if own else Configuration()
     configuration = msgspec.structs.replace(members, feature_level=report.level)
     state = TransferState(index, _last_term(directory, stores), configuration, index, ())
-    meta: dict[str, bytes | int] = {
-        STORES_DIGEST: row_digest([(store.name, store.created_index) for store in stores]),
+    meta: dict[str, bytes | int] = {}
+    if writer.rechained or any(
+        RECHAINED in (each or {}) for each in (directory.catalog, *(s.meta for s in stores))
+    ):
+        meta[RECHAINED] = index
+    for store in stores:
+        _seal(writer.path_of(store), identity, state, dependencies, meta)
+        _verify(writer.path_of(store), store.name, dependencies, progress)
+    listed = [(store.name, store.created_index) for store in stores]
+    meta |= {
+        STORES_DIGEST: row_digest(listed),
         "configuration": msgspec.msgpack.encode(configuration),
         "configuration_index": index,
     }
     if report.tokens == "kept" and directory.shared_tokens.index:
         meta[TOKENS] = encode_shared(directory.shared_tokens)
-    if writer.rechained or RECHAINED in (directory.catalog or {}):
-        meta[RECHAINED] = index
-    for store in stores:
-        _seal(writer.path_of(store), identity, state, dependencies)
-        _verify(writer.path_of(store), store.name, dependencies, progress)
-    _seal(layout.directory(FIRST_GENERATION) / CATALOG, identity, state, dependencies, (stores, meta))
+    _seal(layout.directory(FIRST_GENERATION) / CATALOG, identity, state, dependencies, meta, listed)
     make_journal(target, dependencies, identity, state, new_history=report.new_history)
     return report
 
@@ -194,20 +202,20 @@ def _seal(
     identity: Identity,
     state: TransferState,
     dependencies: Dependencies,
-    catalog: tuple[Sequence[DamagedStore], dict[str, bytes | int]] | None = None,
+    meta: Mapping[str, bytes | int],
+    stores: Sequence[tuple[str, int]] = (),
 ) -> None:
-    """Mark a database with its node, feature level and last entry, and make it durable."""
+    """Durably mark a database with its node, feature level and last entry. `stores` is for the catalogue."""
     schemas = SCHEMAS[state.configuration.feature_level]
     migrations, schema = (
-        (CATALOG_MIGRATIONS, schemas.catalog) if catalog else (STORE_MIGRATIONS, schemas.store)
+        (CATALOG_MIGRATIONS, schemas.catalog) if path.name == CATALOG else (STORE_MIGRATIONS, schemas.store)
     )
     with closing(
         Database(path, migrations, cache_bytes=CACHE_BYTES, schema=schema, vfs=dependencies.vfs)
     ) as database:
         database.begin()
-        stores, meta = catalog or ((), {})
         for store in stores:
-            database.connection.execute("INSERT INTO store VALUES (?, ?)", (store.name, store.created_index))
+            database.connection.execute("INSERT INTO store VALUES (?, ?)", store)
         database.put_meta(**meta, cluster_id=identity.cluster_id, incarnation=identity.incarnation.hex())
         database.commit(state.index, state.term)
         database.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
