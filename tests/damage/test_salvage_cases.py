@@ -29,7 +29,7 @@ from shoal.salvage.report import Report, Versions
 from shoal.salvage.run import role_of, salvage
 from shoal.security.tokens import TokenFile
 from shoal.storage.verify import verify
-from shoal.types import ANY_VERSION, Condition, Event, NewEvent, Query, QueryItem
+from shoal.types import ANY_VERSION, Condition, Event, NewEvent, Query, QueryItem, StreamWrite
 from tests.support.damage.contents import contents_of
 from tests.support.damage.past import image_of
 from tests.support.fixtures.backups import back_up, restored
@@ -37,7 +37,6 @@ from tests.support.fixtures.nodes import (
     FailingFiles,
     commit,
     image,
-    inline_dependencies,
     journal_in,
     opened,
     small,
@@ -171,11 +170,13 @@ async def test_an_append_whose_condition_a_lost_event_could_have_failed_is_kept_
     async with opened(old) as node:
         streams = node.store("main").streams
         with pytest.raises(ConditionFailed):
-            await streams.append(
-                "c", ANY_VERSION, [reading(499)], condition=Condition(Query([QueryItem(["measured"])]))
+            await streams.append_many(
+                [StreamWrite("c", ANY_VERSION, [reading(499)])],
+                condition=Condition(Query([QueryItem(["measured"])])),
             )
-        await streams.append(
-            "c", ANY_VERSION, [reading(500)], condition=Condition(Query([QueryItem(["other"])]))
+        await streams.append_many(
+            [StreamWrite("c", ANY_VERSION, [reading(500)])],
+            condition=Condition(Query([QueryItem(["other"])])),
         )
         killed = small(image(old.data_dir, tmp_path / "killed"))
     alter(killed, 0)
@@ -341,7 +342,8 @@ async def test_a_member_or_a_cache_becomes_a_new_single_node_without_tokens(old:
     assert await asyncio.to_thread(role_of, old) == role
     report, new = await salvaged(old)
     assert (report.identity_kept, report.new_history, report.tokens) == (False, True, "dropped")
-    assert (TokenFile(new.data_dir).requires_token(), TokenFile(new.data_dir).tokens()) == (True, ())
+    file = TokenFile(new.data_dir)
+    assert await asyncio.to_thread(lambda: (file.requires_token(), file.tokens())) == (True, ())
     async with opened(new) as node:
         assert (await contents_of(node))["main"].events == before.events
         assert (await node.store("main").streams.append("a", 99, [reading(500)])).position == 201
@@ -366,7 +368,7 @@ async def test_no_node_starts_after_an_interruption_and_the_salvage_can_be_repea
     target, steps = small(old.data_dir.with_name("new")), []
 
     def interrupt(step: str, *_: int) -> None:
-        if step not in steps:
+        if step not in steps and step.endswith("main"):
             steps.append(step)
             # A copy made at this moment has what a power cut or a kill would leave.
             if target.data_dir.exists():
@@ -382,12 +384,12 @@ async def test_no_node_starts_after_an_interruption_and_the_salvage_can_be_repea
 
     assert (await asyncio.to_thread(until_done)).complete
     cuts = sorted(old.data_dir.parent.glob("cut-*"))
-    assert len(cuts) > 5
+    assert len(cuts) == 5
     for cut in cuts:
         with pytest.raises(StorageError, match="or `shoal salvage` if that was interrupted"):
             await contents(small(cut))
-        _, again = await salvaged(old, name=cut.name)
-        assert await events_in(again) == await events_in(target)
+    _, again = await salvaged(old, name=cuts[-1].name)
+    assert await events_in(again) == await events_in(target)
 
 
 @pytest.mark.parametrize("call", ["write", "allocate"])

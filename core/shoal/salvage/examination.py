@@ -192,9 +192,7 @@ class Examination:
     def _find_start(self, meta: dict[str, Any] | None, reached: Reached | None, *, heads_known: bool) -> None:
         directory, report, end = self._directory, self.losses.report, self.state.position
         index = int((meta or {}).get("applied_index", self._store.created_index - 1))
-        current = (
-            meta is not None and meta.get("position") == end and (reached is None or reached.entry <= index)
-        )
+        current = meta is not None and meta.get("position") == self.state.position
         self.settings = {
             key: value for key, value in (meta or {}).items() if key in ("policies", CORRECTIONS, WITHHELD)
         }
@@ -226,7 +224,9 @@ class Examination:
         for entry, _, command in commands_of(self._directory, self._store):
             if entry > reached.entry and isinstance(command, Append) and (lacking > 0 or entry == after):
                 after, lacking = entry, lacking - sum(len(write.events) for write in command.writes)
-        return (self._directory.journal.last_index if lacking > 0 else after), lacking == 0
+        if lacking > 0:  # The journal has too few events, so the file is ahead of it or the match was wrong.
+            after = max(reached.entry, self._directory.catalog_index or self._directory.journal.last_index)
+        return after, lacking == 0
 
     def _describe(self, streams: Streams) -> None:
         losses, findings = self.losses, streams.findings

@@ -84,8 +84,11 @@ class Matcher:
         )
         reached: Reached | None = None
         waiting: list[_Logged] = []
+        stated = int((store.meta or {}).get("position", 0))
         for logged in _events(directory, store):
             position = self._position_of(logged)
+            if position is not None and logged.entry > store.applied_index and position <= stated:
+                continue  # a retry
             if position is not None and position > (reached.position if reached else 0):
                 self._fill(waiting, reached, position)
                 self._add(logged, position)
@@ -93,7 +96,7 @@ class Matcher:
             elif position is None and len(waiting) < _WAITING:
                 waiting.append(logged)
         applied = [each for each in waiting if each.entry <= store.applied_index]
-        self._fill(applied, reached, int((store.meta or {}).get("position", 0)) + 1)
+        self._fill(applied, reached, stated + 1)
         if reached is None:
             return None
         return Reached(reached.entry, reached.position + sum(each.entry == reached.entry for each in waiting))
@@ -122,7 +125,9 @@ class Matcher:
     def _add(self, logged: _Logged, position: int) -> None:
         evidence, event, stream = self._evidence, logged.event, self._names.id_of(logged.stream_id)
         if logged.command != self._command:
-            self._command, self._epoch_us = logged.command, max(self._epoch_us + 1, logged.earliest_us)
+            sql = "SELECT epoch_us FROM candidate WHERE position = ? ORDER BY source DESC"
+            before_us = evidence.one(sql, position - 1) or 0
+            self._command, self._epoch_us = logged.command, max(before_us + 1, logged.earliest_us)
         if stream is None:
             return
         tags = encode_tags(event.tags) if event.tags else None

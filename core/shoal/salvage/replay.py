@@ -42,6 +42,7 @@ from shoal.salvage.losses import Losses
 from shoal.storage.disk.files import Files
 from shoal.storage.engine.sql_view import SqlView
 from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.queries.placeholders import note_new_placeholders
 from shoal.storage.tables.oversized import ROW_BYTES, without_oversized
 from shoal.types import ANY_VERSION, LOST_MARK, Query
 
@@ -169,6 +170,7 @@ class Replayer:
             row = placeholder(stream_id, head.version, state.position, state.epoch_us)
             self._store.apply([RowsAppended([row], [False], [(stream_id, head)], state.epoch_us)], state)
             self._losses.lose(stream_id, head.version, state.position, estimated=True)
+        note_new_placeholders(self._store.connection)
 
     def _apply(self, index: int, proposal: Proposal, original: StoreCommand, level: int) -> None:
         view = self._view
