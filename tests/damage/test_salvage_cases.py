@@ -15,7 +15,6 @@ import pytest
 
 from shoal.config import Config, StoreConfig
 from shoal.errors import (
-    ConditionFailed,
     ConfigError,
     DataDirLocked,
     DiskFull,
@@ -29,7 +28,7 @@ from shoal.salvage.report import Report, Versions
 from shoal.salvage.run import role_of, salvage
 from shoal.security.tokens import TokenFile
 from shoal.storage.verify import verify
-from shoal.types import ANY_VERSION, Condition, Event, NewEvent, Query, QueryItem, StreamWrite
+from shoal.types import ANY_VERSION, Event, NewEvent
 from tests.support.damage.contents import contents_of
 from tests.support.damage.past import image_of
 from tests.support.fixtures.backups import back_up, restored
@@ -164,25 +163,19 @@ async def test_a_retry_of_a_lost_event_in_the_journal_is_not_stored_again(
     assert (len(found), found[201].event_id, report.new_history) == (201, "id-500", False)
 
 
-async def test_an_append_whose_condition_a_lost_event_could_have_failed_is_kept_and_reported(
+async def test_an_append_that_may_have_been_a_retry_is_reported_and_costs_no_later_append(
     old: Config, tmp_path: Path
 ) -> None:
     async with opened(old) as node:
         streams = node.store("main").streams
-        with pytest.raises(ConditionFailed):
-            await streams.append_many(
-                [StreamWrite("c", ANY_VERSION, [reading(499)])],
-                condition=Condition(Query([QueryItem(["measured"])])),
-            )
-        await streams.append_many(
-            [StreamWrite("c", ANY_VERSION, [reading(500)])],
-            condition=Condition(Query([QueryItem(["other"])])),
-        )
+        assert (await streams.append("a", ANY_VERSION, [reading(4)])).duplicate
+        await streams.append("a", 99, [reading(500)])
         killed = small(image(old.data_dir, tmp_path / "killed"))
-    alter(killed, 0)
+    change(killed, "DELETE FROM event WHERE event_id = 'id-4'")  # so that no index has its id either
     report, new = await salvaged(killed)
-    assert [event.event_id for at, event in (await events_in(new)).items() if at > 200] == ["id-500"]
-    assert "positions 201 were taken from the journal" in main_of(report).unknown[0]
+    assert [event.event_id for at, event in (await events_in(new)).items() if at > 200] == ["id-4", "id-500"]
+    assert "positions 201, 202 were taken from the journal" in main_of(report).unknown[-1]
+    assert report.new_history
 
 
 @pytest.mark.parametrize("stale", [True, False], ids=["stale", "zeroed"])

@@ -115,8 +115,9 @@ class Examination:
         self._decide(meta, reached, level, current_backup=newest is not None and newest.index == file_index)
         if meta is None and newest is not None and CORRECTIONS in (older := newest.meta(store.name)):
             self.settings[CORRECTIONS] = older[CORRECTIONS]
+        fate = "lost" if newest is None else "lost or as old as the backup, even if they were deleted since"
         self.losses.report.dropped += [
-            f"{what} may be lost, because their table is damaged."
+            f"{what} may be {fate}, because their table is damaged."
             for tree, what in _PARTS.items()
             if not evidence.is_whole(tree)
         ]

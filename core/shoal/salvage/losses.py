@@ -19,7 +19,7 @@ class Losses:
         self.new_history = False
         """Whether a position may now belong to another event than before."""
         self.refused = 0
-        """The number of appends that were refused after lost entries, and may have been accepted originally."""
+        """The number of appends that were refused after lost entries or doubtful appends, and may have been accepted originally."""
         self._doubted: list[int] = []
         self._lost: dict[str, list[Versions]] = {}
         self._estimated: dict[str, list[Versions]] = {}
@@ -69,8 +69,8 @@ class Losses:
             )
         if self.refused:
             report.unknown.append(
-                f"{self.refused:,} appends after the lost entries of the journal were refused. They may have been "
-                "accepted originally, if they relied on a delete or an event in those entries."
+                f"{self.refused:,} appends in the journal were refused. They may have been "
+                "accepted originally, if they relied on something that is lost."
             )
         return report
 

@@ -6,6 +6,7 @@ accepted, because its events may have been acknowledged, and the doubt is record
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
@@ -34,7 +35,7 @@ from shoal.model.machine.machine import (
     simple_changes,
 )
 from shoal.model.machine.stored_ids import StoredId
-from shoal.model.rows import STREAM_ID, VERSION
+from shoal.model.rows import POSITION, STREAM_ID, VERSION
 from shoal.raft.log import Kind
 from shoal.salvage.directory import DamagedDirectory, DamagedStore, proposal_of
 from shoal.salvage.evidence import Evidence
@@ -75,6 +76,8 @@ class _View(SqlView):
         self._evidence = evidence
         self.doubted = False
         self.least_revision = 0
+        self.unchecked: set[str] = set()
+        """The streams that the command appends to at any version. An exact version shows that it is no retry."""
         sql = (
             "SELECT DISTINCT name FROM kept k JOIN stream s ON s.id = k.stream WHERE candidate IS NULL AND NOT EXISTS "
             "(SELECT 1 FROM by_id i WHERE i.position = k.position AND i.stream = k.stream)"
@@ -91,7 +94,7 @@ class _View(SqlView):
         )
         for version, position in self._evidence.execute(sql, (event_id, stream_id)).fetchall():
             return StoredId(version, position)
-        self.doubted |= stream_id in self._ids_lost
+        self.doubted |= stream_id in self._ids_lost and stream_id in self.unchecked
         return None
 
     def first_match(self, query: Query, after: int) -> int | None:
@@ -121,6 +124,8 @@ class Replayer:
         self._view = _View(store, evidence)
         self._losses = losses
         self._start = start
+        self._doubted = Counter[str]()
+        """How many events of each stream were stored although they may originally have been refused."""
         self._shifted = not start.exact
         """Whether entries were skipped, so that later events may not get their original versions and positions."""
 
@@ -178,11 +183,13 @@ class Replayer:
         command = self._adapted(original)
         if command is None:
             return
+        writes = command.writes if isinstance(command, Append) else ()
+        view.unchecked = {write.stream_id for write in writes if write.expected_version < 0}
         state = self._store.state
         try:
             change = decide(state, view, command, proposal.clock_us, proposal.reading_us, level=level).change
         except ShoalError:
-            if self._shifted and isinstance(command, Append):
+            if (self._shifted or self._doubted) and isinstance(command, Append):
                 self._losses.refused += 1
             return  # otherwise the command also failed when it was first applied
         if change is None:
@@ -191,7 +198,8 @@ class Replayer:
         for each in simple_changes([change]):
             if isinstance(each, RowsAppended):
                 if view.doubted or index <= self._start.probably:
-                    self._losses.doubt(each.rows[0][2])
+                    self._losses.doubt(each.rows[0][POSITION])
+                    self._doubted.update(row[STREAM_ID] for row in each.rows)
                 for row in each.rows:
                     if self._shifted or not self._knows_head(row[STREAM_ID]):
                         self._losses.distrust(row[STREAM_ID], row[VERSION])
@@ -222,10 +230,14 @@ class Replayer:
 
     def _expect(self, stream_id: str, expected: int) -> int:
         """Return the version to expect. If the sender had seen versions that are lost, add their placeholders first."""
-        if not self._shifted and self._knows_head(stream_id):
+        certain = not self._shifted and self._knows_head(stream_id)
+        if certain and stream_id not in self._doubted:
             return expected
         head = self._view.head(stream_id) or Head(-1)
-        if head.tombstoned or not 0 < expected - head.version <= _GAP_VERSIONS:
+        if expected >= 0 and 0 < head.version - expected <= self._doubted[stream_id]:
+            self._view.doubted = True
+            return ANY_VERSION
+        if certain or head.tombstoned or not 0 < expected - head.version <= _GAP_VERSIONS:
             return expected
         if not self._shifted:  # their positions already have placeholders in `$lost`
             return ANY_VERSION

@@ -20,6 +20,7 @@ from shoal.raft.history import history_id
 from shoal.raft.log import Configuration
 from shoal.salvage.backups import Backup
 from shoal.salvage.directory import DamagedDirectory, DamagedStore, Role
+from shoal.salvage.losses import listed
 from shoal.salvage.report import Report
 from shoal.salvage.small_files import carry_files, carry_tokens
 from shoal.salvage.sources import Opener, open_source
@@ -125,6 +126,12 @@ def _fill(
         unknown,
         carry_files(directory, target.data_dir, same_node=own is not None),
     )
+    if directory.journal.problems:
+        report.notes.append(f"The journal is damaged: {listed(directory.journal.problems)}.")
+    if directory.catalog is None:
+        report.notes.append(
+            "The catalogue is damaged, so the stores were found by their files and in the journal."
+        )
     # One index is left out, so that no earlier backup seems to lead up to the new journal.
     index = max(reached, directory.journal.last_index) + 1
     members = directory.configuration if own else Configuration()
@@ -138,15 +145,15 @@ def _fill(
     for store in stores:
         _seal(writer.path_of(store), identity, state, dependencies, meta)
         _verify(writer.path_of(store), store.name, dependencies, progress)
-    listed = [(store.name, store.created_index) for store in stores]
+    rows = [(store.name, store.created_index) for store in stores]
     meta |= {
-        STORES_DIGEST: row_digest(listed),
+        STORES_DIGEST: row_digest(rows),
         "configuration": msgspec.msgpack.encode(configuration),
         "configuration_index": index,
     }
     if report.tokens == "kept" and directory.shared_tokens.index:
         meta[TOKENS] = encode_shared(directory.shared_tokens)
-    _seal(layout.directory(FIRST_GENERATION) / CATALOG, identity, state, dependencies, meta, listed)
+    _seal(layout.directory(FIRST_GENERATION) / CATALOG, identity, state, dependencies, meta, rows)
     make_journal(target, dependencies, identity, state, new_history=report.new_history)
     return report
 

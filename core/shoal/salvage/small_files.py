@@ -70,7 +70,7 @@ def _are_intact(tokens: Sequence[Token], shared: SharedTokens) -> bool:
 
 def carry_files(directory: DamagedDirectory, target: Path, *, same_node: bool) -> list[str]:
     """Copy the node's records about its clock and its cluster, and return notes about what was left behind."""
-    left = []
+    left, notes = [], []
     for path in sorted(directory.path.iterdir()):
         if path.name in (*_REBUILT, TOKENS_FILE, RECORD_FILE) or path.name.startswith("."):
             continue
@@ -83,6 +83,8 @@ def carry_files(directory: DamagedDirectory, target: Path, *, same_node: bool) -
             ):  # the node does without a record that is missing, but not with a damaged one
                 msgspec.json.decode(content)
                 write_durably(target / path.name, content)
-    oversized = directory.path / "db" / "oversized"
-    left += ["db/oversized"] if oversized.exists() else []
-    return [f"These were not copied, so copy them yourself if you need them: {listed(left)}."] if left else []
+    if (directory.path / "db" / "oversized").exists():
+        left.append("db/oversized")
+    if left:
+        notes.append(f"These were not copied, so copy them yourself if you need them: {listed(left)}.")
+    return notes

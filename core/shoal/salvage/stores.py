@@ -106,7 +106,8 @@ class StoreSalvage:
                 max((n for n, each in SCHEMAS.items() if each.store <= store.schema), default=FIRST_LEVEL),
             )
         examination.of_file(backups, level, self._throttled(f"reading {store.name}"))
-        if examination.losses.nothing:
+        newest = max((each.index for each in backups if each.same_history), default=0)
+        if examination.losses.nothing and directory.covers(examination.start.after, newest):
             return examination
         if ends_well and directory.covers(store.created_index - 1, reached):
             return self._begin(store, stack)
