@@ -289,6 +289,21 @@ async def test_a_gap_in_the_data_of_the_first_release_raises_the_level(tmp_path:
     assert [at for at in after if after[at] != before[at]] == [min(before)]
 
 
+async def test_an_intact_journal_that_ends_exactly_at_a_block_is_no_loss(old: Config) -> None:
+    for _ in range(4):
+        async with opened(old) as node:
+            streams, segment = node.store("main").streams, node._journal._segments[-1]
+            start = segment.end
+            await streams.append("a", ANY_VERSION, [NewEvent("e", "x" * 1000)])
+            size = 1000 + -(2 * segment.end - start) % 4096
+            await streams.append("a", ANY_VERSION, [NewEvent("e", "x" * size)])
+        if segment.end % 4096 == 0:
+            break
+    assert segment.end % 4096 == 0
+    report, _ = await salvaged(old)
+    assert (report.complete, report.new_history) == (True, False)
+
+
 async def test_a_lost_catalogue_costs_nothing(old: Config) -> None:
     before = await contents(old)
     (old.data_dir / "db/g1/catalog.db").unlink()

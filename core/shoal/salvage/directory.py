@@ -139,6 +139,17 @@ class DamagedDirectory:
         """Whether it is certain that `stores` misses no store whose file is gone."""
         return self.covers(0 if self._listed is None else self.catalog_index)
 
+    @property
+    def end_may_be_lost(self) -> bool:
+        """Whether the journal may have had entries after the last one that can be read."""
+        journal = self.journal
+        # An intact journal that ends exactly at a block looks like one whose next block was wiped. A node that was
+        # stopped has no write-ahead log, though, and its catalogue has the last entry.
+        stopped = (
+            not (self._directory / f"{CATALOG}-wal").exists() and self.catalog_index == journal.last_index
+        )
+        return journal.end_may_be_lost and (bool(journal.problems) or not stopped)
+
     def covers(self, after: int, through: int = 0) -> bool:
         """Whether the journal has every entry from `after` + 1 to its end, and does not end before `through`."""
         journal = self.journal

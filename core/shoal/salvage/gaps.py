@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from shoal.errors import StorageError
@@ -12,10 +13,6 @@ from shoal.salvage.evidence import EVENT_TREES, Evidence
 from shoal.salvage.names import Names
 from shoal.storage.tables.hash_chain import GENESIS
 
-_LISTED: Final = (
-    "SELECT 1 FROM by_type WHERE position = ?1 UNION ALL SELECT 1 FROM by_id WHERE position = ?1 "
-    "UNION ALL SELECT 1 FROM by_stream WHERE position = ?1"
-)
 _HINTS: Final = (
     "SELECT count(DISTINCT position) FROM by_id x WHERE stream = ? AND position > ? AND position < ? "
     "AND NOT EXISTS (SELECT 1 FROM kept WHERE position = x.position)"
@@ -127,8 +124,12 @@ class Gaps:
                 hints[run.stream] = hinted and min(size, self._one(_HINTS, run.stream, run.after, run.before))
                 if size > hints[run.stream]:
                     heapq.heappush(wanting, (-run.after, run.stream, size - hints[run.stream]))
-            stream = self._one("SELECT stream FROM by_id WHERE position = ?", position) if hinted else None
-            if stream is None and wanting:
+            if not active:
+                if following is None:
+                    break
+                continue
+            stream = hinted and self._one("SELECT stream FROM by_id WHERE position = ?", position)
+            if not stream and wanting:
                 bound, stream, wanted = heapq.heappop(wanting)
                 if wanted > 1:
                     heapq.heappush(wanting, (bound, stream, wanted - 1))
@@ -168,16 +169,25 @@ class Gaps:
 
     def _suspect(self) -> Iterator[int]:
         """Yield the free positions that an index lists, or that lie where the event table is damaged."""
+        both = heapq.merge(self._listed(), self._in_damaged_ranges(), reverse=True)
+        return (position for position, _ in groupby(both))
+
+    def _in_damaged_ranges(self) -> Iterator[int]:
         ranges = sorted(
             (gap.before[0] if gap.before else self._end, gap.after[0] if gap.after else 0)
             for gap in self._evidence.gaps["event"]
         )
         lowest = self._end
-        for position in self._free():
-            while ranges and ranges[-1][0] >= position:
-                lowest = min(lowest, ranges.pop()[1])
-            if position > lowest or self._one(_LISTED, position):
-                yield position
+        for hole in self._holes():
+            position = hole.stop - 1
+            while position >= hole.start:
+                while ranges and ranges[-1][0] >= position:
+                    lowest = min(lowest, ranges.pop()[1])
+                if position > lowest:
+                    yield position
+                    position -= 1
+                else:  # retention may have emptied millions of positions, so skip to the next range
+                    position = ranges[-1][0] if ranges else 0
 
     def place_lost_positions(self, names: Names) -> None:
         """Give a placeholder in `$lost` to each position that may have held an event of an unknown stream."""

@@ -19,7 +19,7 @@ class Losses:
         self.new_history = False
         """Whether a position may now belong to another event than before."""
         self.refused = 0
-        """The number of appends that were refused after lost entries or doubtful appends, and may have been accepted originally."""
+        """The number of appends that were refused now, but may have been accepted originally."""
         self._doubted: list[int] = []
         self._lost: dict[str, list[Versions]] = {}
         self._estimated: dict[str, list[Versions]] = {}

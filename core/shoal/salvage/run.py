@@ -186,7 +186,7 @@ def _unknown(directory: DamagedDirectory, reached: int) -> list[str]:
     """Return what may be lost outside any one store. `reached` is the last entry that a database or backup has."""
     found = []
     journal = directory.journal
-    if journal.end_may_be_lost or journal.last_index < reached:
+    if directory.end_may_be_lost or journal.last_index < reached:
         found.append(
             f"The end of the journal cannot be read. Any appends and deletes after entry "
             f"{max(reached, journal.last_index)} are lost."

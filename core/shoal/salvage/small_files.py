@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -78,10 +77,11 @@ def carry_files(directory: DamagedDirectory, target: Path, *, same_node: bool) -
             left.append(path.name)
         elif same_node:
             content = read_small(path, directory.opener)
-            with suppress(
-                ValueError
-            ):  # the node does without a record that is missing, but not with a damaged one
+            try:
                 msgspec.json.decode(content)
+            except ValueError:
+                notes.append(f"{path.name} is damaged and was left out. The node writes it again.")
+            else:
                 write_durably(target / path.name, content)
     if (directory.path / "db" / "oversized").exists():
         left.append("db/oversized")

@@ -90,7 +90,7 @@ class StoreSalvage:
         """Take the store from the journal alone if that is possible, because a replay cannot miss any damage."""
         directory, key = self._directory, (store.name, store.created_index)
         reached = max(store.applied_index, directory.catalog_index)
-        ends_well = not directory.journal.end_may_be_lost or store.meta is not None
+        ends_well = not directory.end_may_be_lost or store.meta is not None
         backups = [each for each in self._backups if each.has(key)]
         examination = self._begin(store, stack)
         if (
