@@ -258,6 +258,7 @@ def test_a_board_whose_node_cannot_start_is_salvaged_with_a_backup(
     board.power_on()
     until_responding(board, board.repair_url)
     shoal(board, "device", "salvage", url=board.repair_url, token="unknown", code=6)
+    assert "`shoal device salvage`" in shoal(board, "device", "logs", url=board.repair_url, code=0).stdout
     backup = ("--backup", original / "monday.shoal")
     document = json.loads(
         shoal(board, "device", "salvage", *backup, "--json", url=board.repair_url, code=0).stdout

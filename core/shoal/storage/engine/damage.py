@@ -92,7 +92,7 @@ def salvage_advice(data_dir: Path | str = "DIR") -> str:
     """Return the sentence that tells the operator of a node that cannot repair itself what to do."""
     return (
         f"With the node stopped, run `shoal salvage --data-dir {data_dir} --to NEW` to copy all that can be read, "
-        "and start the node on NEW"
+        "and start the node on NEW (for a shoal card, run `shoal device salvage` instead)"
     )
 
 
