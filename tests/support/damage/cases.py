@@ -73,12 +73,16 @@ async def _node_faults(case: Case, report: Report, target: Path, dependencies: D
     past = case.past
     async with opened(config_of(target), dependencies) as node:
         stores = await contents_of(node)
-        if not stores.keys() == past.stores.keys() == {each.name for each in report.stores}:
+        if stores.keys() != {each.name for each in report.stores} or past.stores.keys() - stores.keys():
             return [f"the stores are {list(stores)}, and the report has {[s.name for s in report.stores]}"]
         faults = []
         for listed in report.stores:
-            judge = _StoreJudge(case, report, listed, stores[listed.name])
-            faults += [f"{listed.name}: {fault}" for fault in judge.faults()]
+            if listed.name in past.stores:
+                judge = _StoreJudge(case, report, listed, stores[listed.name])
+                faults += [f"{listed.name}: {fault}" for fault in judge.faults()]
+            # In an outdated catalogue, a dropped store looks like one that has lost its file.
+            elif listed.events or listed.complete or not case.hits.catalog.rows:
+                faults.append(f"the store {listed.name} was dropped, and is now revived")
         if report.identity_kept and node.consensus.own.node_id != past.node_id:
             faults.append("the node has another identity than the report says")
         if report.tokens != "dropped" and case.hits.catalog.safe_index == past.last_index:
