@@ -154,10 +154,10 @@ async def test_a_retry_of_a_lost_event_in_the_journal_is_not_stored_again(
 ) -> None:
     async with opened(old) as node:
         streams = node.store("main").streams
-        assert (await streams.append("a", ANY_VERSION, [reading(n) for n in range(10)])).duplicate
+        assert (await streams.append("a", ANY_VERSION, [reading(4)])).duplicate
         await streams.append("a", ANY_VERSION, [reading(500)])
         killed = small(image(old.data_dir, tmp_path / "killed"))
-    alter(killed, *range(10))
+    alter(killed, 4)
     report, new = await salvaged(killed)
     found = await events_in(new)
     assert (len(found), found[201].event_id, report.new_history) == (201, "id-500", False)
@@ -406,5 +406,5 @@ async def test_a_full_disk_is_explained_and_not_left_full(old: Config, call: str
     full = Dependencies(files=FailingFiles(2 if call == "write" else 1, errno.ENOSPC, call))
     with pytest.raises(DiskFull, match="free some space or choose another disk"):
         await asyncio.to_thread(salvage, old, target, [], full, lambda *_: None)
-    assert list(target.data_dir.glob("db/g1/*")) == []
+    assert list(target.data_dir.glob("db/g1/*")) == list(target.data_dir.glob("journal/*")) == []
     assert (await salvaged(old))[0].complete

@@ -277,7 +277,7 @@ def _clear(layout: DataLayout, files: Files) -> None:
     """Remove what an interrupted salvage or restore has left."""
     databases = [layout.directory(FIRST_GENERATION), *layout.other_directories]
     left = [path for each in databases for path in each.glob("*.db*")] + [*layout.data_dir.glob("*.json")]
-    for path in (*left, *databases[0].glob("*.scratch")):
+    for path in (*left, *databases[0].glob("*.scratch"), *layout.data_dir.glob("journal/*")):
         files.unlink(path)
     files.mkdir(databases[0])
 
