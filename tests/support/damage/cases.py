@@ -178,6 +178,8 @@ class _StoreJudge:
         return named or event.position in hits.positions or life.born > hits.safe_index
 
     def _may_be_lost(self, life: Life) -> bool:
+        if self.stale and self.hits.streams and self.in_doubt:
+            return True  # An outdated page casts doubt on all its streams, and doubtful events are withheld.
         if life.born > self.case.backup_index:
             return self._is_hit(life)
         # An older backup cannot tell whether a stream whose own row is gone was deleted since.
@@ -196,8 +198,11 @@ class _StoreJudge:
             return
         # Without its entry or the record of the last position, nothing may show that an event ever existed.
         traceless = life.born > self.safe_index or "meta" in self.hits.rows
+        # Where positions are estimated, a stream that is deleted later can take this one away with it.
+        displaced = self.estimated and self.hits.streams
         if position <= self.now.head and not traceless:
-            yield "missing without a placeholder"
+            if not (displaced and self.in_doubt):
+                yield "missing without a placeholder"
         elif not (self.in_doubt and self.report.new_history) and not self.case.hits.end_is_invisible:
             yield "missing without a word, or without a new history"
 
@@ -250,7 +255,7 @@ class _StoreJudge:
         before = next(
             (each for each in self.lives.values() if _key(each.event) == (stream_id, version - 1)), None
         )
-        if before is None or before.died is not None:
+        if before is None or (before.died is not None and before.died <= self.hits.applied_index):
             return self._is_hit(life) or bool(version and ("deletion" in self.hits.rows or self.stale))
         return self._is_hit(life) or self._is_hit(before)
 
@@ -284,6 +289,7 @@ class _StoreJudge:
                 self.hits.streams or self.hits.positions
             )
             hit = key[0] in self.hits.rows or (key[0] == "parked" and "subscription" in self.hits.rows)
+            hit = hit or bool(now and self.case.backups and self.listed.dropped)  # and taken from a backup
             # A backup leaves out the secrets of an alarm, which are the metadata of its snapshot.
             known = [each[:5] if key[0] == "snapshot" else each for each in ever.get((name, *key), ())]
             if now is not None and (now[:5] if key[0] == "snapshot" else now) not in known:
