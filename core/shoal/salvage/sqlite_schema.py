@@ -13,6 +13,7 @@ from shoal.salvage.sqlite_cells import BLOB, INTEGER, NULL, REAL, TEXT, Shape
 
 _CLASSES: Final = {"INTEGER": INTEGER, "TEXT": TEXT, "BLOB": BLOB, "": INTEGER | REAL | TEXT | BLOB}
 _TREES: Final = "SELECT name, type, tbl_name, rootpage FROM sqlite_schema ORDER BY rowid"
+_STORED_COLUMNS: Final = "SELECT cid, key FROM pragma_index_xinfo(?)"
 
 
 class Tree(NamedTuple):
@@ -58,7 +59,7 @@ def _shape(model: apsw.Connection, name: str, table: str, first_columns: int) ->
     columns = _columns(model, table)
     classes = [_CLASSES[kind] | (0 if required or key else NULL) for kind, required, key in columns]
     # This lists the stored columns of an index or of a table without rowids. The rowid has the number -1.
-    stored = model.execute("SELECT cid, key FROM pragma_index_xinfo(?)", (name,)).fetchall()
+    stored: list[tuple[int, int]] = list(model.execute(_STORED_COLUMNS, (name,)))
     if not stored:
         has_alias = columns[0][0] == "INTEGER" and columns[0][2] == 1
         return Shape([NULL, *classes[1:]] if has_alias else classes, first_columns, 0, has_alias=has_alias)
