@@ -195,6 +195,25 @@ async def test_a_backup_does_not_revive_a_stream_whose_tombstone_is_lost(
             await node.store("main").streams.append("a", ANY_VERSION, [reading(0)])
 
 
+async def test_outdated_indexes_do_not_make_lost_events_count_as_deleted(tmp_path: Path) -> None:
+    config = small(tmp_path / "old")
+    async with opened(config) as node:
+        await node.store("main").streams.append("first", ANY_VERSION, [reading(1000)])
+    earlier = file_of(config).read_bytes()
+    async with opened(config) as node:
+        await fill(node)
+        await age(node)
+    ((leaf,),) = change(config, "SELECT pageno FROM dbstat WHERE name = 'event' AND path = '/000/'")
+    for tree in ("event_by_stream", "event_by_id"):
+        put_root(config, tree, earlier)
+    with file_of(config).open("r+b") as file:
+        file.seek((leaf - 1) * 4096)
+        file.write(bytes(4096))
+    report, new = await salvaged(config)
+    assert [(each.stream, each.first) for each in main_of(report).lost] == [("a", 0), ("b", 0), ("first", 0)]
+    assert len(await events_in(new)) == 201
+
+
 # -- backups -------------------------------------------------------------------------------------
 
 

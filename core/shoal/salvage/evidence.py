@@ -179,6 +179,12 @@ class Evidence:
                 else:
                     self._add_found(tree, item)
                 tick()
+        for tree in EVENT_TREES[1:]:
+            lacking = (
+                f"SELECT 1 FROM candidate c WHERE NOT EXISTS (SELECT 1 FROM {tree.removeprefix('event_')} x "
+            )
+            if self.is_whole(tree) and self.one(lacking + "WHERE x.position = c.position)"):
+                self.gaps[tree].append(Gap(tree, 0, None, None, "it lacks rows, so a page is outdated"))
         for item in file.strays():
             for tree in item.trees:
                 # Where a tree is whole, a page that it does not lead to is an old one.
