@@ -331,6 +331,20 @@ async def test_a_lost_catalogue_costs_nothing(old: Config) -> None:
     assert (report.complete, await contents(new)) == (True, before)
 
 
+async def test_an_outdated_catalogue_does_not_revive_a_dropped_store(old: Config) -> None:
+    async with opened(old) as node:
+        await node.create_store("dropped")
+    catalogue = old.data_dir / "db/g1/catalog.db"
+    earlier = catalogue.read_bytes()
+    async with opened(old) as node:
+        await node.drop_store("dropped")
+        await age(node)
+    catalogue.write_bytes(earlier)
+    report, new = await salvaged(old)
+    assert sorted(await contents(new)) == ["filler", "main"]
+    assert report.unknown[0].endswith("count as dropped: dropped.")
+
+
 async def test_a_store_with_its_own_directory_gets_a_new_one(tmp_path: Path) -> None:
     old, new = (
         small(tmp_path / name, StoreConfig("main", data_dir=tmp_path / f"{name}-disk")) for name in "ab"

@@ -103,6 +103,8 @@ class DamagedDirectory:
         self.identity = self._identity()
         self.shared_tokens = decode_shared((self.catalog or {}).get(TOKENS))
         self._levels: dict[int, int] = {}
+        self.vanished: list[str] = []
+        """After `stores`, those that only an outdated catalogue knows."""
 
     def _configuration(self) -> Configuration:
         stored = (self.catalog or {}).get("configuration")
@@ -181,7 +183,16 @@ class DamagedDirectory:
                     created.setdefault(command.store, record.index)
                 elif isinstance(command, DropStore) and record.index > after:
                     created.pop(command.store, None)
-        return [self._store(name, index) for name, index in sorted((created | dict(later)).items())]
+        created.update(later)
+        if (
+            self.journal.first_index > after + 1
+        ):  # The catalogue is outdated, and may list stores that were dropped.
+            self.vanished = sorted(
+                name for name, index in created.items() if index <= after and (name, index) not in files
+            )
+        return [
+            self._store(name, index) for name, index in sorted(created.items()) if name not in self.vanished
+        ]
 
     def _levels_in_headers(self) -> Iterator[tuple[int, int]]:
         for path in (self.path / "journal").glob("*" + SUFFIX):

@@ -191,6 +191,11 @@ def _unknown(directory: DamagedDirectory, reached: int) -> list[str]:
             f"The end of the journal cannot be read. Any appends and deletes after entry "
             f"{max(reached, journal.last_index)} are lost."
         )
+    if directory.vanished:
+        found.append(
+            "The catalogue is outdated, and these stores have no file, so they count as dropped: "
+            f"{listed(directory.vanished)}."
+        )
     if directory.role != "single":
         found.append(
             "The other nodes may have later events, and may have discarded the last entries of this one."

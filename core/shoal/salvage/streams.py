@@ -257,7 +257,7 @@ class Streams:
             safe_from = end
         else:
             safe_from = stream.visible_from if first < end and whole("deletion") else first
-        sql = "DELETE FROM kept WHERE stream = ? AND version >= ? AND version < ?"
+        sql = "UPDATE kept SET candidate = NULL WHERE stream = ? AND version >= ? AND version < ?"
         self._execute(sql, (stream.number, stream.visible_from, safe_from))
         if self._evidence.connection.changes():
             self.findings.withheld.append(stream.name)
