@@ -8,6 +8,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from blockbuster import BlockBuster
 
 from shoal.testing.power_cut import scratch_root
 from tests.support.damage.cases import Case, draw, faults_of
@@ -19,6 +20,14 @@ from tests.support.simulation.seeds import FIRST_SEED, in_soak
 PASTS = 4
 """These are stopped and killed nodes, each with and without shared tokens."""
 Aged = Callable[[int], tuple[Past, Oracle]]
+
+
+@pytest.fixture(autouse=True)
+def blocking_is_fine(nothing_blocks_the_loop: BlockBuster) -> Iterator[None]:
+    """These nodes do their disk work on the event loop, so that a seed determines their files."""
+    nothing_blocks_the_loop.deactivate()
+    yield
+    nothing_blocks_the_loop.activate()
 
 
 @pytest.fixture(scope="module")
