@@ -104,9 +104,10 @@ class Oracle:
     def _hits_in(self, name: str, damaged: Image, entries: list[int]) -> StoreHits:
         original, log = self._past.files[name], self._past.files.get(name + "-wal", b"")
         commits = [end for end in _commits(log) if damaged[name + "-wal"][:end] == log[:end]]
-        # A log that was checkpointed and then damaged ends before the file does.
-        states = self._state(name, max(commits, default=0)), self._state(name, 0)
-        state = max(states, key=lambda each: each.applied)
+        state, usable = self._state(name, 0), max(commits, default=0)
+        # If a checkpoint has copied the whole log, a part of that log is older than the file.
+        if usable == max(_commits(log), default=0) or state.applied < self._state(name, len(log)).applied:
+            state = self._state(name, usable)
         now = damaged[name]
         rows = {
             table: [row for row, extents in rows if any(now[a:b] != original[a:b] for a, b in extents)]
