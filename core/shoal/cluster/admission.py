@@ -267,6 +267,11 @@ class Admission:
             and self._is_of_own_history(announced)
         )
 
+    def shares_history(self, seen: PeerSeen) -> bool:
+        """Return whether a node announces this node's history. Raft keeps such nodes from forming a second cluster."""
+        announced, mark = decode_announcement(seen.hello.members), mark_of(self._core().configuration)
+        return announced is not None and mark_of(announced.latest) == mark != b""
+
     def _naming(self, seen: PeerSeen) -> list[Configuration]:
         """Return those of the `configurations` that list a node."""
         return [

@@ -161,7 +161,8 @@ class ClusterMonitor:
     def _report_split_brain(self) -> None:
         """Report a possible split brain if two or more non-members hold this cluster's data."""
         others = (s for s in self._members.non_members() if s.key_hash not in self._removed_keys)
-        found = {s.hello.node_id: s for s in others if not s.hello.empty}
+        shares_history = self._members.admission.shares_history
+        found = {s.hello.node_id: s for s in others if not (s.hello.empty or shares_history(s))}
         outside = frozenset(found) - {self._members.own_id}
         inside = self._driver.leader is not None and self._knows_members()
         split = outside if inside and len(outside) >= _TWO else frozenset()

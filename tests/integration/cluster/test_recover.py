@@ -155,3 +155,6 @@ async def test_removed_members_that_still_run_are_not_a_split_brain(
     await until(lambda: len(first.node.members.non_members()) == 2)
     first.node.monitor.tick()
     assert "split brain" not in caplog.text
+    first.node.monitor._removed_keys.clear()  # as after a restart
+    first.node.monitor.tick()
+    assert "split brain" not in caplog.text

@@ -13,7 +13,7 @@ from tests.support.fixtures.cli import COMMANDS, run
 
 SHARED = {"--type", "--tag", "--any-tag", "--pattern", "--since", "--until", "--backward", "--data-dir"}
 OWN = {("append", "--tag"), ("aggregate", "--until"), ("ca rename", "--data-dir"), ("lab", "--data-dir")} | {
-    ("restore", "--data-dir")
+    (command, "--data-dir") for command in ("restore", "ca init", "ca issue")
 }
 """The (command, option) pairs in which an option from `SHARED` has a different meaning than elsewhere."""
 
