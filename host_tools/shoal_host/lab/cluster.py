@@ -24,6 +24,8 @@ from shoal_host.local.cluster_layout import Place, cluster_options, shoald_optio
 from shoal_host.local.nats_servers import NatsServers
 
 READY_S: Final = 30.0
+START_S: Final = 90.0
+"""How long a node may take to start. One without data first receives the history, which grows throughout a run."""
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=1.0)
 _CHANGE_TIMEOUT: Final = aiohttp.ClientTimeout(total=20.0)
 _STOP_S: Final = 10.0
@@ -111,11 +113,11 @@ class LabNode:
     async def ready(self) -> None:
         """Wait until the node is ready. Raises Unavailable."""
         try:
-            await asyncio.wait_for(poll(self._is_ready), READY_S)
+            await asyncio.wait_for(poll(self._is_ready), START_S)
         except TimeoutError:
             output = "; ".join(self._child.last_lines) if self._child is not None else ""
             raise Unavailable(
-                f"{self.node_id} was not ready within {READY_S:g} s; its last output: {output}"
+                f"{self.node_id} was not ready within {START_S:g} s; its last output: {output}"
             ) from None
 
     async def serves_reads(self) -> bool:
