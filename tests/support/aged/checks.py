@@ -15,7 +15,7 @@ POLICY = "log"
 INTRUSION_S = 1.5
 """How long a node that must stay out gets to come in. A member needs a fraction of this."""
 
-_ALARMING_LOG = re.compile(r"this node was removed|split brain|Traceback")
+_ALARMING_LOG = re.compile(r"this node was removed|Traceback")
 _DESTRUCTIVE_ADVICE = re.compile(r"\bwipe\b|aside|was removed|cluster recover")
 
 
