@@ -30,6 +30,16 @@ async def confirm(member):
     return process.returncode, output.decode()
 
 
+async def grow_with_history(founder, later, release):
+    await founder.run(release, SHOAL_BOOTSTRAP_EXPECT="1").start()
+    async with aiohttp.ClientSession(raise_for_status=True) as session:
+        for _ in range(20):
+            events = [{"event_type": "measured", "data": "x" * 2_000}] * 100
+            await session.post(f"{founder.url}/v1/streams/history", json=events)
+    await asyncio.gather(later.start(release), founder.change("join", "n2"))
+    await until_all_are_connected([founder, later])
+
+
 @pytest.mark.parametrize("release", ["b6116b1"], indirect=True)
 async def test_confirm_fails_until_the_leader_knows_the_latest_level(release, tmp_path):
     async with cluster(tmp_path, release) as members:
@@ -49,16 +59,27 @@ async def test_confirm_fails_until_the_leader_knows_the_latest_level(release, tm
 async def test_a_new_node_follows_a_leader_of_the_earlier_release_that_joined_later(release, tmp_path):
     founder, later, new = members = await asyncio.to_thread(make_members, tmp_path, 3, begin_with=0)
     try:
-        await founder.run(release, SHOAL_BOOTSTRAP_EXPECT="1").start()
-        async with aiohttp.ClientSession(raise_for_status=True) as session:
-            for _ in range(20):
-                events = [{"event_type": "measured", "data": "x" * 2_000}] * 100
-                await session.post(f"{founder.url}/v1/streams/history", json=events)
-        await asyncio.gather(later.start(release), founder.change("join", "n2"))
-        await until_all_are_connected(members[:2])
+        await grow_with_history(founder, later, release)
         await later.lead()
         await asyncio.gather(new.start(None), later.change("join", "n3"))
         await until_all_are_connected(members)
         assert not any("was removed" in member.node.log for member in members)
+    finally:
+        await asyncio.gather(*(member.node.close() for member in members))
+
+
+@pytest.mark.parametrize("release", ["99698b2"], indirect=True)
+async def test_the_leader_names_a_new_node_that_its_earlier_release_keeps_stuck(release, tmp_path):
+    founder, later, new = members = await asyncio.to_thread(make_members, tmp_path, 3, begin_with=0)
+    try:
+        await grow_with_history(founder, later, release)
+        await replace_release([later], None, members[:2])
+        await later.lead()
+        await new.run(release).launch()
+        await later.change("join", "n3")
+        await later.until_logged("n3 cannot catch up")
+        assert "Install on n3" in (await later.get_json("/v1/cluster"))["conflict"]
+        await replace_release([new], None, members)
+        assert (await later.get_json("/v1/cluster"))["conflict"] == ""
     finally:
         await asyncio.gather(*(member.node.close() for member in members))
