@@ -54,7 +54,7 @@ def test_a_token_is_revoked_while_a_member_is_off(cluster):
 
 def test_a_wiped_node_that_kept_its_token_file_brings_no_revoked_token_back(cluster):
     founder = cluster.removed.pop()
-    founder.release = None  # It missed the upgrade, and an earlier release could not follow the present leader.
+    founder.release = None  # It missed the upgrade, and could not follow the present leader.
     token = cluster.first_read_token
     cluster.shoal(f"tokens revoke {token['id']} --data-dir {cluster['board-4'].data}")
     cluster.note_revoked(token)
