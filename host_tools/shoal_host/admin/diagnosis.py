@@ -261,7 +261,7 @@ def _non_members(view: View) -> Iterator[Finding]:
             yield Finding(
                 "warning",
                 f"{who} holds data of this cluster and is not a member of it",
-                "turn it off, and keep its data unless it reports that it was removed",
+                "turn it off, and keep its data, which may hold events that the cluster lacks",
             )
 
 
