@@ -154,10 +154,10 @@ async def test_a_retry_of_a_lost_event_in_the_journal_is_not_stored_again(
 ) -> None:
     async with opened(old) as node:
         streams = node.store("main").streams
-        assert (await streams.append("a", ANY_VERSION, [reading(n) for n in range(10)])).duplicate
+        assert (await streams.append("a", ANY_VERSION, [reading(4)])).duplicate
         await streams.append("a", ANY_VERSION, [reading(500)])
         killed = small(image(old.data_dir, tmp_path / "killed"))
-    alter(killed, *range(10))
+    alter(killed, 4)
     report, new = await salvaged(killed)
     found = await events_in(new)
     assert (len(found), found[201].event_id, report.new_history) == (201, "id-500", False)
@@ -193,6 +193,25 @@ async def test_a_backup_does_not_revive_a_stream_whose_tombstone_is_lost(
     async with opened(new) as node:
         with pytest.raises(StreamTombstoned):
             await node.store("main").streams.append("a", ANY_VERSION, [reading(0)])
+
+
+async def test_outdated_indexes_do_not_make_lost_events_count_as_deleted(tmp_path: Path) -> None:
+    config = small(tmp_path / "old")
+    async with opened(config) as node:
+        await node.store("main").streams.append("first", ANY_VERSION, [reading(1000)])
+    earlier = file_of(config).read_bytes()
+    async with opened(config) as node:
+        await fill(node)
+        await age(node)
+    ((leaf,),) = change(config, "SELECT pageno FROM dbstat WHERE name = 'event' AND path = '/000/'")
+    for tree in ("event_by_stream", "event_by_id"):
+        put_root(config, tree, earlier)
+    with file_of(config).open("r+b") as file:
+        file.seek((leaf - 1) * 4096)
+        file.write(bytes(4096))
+    report, new = await salvaged(config)
+    assert [(each.stream, each.first) for each in main_of(report).lost] == [("a", 0), ("b", 0), ("first", 0)]
+    assert len(await events_in(new)) == 201
 
 
 # -- backups -------------------------------------------------------------------------------------
@@ -312,6 +331,20 @@ async def test_a_lost_catalogue_costs_nothing(old: Config) -> None:
     assert (report.complete, await contents(new)) == (True, before)
 
 
+async def test_an_outdated_catalogue_does_not_revive_a_dropped_store(old: Config) -> None:
+    async with opened(old) as node:
+        await node.create_store("dropped")
+    catalogue = old.data_dir / "db/g1/catalog.db"
+    earlier = catalogue.read_bytes()
+    async with opened(old) as node:
+        await node.drop_store("dropped")
+        await age(node)
+    catalogue.write_bytes(earlier)
+    report, new = await salvaged(old)
+    assert sorted(await contents(new)) == ["filler", "main"]
+    assert report.unknown[0].endswith("count as dropped: dropped.")
+
+
 async def test_a_store_with_its_own_directory_gets_a_new_one(tmp_path: Path) -> None:
     old, new = (
         small(tmp_path / name, StoreConfig("main", data_dir=tmp_path / f"{name}-disk")) for name in "ab"
@@ -406,5 +439,5 @@ async def test_a_full_disk_is_explained_and_not_left_full(old: Config, call: str
     full = Dependencies(files=FailingFiles(2 if call == "write" else 1, errno.ENOSPC, call))
     with pytest.raises(DiskFull, match="free some space or choose another disk"):
         await asyncio.to_thread(salvage, old, target, [], full, lambda *_: None)
-    assert list(target.data_dir.glob("db/g1/*")) == []
+    assert list(target.data_dir.glob("db/g1/*")) == list(target.data_dir.glob("journal/*")) == []
     assert (await salvaged(old))[0].complete

@@ -191,6 +191,11 @@ def _unknown(directory: DamagedDirectory, reached: int) -> list[str]:
             f"The end of the journal cannot be read. Any appends and deletes after entry "
             f"{max(reached, journal.last_index)} are lost."
         )
+    if directory.vanished:
+        found.append(
+            "The catalogue is outdated, and these stores have no file, so they count as dropped: "
+            f"{listed(directory.vanished)}."
+        )
     if directory.role != "single":
         found.append(
             "The other nodes may have later events, and may have discarded the last entries of this one."
@@ -277,7 +282,7 @@ def _clear(layout: DataLayout, files: Files) -> None:
     """Remove what an interrupted salvage or restore has left."""
     databases = [layout.directory(FIRST_GENERATION), *layout.other_directories]
     left = [path for each in databases for path in each.glob("*.db*")] + [*layout.data_dir.glob("*.json")]
-    for path in (*left, *databases[0].glob("*.scratch")):
+    for path in (*left, *databases[0].glob("*.scratch"), *layout.data_dir.glob("journal/*")):
         files.unlink(path)
     files.mkdir(databases[0])
 
