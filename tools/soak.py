@@ -304,7 +304,9 @@ def main() -> int:
     parser.add_argument("--seed", type=int, help="begin with this seed instead of a new one")
     parser.add_argument("--only", choices=[each.name for each in SETS], help="one set")
     options = parser.parse_args()
-    sets = [each for each in SETS if options.only in (None, each.name)]
+    # The first round always runs to its end, so a short run leaves out the sets that take more than twice its time.
+    fitting = [each for each in SETS if each.expected_s <= 2 * options.minutes * 60]
+    sets = [each for each in SETS if each.name == options.only] if options.only else fitting
     seed = random.randrange(1, 1_000_000) * SEEDS_A_ROUND if options.seed is None else options.seed
     again = options.only is not None and options.seed is not None
     print_line(f"soak: {'one round' if again else f'{options.minutes:g} minutes'} from seed {seed}")

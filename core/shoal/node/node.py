@@ -172,6 +172,14 @@ class Node:
                 greatest_uuid=opened.greatest_uuids.get(name),
             )
             self._stores.serve(name, self._engine.created[name])
+        await self._scrub.start()
+        try:
+            await self._start_log()
+        except BaseException:
+            await self._scrub.close()
+            raise
+
+    async def _start_log(self) -> None:
         self.consensus.start()
         if self.consensus.is_alone:
             await asyncio.wait({self.leadership.made, self.failed}, return_when=asyncio.FIRST_COMPLETED)
@@ -180,7 +188,6 @@ class Node:
                     future.result()
         self._retention.prepare()
         self._free_space.keep()
-        await self._scrub.start()
 
     @property
     def driver(self) -> RaftDriver:

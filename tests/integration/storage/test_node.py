@@ -314,8 +314,8 @@ async def test_a_stream_tail_from_the_current_position_reads_only_new_events(tmp
         pages = []
         read_page = stream_reads.read_page
 
-        async def counted(*arguments, backward):
-            page = await read_page(*arguments, backward=backward)
+        async def counted(*arguments, **options):
+            page = await read_page(*arguments, **options)
             pages.append(len(page.events))
             return page
 
