@@ -90,7 +90,7 @@ SETS: Final = (
         4,
         "1,000 salvages of damaged directories and 3,000 reads of damaged files",
         ("tests/property/test_salvage.py", "tests/unit/salvage", "-k", "damage_costs_only"),
-        expected_s=200,
+        expected_s=420,
     ),
     LongSet(
         "mutants",

@@ -30,6 +30,11 @@ def make_store(data_dir: Path, backup: Path, stream: str = "freezer", **names: s
                 ]
                 await node.store("main").streams.append(stream, ANY_VERSION, events)
             await back_up(node, backup)
+            # Segments are dropped in the background after a commit, and a salvage would find the early events in them.
+            async with asyncio.timeout(30):
+                while node._journal.segment_count > 2:
+                    await node.hold()
+                    await asyncio.sleep(0.01)
         finally:
             await node.close()
 

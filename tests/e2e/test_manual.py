@@ -189,6 +189,9 @@ async def test_a_single_node_grows_to_three_with_its_events_and_tokens(tmp_path:
         await boards.start("grow_board", stack, tmp_path)
         added = await output_of("bash", "-ec", boards.step("grow_add"), cwd=tmp_path)
         assert_printed(TITLED["grow_add"].expected_output, added)
+        exports = boards.step("grow_add").splitlines()[0]
+        wait = "until shoal cluster status | grep '3 alive, 1 may fail'; do sleep 0.2; done"
+        await output_of("bash", "-ec", f"{exports}\n{wait}", cwd=tmp_path)
         for number in (1, 2, 3):
             curl = ("curl", "-sS", "--fail", "--retry", "20", "--retry-delay", "1", "--retry-all-errors")
             access = ("--cacert", "shoal-ca/ca.pem", "-H", f"Authorization: Bearer {token}")
