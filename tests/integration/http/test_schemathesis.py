@@ -22,9 +22,15 @@ CONFIG = """
 "query.wait_for" = 0
 "query.after" = 0
 "query.history" = "{history}"
+"header.Shoal-History" = "{history}"
 
 [checks]
 positive_data_acceptance.expected-statuses = ["2xx", 404, 409, 410, 412]
+
+[[operations]]
+include-name = "POST /v1/appends"  # an invalid append is refused in its own outcome, within a response of 200
+checks.positive_data_acceptance.enabled = false
+checks.negative_data_rejection.enabled = false
 
 [[operations]]
 include-method = "POST"
@@ -45,6 +51,10 @@ checks.positive_data_acceptance.enabled = false
 
 [[operations]]
 include-path = "/v1/mp/releases/{target}"  # the manifest must describe the files
+checks.positive_data_acceptance.enabled = false
+
+[[operations]]
+include-name = "PUT /v1/dashboard"  # a chart needs exactly one of two optional fields
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
