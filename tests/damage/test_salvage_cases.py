@@ -195,6 +195,43 @@ async def test_a_backup_does_not_revive_a_stream_whose_tombstone_is_lost(
             await node.store("main").streams.append("a", ANY_VERSION, [reading(0)])
 
 
+@pytest.mark.parametrize("head", ["stale", "zeroed"])
+@pytest.mark.parametrize("outdated", ["event", "event_by_stream"])
+async def test_an_outdated_page_does_not_revive_a_stream_whose_tombstone_is_lost(
+    tmp_path: Path, head: str, outdated: str
+) -> None:
+    config = small(tmp_path / "old")
+    async with opened(config) as node:
+        for name, first in (("a", 0), ("b", 3)):
+            await node.store("main").streams.append(
+                name, ANY_VERSION, [*map(reading, range(first, first + 3))]
+            )
+        backup = await back_up(node, tmp_path / "backup")
+    earlier = file_of(config).read_bytes()
+    async with opened(config) as node:
+        await node.store("main").streams.delete("a", hard=True)
+        await age(node)
+    put_root(config, "stream", earlier if head == "stale" else None)
+    put_root(config, outdated, earlier)
+    report, new = await salvaged(config, backup)
+    assert [event.stream_id for event in (await events_in(new)).values() if not event.lost] == ["b"] * 3
+    assert (
+        "whether these streams were deleted, so their events are left out: a." in main_of(report).unknown[0]
+    )
+
+
+async def test_an_old_backup_does_not_revive_a_deleted_snapshot(old: Config, tmp_path: Path) -> None:
+    async with opened(old) as node:
+        await node.store("main").snapshots.save("a", 3, {"sum": 6})
+        backup = await back_up(node, tmp_path / "backup")
+        await node.store("main").snapshots.delete("a")
+        await age(node)
+    put_root(old, "snapshot")
+    report, new = await salvaged(old, backup)
+    assert (await contents(new))["main"].others == {}
+    assert "may have been deleted since: a." in main_of(report).dropped[0]
+
+
 async def test_outdated_indexes_do_not_make_lost_events_count_as_deleted(tmp_path: Path) -> None:
     config = small(tmp_path / "old")
     async with opened(config) as node:

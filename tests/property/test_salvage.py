@@ -33,8 +33,8 @@ def blocking_is_fine(nothing_blocks_the_loop: BlockBuster) -> Iterator[None]:
 @pytest.fixture(scope="module")
 def aged(tmp_path_factory: pytest.TempPathFactory) -> Aged:
     @cache
-    def make(kind: int) -> tuple[Past, Oracle]:
-        past = live(FIRST_SEED + kind, tmp_path_factory.mktemp("past"))
+    def make(seed: int) -> tuple[Past, Oracle]:
+        past = live(seed, tmp_path_factory.mktemp("past"))
         return past, Oracle(past)
 
     return make
@@ -48,11 +48,21 @@ def home() -> Iterator[Path]:
 
 @pytest.mark.parametrize("kind", range(in_soak(PASTS, otherwise=2)))
 def test_an_undamaged_directory_is_salvaged_whole(aged: Aged, home: Path, kind: int) -> None:
-    past, oracle = aged(kind)
+    past, oracle = aged(FIRST_SEED + kind)
     assert faults_of(Case(past, Harm(past.files), oracle.hits(past.files), 0), home) == []
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(1_000, otherwise=12)))
 def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home: Path, seed: int) -> None:
-    case = draw(*aged(seed % in_soak(PASTS, otherwise=2)), seed)
+    case = draw(*aged(FIRST_SEED + seed % in_soak(PASTS, otherwise=2)), seed)
+    assert faults_of(case, home) == [], str(case)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("past", "seed"),
+    [(1, 93), (3, 103), (1001, 1041), (2001, 2021), (2001, 2033), (7002, 7266), (7002, 7918), (20002, 20442)],
+)
+def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int, seed: int) -> None:
+    case = draw(*aged(past), seed)
     assert faults_of(case, home) == [], str(case)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from shoal.errors import InvalidRequest, StorageError
+from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.salvage.evidence import COPIED, Evidence, Source
 from shoal.salvage.names import Names
 from shoal.storage.transfer.backup_file import BackupFile
@@ -132,11 +133,23 @@ def add_rows(
     execute("DROP TABLE theirs")
 
 
-def add_copied(evidence: Evidence, backup: Backup, name: str) -> None:
-    """Add a backup's snapshots, subscriptions and the like, where those of the damaged file cannot be read."""
+def add_copied(evidence: Evidence, backup: Backup, name: str, *, current: bool) -> list[str]:
+    """Add a backup's snapshots, subscriptions and the like, where those of the damaged file cannot be read.
+
+    Unless the backup is as `current` as the file, a snapshot may have been deleted since. It is then added only if the
+    file still has its key. Returns the streams whose snapshots were left out for this reason.
+    """
+    keys = {tuple(values[:2]) for _, values in evidence.others("snapshot")}
+    broken = {tuple(gap.partial[:2]) for gap in evidence.gaps["snapshot"]}
+    left_out = set()
     for table, row in backup.rows(name, *COPIED):
-        if _may_be_missing(evidence, table, row):
+        if not _may_be_missing(evidence, table, row):
+            continue
+        if current or table != "snapshot" or row[0].startswith(PRIVATE_PREFIX) or tuple(row[:2]) in broken:
             evidence.add(table, Source.BACKUP, row)
+        elif tuple(row[:2]) not in keys:
+            left_out.add(row[0])
+    return sorted(left_out)
 
 
 def _may_be_missing(evidence: Evidence, table: str, row: Sequence[Any]) -> bool:

@@ -6,13 +6,14 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import apsw
 import msgspec
 
 from shoal.salvage.digests import mended
 from shoal.salvage.sqlite_pages import Found, Gap, Origin, SqliteFile
+from shoal.storage.tables.event_row import EventRow
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.system.ownership import prepare_file
 
@@ -32,7 +33,7 @@ _SCRATCH: Final = """
     ) WITHOUT ROWID;
     CREATE INDEX by_stream_position ON by_stream (position);
     CREATE TABLE by_id (
-        stream INTEGER, position INTEGER, event_id, PRIMARY KEY (position, stream, event_id)
+        stream INTEGER, position INTEGER, event_id, indexed INTEGER, PRIMARY KEY (position, stream, event_id)
     ) WITHOUT ROWID;
     CREATE INDEX by_id_id ON by_id (event_id, stream);
     CREATE INDEX by_id_stream ON by_id (stream, position);
@@ -66,6 +67,7 @@ _SCRATCH: Final = """
 """The tables of the scratch database.
 
 - `candidate` has every copy of an event row, and `by_stream`, `by_id` and `by_type` have the entries of the indexes.
+  `by_id` also gets the ids in the rows, which are not `indexed`.
 - `claim` has each name that some witness gives to the id of a stream, type or tag. `named` has the true ones.
 - `head` and `deletion` have the copies of these rows that match their digests, however old they are.
 - `other` has the rows of the tables that are copied as they are.
@@ -80,13 +82,14 @@ EVENT_TREES: Final = ("event", "event_by_stream", "event_by_id", "event_by_type"
 _NAME_INDEXES: Final = {f"sqlite_autoindex_{kind}_1": kind for kind in ("stream", "type", "tag")}
 _PLAIN: Final = {
     "event_by_stream": "INSERT OR IGNORE INTO by_stream VALUES (?1, ?2, ?3)",
-    "event_by_id": "INSERT OR IGNORE INTO by_id VALUES (?2, ?3, ?1)",
+    "event_by_id": "INSERT OR IGNORE INTO by_id VALUES (?2, ?3, ?1, 1)",
     "event_by_type": "INSERT OR IGNORE INTO by_type SELECT ?2 WHERE ?1 NOT NULL OR ?3",
     "reclaim": "INSERT OR IGNORE INTO reclaim VALUES (?1)",
     "stream_size": "INSERT OR IGNORE INTO first_size SELECT ?1, ?3 WHERE ?2 = 0",
 }
 _READ: Final = ("stream", "type", "tag", "deletion", "event", *COPIED, *_NAME_INDEXES, *_PLAIN)
 _EVENT_COLUMNS: Final = 15
+_LACKS_ROWS: Final = "it lacks rows, so a page is outdated"
 
 
 class Source(IntEnum):
@@ -100,36 +103,16 @@ class Source(IntEnum):
     JOURNAL = 5
 
 
-class Candidate(NamedTuple):
+class Candidate(EventRow[bytes | None], frozen=True, kw_only=True):
     """A copy of an event row. `type` is the id of the type in the damaged file, or else its name."""
 
     number: int
     source: int
-    position: int
-    stream: int
-    version: int
-    type: int | str
-    event_id: bytes | str
-    own_id: int
-    epoch_us: int
-    reading_us: int | None
-    data: bytes
-    content_type: str | None
-    metadata: bytes | None
-    metadata_type: str | None
-    tags: bytes | None
-    chain: bytes | None
-    occurred_us: int | None
 
-    @property
-    def reading(self) -> int:
-        """The clock's reading, which the row leaves out if it equals `epoch_us`."""
-        return self.epoch_us if self.reading_us is None else self.reading_us
-
-    def hashed(self, stream_id: str, event_type: str) -> tuple[Any, ...]:
-        """Return the leading fields of the event's `Row`, which its hash covers."""
-        content = (self.data, self.content_type, self.metadata, self.metadata_type, self.tags)
-        return (stream_id, self.version, self.position, self.event_id, event_type, self.epoch_us, *content)
+    @classmethod
+    def of(cls, fields: Sequence[Any]) -> Candidate:
+        """Return the copy in a row of the table `candidate`."""
+        return cls(*fields[2:], number=fields[0], source=fields[1])
 
 
 class Evidence:
@@ -157,7 +140,7 @@ class Evidence:
 
     def candidates(self, where: str, *arguments: Any) -> Iterator[Candidate]:
         """Yield the copies of event rows that an SQL clause selects."""
-        return map(Candidate._make, self.execute(f"SELECT * FROM candidate WHERE {where}", arguments))
+        return map(Candidate.of, self.execute(f"SELECT * FROM candidate WHERE {where}", arguments))
 
     def others(self, tree: str) -> Iterator[tuple[int, list[Any]]]:
         """Yield the source and the values of each row of a copied table, the best sources first."""
@@ -169,6 +152,10 @@ class Evidence:
     def is_whole(self, tree: str) -> bool:
         """Whether no damage was noticed in a table or index."""
         return not self.gaps[tree]
+
+    def is_readable(self, tree: str) -> bool:
+        """Whether all of a table or index could be read, although it may disagree with another one."""
+        return all(gap.reason == _LACKS_ROWS for gap in self.gaps[tree])
 
     def read(self, file: SqliteFile, tick: Callable[[], None]) -> None:
         """Collect the rows of a damaged file."""
@@ -184,7 +171,7 @@ class Evidence:
                 f"SELECT 1 FROM candidate c WHERE NOT EXISTS (SELECT 1 FROM {tree.removeprefix('event_')} x "
             )
             if self.is_whole(tree) and self.one(lacking + "WHERE x.position = c.position)"):
-                self.gaps[tree].append(Gap(tree, 0, None, None, "it lacks rows, so a page is outdated"))
+                self.gaps[tree].append(Gap(tree, 0, None, None, _LACKS_ROWS))
         for item in file.strays():
             for tree in item.trees:
                 # Where a tree is whole, a page that it does not lead to is an old one.

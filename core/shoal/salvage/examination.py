@@ -110,12 +110,16 @@ class Examination:
         self._add_backups(earlier, [each for each in backups if each not in earlier])
         reached = Matcher(evidence, self.names).match(self._directory, store)
         newest, meta = next(iter(earlier), None), store.meta
-        if newest is not None:
-            add_copied(evidence, newest, store.name)
-        self._decide(meta, reached, level, current_backup=newest is not None and newest.index == file_index)
+        current = newest is not None and newest.index == file_index
+        if newest is not None and (left_out := add_copied(evidence, newest, store.name, current=current)):
+            self.losses.report.dropped.append(
+                "The backup's snapshots of these streams are left out, because they may have been deleted since: "
+                f"{listed(left_out)}."
+            )
+        self._decide(meta, reached, level, current_backup=current)
         if meta is None and newest is not None and CORRECTIONS in (older := newest.meta(store.name)):
             self.settings[CORRECTIONS] = older[CORRECTIONS]
-        fate = "lost" if newest is None else "lost or as old as the backup, even if they were deleted since"
+        fate = "lost" if newest is None else "lost or as old as the backup"
         self.losses.report.dropped += [
             f"{what} may be {fate}, because their table is damaged."
             for tree, what in _PARTS.items()
@@ -154,7 +158,8 @@ class Examination:
         counted = int(one("SELECT total(version + 1) FROM stream"))
         end = self._last_position(stated, counted, trusted=meta is not None)
         evidence.execute("DELETE FROM kept WHERE position > ?", (end,))
-        gaps = Gaps(evidence, end)
+        missing = end - one("SELECT count(*) FROM kept")
+        gaps = Gaps(evidence, end, self._step(f"placing the lost events of {self._store.name}", missing))
         gaps.place_lost_versions()
         gaps.place_lost_positions(self.names)
         last_us = one(
@@ -245,7 +250,7 @@ class Examination:
                 losses.distrust(name, version)
         losses.report.from_backups = self.evidence.one(
             "SELECT count(*) FROM kept k CROSS JOIN candidate c ON number = candidate CROSS JOIN stream s "
-            "ON s.id = k.stream WHERE source = ? AND k.version >= visible_from",
+            "ON s.id = k.stream WHERE source = ? AND k.version >= visible_from AND name NOT GLOB '$*'",
             Source.BACKUP,
         )
         open_ended = (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -35,12 +35,16 @@ class _Run(NamedTuple):
 
 
 class Gaps:
-    """Adds the lost events to the table `kept`. `end` is the last position of the store."""
+    """Adds the lost events to the table `kept`. `end` is the last position of the store.
 
-    def __init__(self, evidence: Evidence, end: int) -> None:
+    `tick` is called for each position that is tried.
+    """
+
+    def __init__(self, evidence: Evidence, end: int, tick: Callable[[], None]) -> None:
         self._evidence = evidence
         self._execute, self._one = evidence.execute, evidence.one
         self._end = end
+        self._tick = tick
 
     def place_lost_versions(self) -> None:
         """Give each missing version its position from the indexes, or else one that keeps the stream in order."""
@@ -101,6 +105,7 @@ class Gaps:
 
     def _lose(self, position: int, stream: int, version: int) -> None:
         self._execute("INSERT INTO kept VALUES (?,?,?,NULL,1)", (position, stream, version))
+        self._tick()
 
     def _guess(self, pool: Iterator[int], *, hinted: bool) -> bool:
         """Try to place every run at positions from `pool`, which descend.
@@ -116,6 +121,7 @@ class Gaps:
         hints: dict[int, int] = {}
         wanting: list[tuple[int, int, int]] = []  # the run that must end soonest is first
         for position in pool:
+            self._tick()
             while following is not None and following.before > position:
                 run, following = following, next(runs, None)
                 if active.setdefault(run.stream, run) is not run:
@@ -194,6 +200,7 @@ class Gaps:
         self._execute("DELETE FROM guess")
         for position in self._unexplained():
             self._execute("INSERT INTO guess VALUES (?, 0, 0)", (position,))
+            self._tick()
         if not self._one("SELECT 1 FROM guess"):
             return
         stream = names.add_stream(LOST_STREAM)

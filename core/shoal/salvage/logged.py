@@ -79,7 +79,7 @@ class Matcher:
     def match(self, directory: DamagedDirectory, store: DamagedStore) -> Reached | None:
         """Go through the journal, and return how far the file has come, or None if no append has left a trace."""
         self._evidence.execute(
-            "INSERT OR IGNORE INTO by_id SELECT stream, position, event_id FROM candidate WHERE source <= ?",
+            "INSERT OR IGNORE INTO by_id SELECT stream, position, event_id, 0 FROM candidate WHERE source <= ?",
             (Source.ORPHAN,),
         )
         reached: Reached | None = None

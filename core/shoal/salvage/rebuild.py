@@ -88,7 +88,7 @@ class Rebuilder:
         for position, version, verified, name, last, visible_from, first, *fields in self._evidence.execute(
             _EVENTS
         ):
-            found = Candidate._make(fields)
+            found = Candidate.of(fields)
             row: Row = placeholder(name, version, position, epoch_us or 0)
             own_id, reading_us = False, row[EPOCH_US]
             if fields[0] is not None:

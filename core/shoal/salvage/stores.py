@@ -154,7 +154,7 @@ class StoreSalvage:
     def _count(self, new: StoreDb, report: StoreReport) -> None:
         execute = new.connection.execute
         report.events, placeholders = execute(
-            "SELECT count(*) - total(metadata_type IS ?1), total(metadata_type IS ?1) FROM event e "
+            "SELECT total(metadata_type IS NOT ?1 AND s.name NOT GLOB '$*'), total(metadata_type IS ?1) FROM event e "
             "CROSS JOIN stream s ON s.id = e.stream WHERE e.version >= visible_from AND NOT tombstoned",
             (LOST_MARK,),
         ).get

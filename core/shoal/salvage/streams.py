@@ -16,13 +16,22 @@ import msgspec
 from shoal.model.machine.deleted_ids import Deletion
 from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.salvage.chains import Pick, follow
-from shoal.salvage.evidence import Evidence, Source
+from shoal.salvage.evidence import EVENT_TREES, Evidence, Source
 from shoal.salvage.names import Names
 from shoal.storage.tables.hash_chain import GENESIS
 from shoal.storage.tables.sizes_db import BLOCK
 
 _NEVER: Final = 2**62
 _IN_USE: Final = int(Source.ORPHAN)
+_PLACES: Final = "SELECT version FROM candidate c WHERE stream = ?1 AND version >= ?2 AND "
+_WITNESSES: Final = {
+    "event": _PLACES + f"source <= {_IN_USE}",
+    "event_by_stream": "SELECT version FROM by_stream WHERE stream = ?1 AND version >= ?2",
+    "event_by_id": _PLACES
+    + "EXISTS (SELECT 1 FROM by_id WHERE position = c.position AND +stream = ?1 AND indexed)",
+    "event_by_type": _PLACES + "EXISTS (SELECT 1 FROM by_type WHERE position = c.position)",
+}
+"""For each tree, finds the versions of a stream that it has, from a given one on."""
 
 
 class Findings(msgspec.Struct):
@@ -79,10 +88,12 @@ class Streams:
             self._follow(number, name, tick)
         for number, name in self._execute(named):
             stream = self._merge(number, name)
-            if stream is not None:
-                if not (stream.tombstoned or self._current_backup):
-                    self._rule_out_deletes(stream)
-                self._store(stream)
+            if stream is None:  # Its rows are not written, so their positions need placeholders in `$lost`.
+                self._execute("DELETE FROM kept WHERE stream = ?", (number,))
+                continue
+            if not (stream.tombstoned or self._current_backup):
+                self._rule_out_deletes(stream)
+            self._store(stream)
 
     def _heads(self, name: str) -> list[_Head]:
         sql = "SELECT source, page, version, visible_from, tombstoned, chain FROM head WHERE name = ?"
@@ -233,11 +244,24 @@ class Streams:
         )
         return int(max(start, first - earlier))
 
+    def _first_confirmed(self, stream: _Stream) -> tuple[int, bool]:
+        """Return the first readable version that two trees vouch for, and whether two deny all earlier ones.
+
+        One tree is not enough, because an outdated page still has the events that were deleted since.
+        """
+        firsts = {}
+        for tree in EVENT_TREES:
+            found = self._one(_WITNESSES[tree] + " ORDER BY version", stream.number, stream.visible_from)
+            firsts[tree] = stream.version + 1 if found is None else min(found, stream.version + 1)
+        confirmed = sorted(firsts.values())[1]
+        denying = [tree for tree, first in firsts.items() if first >= confirmed]
+        return confirmed, sum(map(self._evidence.is_readable, denying)) > 1
+
     def _rule_out_deletes(self, stream: _Stream) -> None:
         """Keep only the events that are known not to be deleted.
 
         A delete removes rows in the order of their versions, and the table `reclaim` lists the stream until all are
-        gone. A row that is in use therefore proves that it and all later ones are readable, unless it is listed.
+        gone. A row that is confirmed therefore proves that it and all later ones are readable, unless it is listed.
         """
         whole, end = self._evidence.is_whole, stream.version + 1
         if stream.visible_from >= end:
@@ -251,12 +275,14 @@ class Streams:
             stream.visible_from, stream.certain = first, False
             # A soft delete would have left a record.
             stream.tombstoned = first == end and whole("deletion")
+        confirmed, denied = self._first_confirmed(stream)
         if stream.certain:
-            safe_from = first if witnesses else stream.visible_from
+            safe_from = confirmed if denied else first if witnesses else stream.visible_from
         elif pending or not self._records_deletes(stream):
             safe_from = end
         else:
-            safe_from = stream.visible_from if first < end and whole("deletion") else first
+            never_deleted = confirmed < end and whole("deletion") and not denied
+            safe_from = stream.visible_from if never_deleted else confirmed
         sql = "UPDATE kept SET candidate = NULL WHERE stream = ? AND version >= ? AND version < ?"
         self._execute(sql, (stream.number, stream.visible_from, safe_from))
         if self._evidence.connection.changes():

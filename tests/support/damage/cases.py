@@ -27,6 +27,7 @@ from tests.support.damage.past import Life, Past, config_of, image_of, write_ima
 from tests.support.fixtures.nodes import inline, opened
 
 _LATER_US = START_US + 30 * 86_400 * 10**6
+_EVENT_TREES = {"event", "event_by_stream", "event_by_id", "event_by_type"}
 
 
 @dataclass
@@ -95,7 +96,7 @@ async def _node_faults(case: Case, report: Report, target: Path, dependencies: D
         try:
             await main.streams.append("hard", ANY_VERSION, [NewEvent("e", 1)])
             if "hard" not in case.hits.stores["main"].streams:
-                faults.append("a stream that was deleted for ever accepts an append")
+                faults.append("a stream that was deleted forever accepts an append")
         except StreamTombstoned:
             pass
         await main.streams.append("afterwards", ANY_VERSION, [NewEvent("e", 1)])
@@ -177,9 +178,14 @@ class _StoreJudge:
         named = event.stream_id in hits.streams or event.event_type in hits.types
         return named or event.position in hits.positions or life.born > hits.safe_index
 
+    def _may_hide_a_delete(self) -> bool:
+        """Whether the tables that could rule out a delete were hit, besides that of the streams."""
+        trees = self.hits.trees
+        return bool(trees & {"reclaim", "stream_size"}) or len(trees & _EVENT_TREES) > 2
+
     def _may_be_lost(self, life: Life) -> bool:
-        if self.stale and self.hits.streams and self.in_doubt:
-            return True  # An outdated page casts doubt on all its streams, and doubtful events are withheld.
+        if self.stale and self.hits.streams and self.in_doubt and self._may_hide_a_delete():
+            return True  # An outdated page casts doubt on all its streams.
         if life.born > self.case.backup_index:
             return self._is_hit(life)
         # An older backup cannot tell whether a stream whose own row is gone was deleted since.
@@ -198,11 +204,8 @@ class _StoreJudge:
             return
         # Without its entry or the record of the last position, nothing may show that an event ever existed.
         traceless = life.born > self.safe_index or "meta" in self.hits.rows
-        # Where positions are estimated, a stream that is deleted later can take this one away with it.
-        displaced = self.estimated and self.hits.streams
         if position <= self.now.head and not traceless:
-            if not (displaced and self.in_doubt):
-                yield "missing without a placeholder"
+            yield "missing without a placeholder"
         elif not (self.in_doubt and self.report.new_history) and not self.case.hits.end_is_invisible:
             yield "missing without a word, or without a new history"
 
@@ -236,8 +239,17 @@ class _StoreJudge:
             yield "deleted or removed, and now revived"
         elif life.died is not None and not self.in_doubt and not self.case.hits.end_is_invisible:
             yield "its deletion was in the lost end of the log, and the report has no doubt"
+        if life.born > self.hits.applied_index and life.event.position not in self.hits.positions:
+            yield from self._replay_faults(event, life.event)
         if unverified and not self._may_be_unverified(life):
             yield "listed as unverified, although neither it nor the event before it was hit"
+
+    def _replay_faults(self, event: Event, original: Event) -> Iterator[str]:
+        """The journal has no positions, so they move after a lost entry. Nothing else may change."""
+        if event.position != original.position and not (self.report.new_history and self.in_doubt):
+            yield "moved to another position, without a word or without a new history"
+        if (event.event_type, event.data, event.tags) != (original.event_type, original.data, original.tags):
+            yield "changed in the replay"
 
     def _is_unchanged(self, event: Event, life: Life) -> bool:
         """Times are corrected when they are read, so they may change where the corrections were hit."""
@@ -267,7 +279,7 @@ class _StoreJudge:
             each.position for each in events if each.lost and each.stream_id == LOST_STREAM
         } != self.positions:
             yield "the report lists other positions than those that have placeholders in $lost"
-        if self.listed.events != sum(not each.lost for each in events):
+        if self.listed.events != sum(not (each.lost or each.stream_id.startswith("$")) for each in events):
             yield f"the report counts {self.listed.events} events, but {len(events)} can be read"
         if report.new_history == (self.now.history == self.truth.history):
             yield f"the report says new_history={report.new_history}, which is wrong"
@@ -294,6 +306,8 @@ class _StoreJudge:
             known = [each[:5] if key[0] == "snapshot" else each for each in ever.get((name, *key), ())]
             if now is not None and (now[:5] if key[0] == "snapshot" else now) not in known:
                 yield f"{key} was altered"
+            elif was is None and key[0] == "snapshot" and not (self.stale or self.end_is_lost):
+                yield f"{key} was deleted, and is now revived"
             elif not (hit or self.stale or self.end_is_lost or (stream_is_hit and now is None)):
                 yield f"{key} is {'outdated or revived' if now else 'lost'}, although it was not hit"
             elif self.report.complete and not (

@@ -42,6 +42,7 @@ class StoreHits:
     - `applied_index` is the last log entry in the database, and `safe_index` the last that it reaches together with the
       undamaged part of the journal.
     - `positions`, `streams` and `types` are those of the hit events and names.
+    - `trees` has the tables and indexes of which any page has changed.
     """
 
     rows: dict[str, list[Any]]
@@ -50,6 +51,7 @@ class StoreHits:
     positions: set[int]
     streams: set[str]
     types: set[str]
+    trees: set[str]
 
 
 @dataclass
@@ -117,7 +119,12 @@ class Oracle:
         safe = min((index - 1 for index in entries if index > state.applied), default=self._past.last_index)
         positions = {row[0] for row in rows.get("event", ())}
         streams, types = ({row[1] for row in rows.get(table, ())} for table in ("stream", "type"))
-        return StoreHits(rows, state.applied, safe, positions, streams, types)
+        trees = {
+            tree
+            for (tree, _), blocks in state.blocks.items()
+            if any(now[at * PAGE : (at + 1) * PAGE] != original[at * PAGE : (at + 1) * PAGE] for at in blocks)
+        }
+        return StoreHits(rows, state.applied, safe, positions, streams, types, trees)
 
     def _state(self, name: str, log_bytes: int) -> State:
         if (name, log_bytes) not in self._states:

@@ -21,6 +21,7 @@ from shoal.storage.disk.generation import NO_GENERATION, DataLayout
 from shoal.storage.journal.segment import Identity
 from shoal.storage.tables.database import read_meta
 from shoal.storage.tables.deletions_db import deletion_table
+from shoal.storage.tables.event_row import EventRow
 from shoal.storage.tables.hash_chain import GENESIS, link
 from shoal.storage.tables.time_index import BLOCK, has_times
 from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta
@@ -32,26 +33,6 @@ from shoal.storage.transfer.incoming_generation import IncomingGeneration, Store
 
 _NOBODY: Final = Identity("verify", "verify", bytes(16))
 _CACHED_NAMES: Final = 256
-
-
-class _EventRow(NamedTuple):
-    """A row of the event table. Backups of feature level 1 lack the last column."""
-
-    position: int
-    stream: int
-    version: int
-    type: int
-    event_id: str | bytes
-    own_id: int
-    epoch_us: int
-    reading_us: int | None
-    data: bytes
-    content_type: str | None
-    metadata: bytes | None
-    metadata_type: str | None
-    tags: bytes | None
-    chain: bytes
-    occurred_us: int | None = None
 
 
 class _Stream(NamedTuple):
@@ -111,8 +92,8 @@ class _EventCheck:
     def take(self, rows: Sequence[Any]) -> None:
         """Check the next events. Like a restore, skip those that were deleted after they had been copied."""
         streams: dict[int, _Stream] = {}
-        last: dict[int, _EventRow] = {}
-        for event in (_EventRow(*row) for row in rows):
+        last: dict[int, EventRow[bytes]] = {}
+        for event in (EventRow(*row) for row in rows):
             stream = streams[event.stream] = streams.get(event.stream) or self._stream(event.stream)
             if stream.tombstoned or event.version <= stream.deleted or event.position > self._head:
                 continue
@@ -148,21 +129,11 @@ class _EventCheck:
         )
         return _Stream(*self._select(sql, GENESIS, number) or (None, False, -1, -1, GENESIS))
 
-    def _problem(self, event: _EventRow, stream: _Stream) -> str | None:
+    def _problem(self, event: EventRow[bytes], stream: _Stream) -> str | None:
         if event.version != stream.version + 1:
             return f"version {stream.version + 1} is missing before it"
         (event_type,) = self._row_of("SELECT name FROM type WHERE id = ?", event.type) or (None,)
-        payload = event.data, event.content_type, event.metadata, event.metadata_type, event.tags
-        row = (
-            stream.name,
-            event.version,
-            event.position,
-            event.event_id,
-            event_type,
-            event.epoch_us,
-            *payload,
-        )
-        reading_us = event.epoch_us if event.reading_us is None else event.reading_us
+        row, reading_us = event.hashed(stream.name, event_type), event.reading
         if link(stream.chain, row, bool(event.own_id), reading_us, event.occurred_us) != event.chain:
             return "the event is not what was stored"
         tags = () if event.tags is None else decode_tags(event.tags)
