@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from shoal.config import Config
 from shoal.salvage import run as library
 from shoal.salvage.report import Positions, Report, StoreReport, Versions
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.recovery import Lock
 from shoal_host.admin.salvage_output import report_lines
@@ -65,10 +67,19 @@ def test_a_backup_fills_the_gap_and_the_exit_code_says_so(data: Path, original: 
     assert not result.stderr
 
 
+def test_the_verification_says_how_far_it_is(data: Path) -> None:
+    seen: list[tuple[str, int, int]] = []
+    library.salvage(
+        Config(data), Config(data.with_name("new")), [], Dependencies(), lambda *each: seen.append(each)
+    )
+    assert [each for each in seen if each[0] == "verifying main"][-1][1:] == (EVENTS, EVENTS)
+
+
 def test_wrong_arguments_are_explained_and_change_nothing(data: Path, original: Path) -> None:
     before, backup = contents(data), data.with_name("cut.shoal")
     backup.write_bytes((original / "monday.shoal").read_bytes()[:-100])
     assert "without this file" in salvage(data, "--backup", backup, code=2).stderr
+    shutil.rmtree(data.with_name("new"))  # it holds only the mark that keeps nodes out
     assert "holds no data" in salvage(data.with_name("typo"), code=4).stderr
     data.with_name("link").symlink_to(data)
     for inside in (data, data / "new", data.with_name("link") / "new"):
@@ -127,7 +138,7 @@ def test_the_report_names_every_kind_of_loss() -> None:
         "main",
         lost=[Versions("a", 1, 2), Versions("b", 7, 7), Versions("a", 9, 9)],
         lost_positions=[Positions(20, 21)],
-        unverified=[Versions("a", 3, 3)],
+        unverified=[Versions("a", 3, 3), Versions("$retention", 4, 4)],
         unknown=["whether c was deleted."],
         dropped=["the snapshot of a."],
     )
@@ -138,6 +149,7 @@ def test_the_report_names_every_kind_of_loss() -> None:
         "stream b, version 7\n",
         "positions 20 to 21",
         "verify it: stream a, version 3",
+        "stream $retention, version 4 (a system stream",
         "whether c was deleted.",
         "the snapshot of a.",
         "the end of the log.",

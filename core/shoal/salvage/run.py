@@ -21,7 +21,7 @@ from shoal.raft.log import Configuration
 from shoal.salvage.backups import Backup
 from shoal.salvage.directory import DamagedDirectory, DamagedStore, Role
 from shoal.salvage.losses import listed
-from shoal.salvage.report import Report
+from shoal.salvage.report import Report, StoreReport
 from shoal.salvage.small_files import carry_files, carry_tokens
 from shoal.salvage.sources import Opener, open_source
 from shoal.salvage.stores import CACHE_BYTES, Progress, StoreSalvage
@@ -38,8 +38,9 @@ from shoal.storage.tables.schema import CATALOG_MIGRATIONS, RECHAINED, SCHEMAS, 
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.storage.transfer.chunk_format import TransferState
 from shoal.storage.verify import Verification, verify_file
+from shoal.system.ownership import make_directory_like
 
-__all__ = ["Progress", "Role", "role_of", "salvage"]
+__all__ = ["Progress", "Role", "mark_incomplete", "role_of", "salvage"]
 
 
 def role_of(damaged: Config) -> Role:
@@ -48,6 +49,26 @@ def role_of(damaged: Config) -> Role:
     A `member` of a cluster and the `cache` of a JetStream log are better repaired from the other nodes.
     """
     return DamagedDirectory(damaged, open_source).role
+
+
+def mark_incomplete(damaged: Config, target: Config, files: Files) -> None:
+    """Durably mark the empty target, so that no node starts on it. Call it before any slow work. It may be repeated.
+
+    Raises ConfigError for an unusable target, DataDirLocked, DiskFull and StorageError.
+    """
+    layout = layout_of(target)
+    _require_apart(layout_of(damaged), layout)
+    final = target.data_dir.resolve()
+    is_new = not final.exists()
+    if is_new:  # A node would start on an empty directory, so this one gets its name only after its mark.
+        layout = DataLayout(final.with_name(f".{final.name}.incomplete"))
+    with _explaining(target.data_dir):
+        make_directory_like(layout.data_dir, damaged.data_dir)
+        with claiming(layout):
+            begin_restoring(files, layout)
+        if is_new:
+            files.replace(layout.data_dir, final)
+            files.sync_dir(final.parent)
 
 
 def salvage(
@@ -66,9 +87,9 @@ def salvage(
     InvalidRequest for a backup of another store, DiskFull, and StorageError if nothing can be salvaged.
     """
     layout = layout_of(target)
-    _require_apart(layout_of(damaged), layout)
     with ExitStack() as stack:
         stack.enter_context(_keeping_nodes_out(damaged.data_dir))
+        mark_incomplete(damaged, target, dependencies.files)
         progress("reading the journal", 0, 1)
         directory = DamagedDirectory(damaged, opener)
         if directory.role == "witness":
@@ -142,9 +163,9 @@ def _fill(
         RECHAINED in (each or {}) for each in (directory.catalog, *(s.meta for s in stores))
     ):
         meta[RECHAINED] = index
-    for store in stores:
+    for store, saved in zip(stores, report.stores, strict=True):
         _seal(writer.path_of(store), identity, state, dependencies, meta)
-        _verify(writer.path_of(store), store.name, dependencies, progress)
+        _verify(writer.path_of(store), saved, dependencies, progress)
     rows = [(store.name, store.created_index) for store in stores]
     meta |= {
         STORES_DIGEST: row_digest(rows),
@@ -234,13 +255,14 @@ def _seal(
     dependencies.files.sync_dir(path.parent)
 
 
-def _verify(path: Path, name: str, dependencies: Dependencies, progress: Progress) -> None:
-    found = Verification()
+def _verify(path: Path, store: StoreReport, dependencies: Dependencies, progress: Progress) -> None:
+    found, step, total = Verification(), f"verifying {store.name}", store.events + store.lost_events
+    progress(step, 0, total)
     verify_file(
         path,
-        name,
+        store.name,
         found,
-        progress=lambda _, done: progress(f"verifying {name}", done, 0),
+        progress=lambda _, done: progress(step, min(done, total), total),
         vfs=dependencies.vfs,
     )
     if not found.ok:

@@ -1,7 +1,7 @@
 """`python -m shoal_device.salvage.job` carries out the order for a salvage. Init runs it instead of the store.
 
 The new directory is built beside the damaged one, and one atomic exchange puts it into place. After a power cut, init
-starts the job again: before the exchange it begins anew, and after the exchange it only tidies up. However the job
+starts the job again: before the exchange it starts over, and after the exchange it only tidies up. However the job
 ends, it removes the order, so that the node starts again.
 """
 
@@ -28,7 +28,6 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import layout_of
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.system.durable import move_durably, sync_directory, write_durably
-from shoal.system.ownership import make_directory_like
 from shoal.system.safe_output import print_line
 from shoal_device.paths import BoardPaths
 from shoal_device.salvage.orders import admin_token, backup_uploads
@@ -87,7 +86,6 @@ def _build(paths: BoardPaths, order: Order, progress: Progress) -> Report:
     for number, sha256 in enumerate(order.request.backups):
         progress("checking the backups", number, len(order.request.backups))
         backups.append(BackupFile(backup_uploads(paths).file(sha256)))
-    make_directory_like(paths.salvaged_store, paths.store)
     target = msgspec.structs.replace(damaged, data_dir=paths.salvaged_store)
     report = salvage(damaged, target, backups, Dependencies(), progress)
     # Tokens are made only on the board, so without this one nobody could ever reach the board again.

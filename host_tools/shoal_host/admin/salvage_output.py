@@ -1,15 +1,18 @@
-"""Shows the progress and the report of a salvage, whether it runs on this machine or on a board."""
+"""Takes the backups, and shows the progress and outcome of a salvage, whether it runs here or on a board."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
-from shoal.errors import StorageError
-from shoal_host.terminal.exits import USAGE, Failure, one_line, visible
+import click
+
+from shoal.errors import DiskFull, StorageError
+from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure, Interrupted, one_line, visible
 from shoal_host.terminal.progress import SHOW_AFTER_S, ProgressBar, steps
 
 if TYPE_CHECKING:
@@ -17,8 +20,38 @@ if TYPE_CHECKING:
     from shoal.salvage.run import Progress
     from shoal.storage.transfer.backup_file import BackupFile
 
+Command = TypeVar("Command", bound=Callable[..., None])
+
+_HIDDEN: Final = " (a system stream, which a read of all events leaves out by default)"
 _LINE_PERCENT: Final = 10
 """The progress is shown in steps of this size, because each is a line of its own in a log file."""
+
+
+def backups_option(which: str) -> Callable[[Command], Command]:
+    """Return the option --backup. `which` says which backups the command takes."""
+    return click.option(
+        "--backup",
+        "backups",
+        multiple=True,
+        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        metavar="FILE",
+        help=f"A backup {which}, to fill the gaps from. May be repeated.",
+    )
+
+
+@contextmanager
+def explaining_failure(*, after_ctrl_c: str) -> Iterator[None]:
+    """Give an unfinished salvage its exit code. `after_ctrl_c` says what to do after an interruption."""
+    try:
+        yield
+    except DiskFull as error:
+        raise Failure(error.detail, UNAVAILABLE) from error
+    except StorageError as error:  # its usual exit code would claim that the salvage is done
+        raise Failure(error.detail) from error
+    except KeyboardInterrupt:
+        interrupted = Interrupted()
+        interrupted.add_note(after_ctrl_c)
+        raise interrupted from None
 
 
 def checked_backups(files: Sequence[Path]) -> list[BackupFile]:
@@ -101,7 +134,8 @@ def _stream_lines(what: str, ranges: Sequence[Versions]) -> Iterator[str]:
     for each in ranges:
         streams.setdefault(each.stream, []).append(each)
     for stream, versions in sorted(streams.items()):
-        yield f"  {what}: stream {visible(stream)}, {_ranges('version', versions)}"
+        hidden = _HIDDEN if stream.startswith(SYSTEM_PREFIX) else ""
+        yield f"  {what}: stream {visible(stream)}, {_ranges('version', versions)}{hidden}"
 
 
 def _ranges(noun: str, ranges: Sequence[Versions] | Sequence[Positions]) -> str:

@@ -12,13 +12,19 @@ from typing import Final, TypeVar
 import click
 import msgspec
 
-from shoal.errors import DiskFull, NotFound, StorageError, Unavailable
+from shoal.errors import DiskFull, NotFound, Unavailable
 from shoal.firmware.device import SALVAGE_BACKUPS, SalvageStatus, StartSalvage
 from shoal.security.tokens import token_id
 from shoal_host.admin.device_client import DeviceClient, with_device
-from shoal_host.admin.salvage_output import checked_backups, report_lines, showing_progress
+from shoal_host.admin.salvage_output import (
+    backups_option,
+    checked_backups,
+    explaining_failure,
+    report_lines,
+    showing_progress,
+)
 from shoal_host.arguments.options import Target, examples, target_options
-from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, Interrupted, exiting_with
+from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, exiting_with
 from shoal_host.terminal.output import note, print_result
 
 T = TypeVar("T")
@@ -40,14 +46,7 @@ _AGAIN: Final = (
         "shoal device salvage --report",
     )
 )
-@click.option(
-    "--backup",
-    "backups",
-    multiple=True,
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    metavar="FILE",
-    help="A backup on this computer, to fill the gaps from. May be repeated.",
-)
+@backups_option("on this computer")
 @click.option(
     "--alone", is_flag=True, help="Salvage a member of a cluster whose other boards are lost for good."
 )
@@ -88,17 +87,8 @@ def salvage(
     request = (
         None if report else StartSalvage(secrets.token_hex(8), token_id(target.token or ""), alone=alone)
     )
-    try:
-        with showing_progress(quiet=as_json) as show:
-            found, ready = with_device(target, lambda client: _salvage(client, request, backups, show))
-    except KeyboardInterrupt:
-        interrupted = Interrupted()
-        interrupted.add_note(_AGAIN)
-        raise interrupted from None
-    except DiskFull as error:
-        raise Failure(error.detail, UNAVAILABLE) from error
-    except StorageError as error:  # its usual exit code would claim that the salvage is done
-        raise Failure(error.detail) from error
+    with explaining_failure(after_ctrl_c=_AGAIN), showing_progress(quiet=as_json) as show:
+        found, ready = with_device(target, lambda client: _salvage(client, request, backups, show))
     _print_report(found, ready=ready, as_json=as_json)
 
 
