@@ -9,8 +9,10 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from urllib.error import HTTPError
 
 import msgspec
 import pytest
@@ -30,6 +32,7 @@ from shoal_host.group import main
 from tests.damage.worn_store import EVENTS, contents, database_of, make_store, zero_a_page
 from tests.support.fixtures.board_files import publish
 from tests.support.fixtures.cli import run
+from tests.support.processes.shoald import running
 from tests.support.processes.supervised_board import CLUSTER_ID, NODE_ID, SupervisedBoard
 
 
@@ -285,3 +288,27 @@ def test_a_board_that_becomes_a_new_node_starts_with_its_certificate_and_locks_n
     shoal(board, "append", "freezer", "measured", "{}", code=0)
     shoal(board, "streams", token=other, code=6)
     until_responding(board, board.url)
+
+
+@pytest.mark.soak
+def test_a_real_member_is_salvaged_only_with_alone_and_then_takes_appends_by_itself(
+    board: SupervisedBoard, tmp_path: Path
+) -> None:
+    with running(tmp_path, NODE_ID, "second", "third") as (member, *_):
+        for _attempt in range(300):  # until the cluster has a leader
+            with suppress(HTTPError):
+                member.call("GET", "/v1/streams?consistency=strong")
+                break
+            time.sleep(0.1)
+        member.call("POST", "/v1/streams/freezer", [{"event_type": "measured", "data": {"n": 50}}])
+    for name in ("db", "journal"):
+        shutil.rmtree(board.paths.store / name)
+        shutil.copytree(member.data_dir / name, board.paths.store / name)
+    board.power_on()
+    until_responding(board, board.repair_url)
+    assert "--alone" in shoal(board, "device", "salvage", url=board.repair_url, code=2).stderr
+    result = shoal(board, "device", "salvage", "--alone", url=board.repair_url, code=7)
+    assert f"new single node: {NODE_ID} of cluster {CLUSTER_ID}" in result.stdout
+    (event,) = json.loads(shoal(board, "read", "freezer", "--json", code=0).stdout)["events"]
+    assert event["data"] == {"n": 50}
+    shoal(board, "append", "freezer", "measured", "{}", code=0)
