@@ -65,6 +65,12 @@ def _upload_routes(path: str, what: str) -> tuple[Route[Any], ...]:
     )
 
 
+def _start_route(path: str, summary: str, request: type) -> Route[Any]:
+    """Return a route that begins long work, of which a board does only one at a time."""
+    body = Body(request, (JSON,))
+    return _route("POST", path, summary, status=202, body=body, problems=(NotFound, AlreadyExists))
+
+
 ROUTES: Final[tuple[Route[Any], ...]] = (
     _route("GET", "", "Get the state of the board's firmware and services", DeviceStatus),
     _route("POST", "/reboot", "Restart the board", status=202, query=RestartQuery),
@@ -76,27 +82,13 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _route(
         "POST", "/deltas", "Rebuild a bundle from an uploaded delta", status=204, body=Body(Install, (JSON,))
     ),
-    _route(
-        "POST",
-        "/install",
-        "Check an uploaded bundle, and begin to install it",
-        status=202,
-        body=Body(InstallBundle, (JSON,)),
-        problems=(NotFound, AlreadyExists),
-    ),
+    _start_route("/install", "Check an uploaded bundle, and begin to install it", InstallBundle),
     _route("GET", "/install", "Get the state of updates", UpdateStatus),
     _route("POST", "/confirm", "Confirm the firmware version that is on trial", UpdateStatus),
     _route("POST", "/ignore-app", "Let the version on trial pass without the user's program", UpdateStatus),
     _route("POST", "/rollback", "Restart with the previous version", status=202, query=RestartQuery),
     *_upload_routes("/backups/{sha256}", "a backup for a salvage"),
-    _route(
-        "POST",
-        "/salvage",
-        "Stop the node, and begin to salvage its data",
-        status=202,
-        body=Body(StartSalvage, (JSON,)),
-        problems=(NotFound, AlreadyExists),
-    ),
+    _start_route("/salvage", "Stop the node, and begin to salvage its data", StartSalvage),
     _route("GET", "/salvage", "Get the progress or the result of the latest salvage", SalvageStatus),
     _route("DELETE", "/salvage", "Delete the damaged data directory that a salvage has kept", status=204),
 )
