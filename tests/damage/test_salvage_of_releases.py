@@ -108,6 +108,7 @@ def test_the_report_lists_exactly_the_placeholders_and_the_settings_are_kept(
     was, now = (each.pop(EVENTS_PATH)[1]["events"] for each in (before, after))
     gaps = {(event["stream_id"], event["version"]) for event in now if event.get("lost")}
     assert gaps == versions(main["lost"]) != set()
+    assert main["events"] == sum(not (each.get("lost") or each["stream_id"].startswith("$")) for each in now)
     for original, event in zip(was, now, strict=True):
         same = ("stream_id", "version", "position") if event.get("lost") else original
         assert [event[key] for key in same] == [original[key] for key in same]

@@ -39,7 +39,7 @@ class StoreReport(msgspec.Struct):
 
     name: str
     events: int = 0
-    """The number of readable events in the new directory, without placeholders but with system streams."""
+    """The number of readable events in the new directory, without placeholders and system streams."""
     from_backups: int = 0
     """How many of these events were taken from a backup."""
     lost: list[Versions] = []
