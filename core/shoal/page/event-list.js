@@ -6,14 +6,16 @@ import { eventMs } from "./fields.js";
 import { count, number } from "./format.js";
 import { onEvents } from "./live.js";
 import { coalesced, pause } from "./polling.js";
-import { button, card, hint, link, problem, row, stack, table, tableRows, text, time } from "./widgets.js";
+import { badge, button, card, hint, link, problem, row, stack, table, tableRows, text, time } from "./widgets.js";
 
 export const PAGE_EVENTS = 25;
 const RETRY_MS = 2000;
 const MAX_REQUESTS = 20;
 
+/** An event's type. A placeholder gets a badge instead, which no type can imitate. */
+const typeLabel = (event) => (event.lost ? badge(false, "lost to damage") : text(event.event_type, 40));
 export const eventLink = (event) =>
-	link("event", { stream: event.stream_id, version: event.version }, text(event.event_type, 40));
+	link("event", { stream: event.stream_id, version: event.version }, typeLabel(event));
 export const streamLink = (id) => link("stream", { id }, text(id, 40));
 
 export const EVENT_COLUMNS = {

@@ -2,7 +2,7 @@
 
 import { h, patch } from "../dom.js";
 import { eventMs } from "../fields.js";
-import { dateTime, duration, visible } from "../format.js";
+import { count, dateTime, duration, visible } from "../format.js";
 import { onEvents } from "../live.js";
 import { coalesced, repeat } from "../polling.js";
 import { nodeNowMs, status } from "../status.js";
@@ -83,6 +83,11 @@ export class Chart {
 
 	get sampled() {
 		return this.series.some(({ response }) => response.sampled);
+	}
+
+	/** How many lost events could have had values. Lines may share a stream, so this is the count of the worst line. */
+	get lost() {
+		return Math.max(0, ...this.series.map(({ response }) => response.lost ?? 0));
 	}
 
 	/** Whether the chart has to be loaded again. */
@@ -218,6 +223,7 @@ export class Chart {
 			(!this.small || !hasValues) && h("span", {}, summary),
 			alarmNames(this.#view.firings),
 			this.#view.rules.map(({ name, value }) => h("span", {}, "Alarm ", text(name), " watches for ", text(value), ".")),
+			this.lost > 0 && badge(false, `Values may be missing: ${count(this.lost, "event")} lost to damage`),
 			this.sampled && " This is a sample, so short peaks may be missing. The exact values follow.",
 			this.series.some(({ response }) => response.next) && " More streams match. Narrow the pattern to see them.",
 		];

@@ -8,17 +8,20 @@ const VALUES = ["min", "max", "mean", "last", "count"];
 const cell = (value) =>
 	typeof value === "string" ? `"${value.replace(/^\s*[=+@-]|^[\t\r]/, "'$&").replaceAll('"', '""')}"` : value;
 
-/** Whether a chart failed, is still loading, or leaves out streams. */
-const isPartial = ({ error, series }) => error || series.some(({ response }) => !response.interval_us || response.next);
+/** Whether a chart failed, is still loading, leaves out streams, or may lack lost events. */
+const isPartial = ({ error, lost, series }) =>
+	error || lost || series.some(({ response }) => !response.interval_us || response.next);
 
 export function csvButton(charts) {
 	return button("Download CSV", () => {
-		const rows = [["stream_id", "field", "time", ...VALUES]];
+		const hasGaps = charts().some((chart) => chart.lost);
+		const rows = [["stream_id", "field", "time", ...VALUES, ...(hasGaps ? ["lost"] : [])]];
 		for (const chart of charts())
-			for (const { query, lines, states } of chart.series)
+			for (const { query, lines, states, response } of chart.series)
 				for (const line of lines.filter((each) => !chart.hidden.has(each.label)))
 					for (const point of line.points.filter(({ ms }) => ms >= chart.from)) {
 						const values = VALUES.map((key) => (states && key === "mean" ? null : cell(point[key])));
+						if (hasGaps) values.push(response.lost ?? 0);
 						rows.push([cell(line.stream), cell(query.field), new Date(point.start).toISOString(), ...values]);
 					}
 		const sampled = charts().some((chart) => chart.sampled);

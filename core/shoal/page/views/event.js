@@ -5,7 +5,7 @@ import { causationCard } from "../causation-graph.js";
 import { eventList, streamLink } from "../event-list.js";
 import { eventMs, numericFields } from "../fields.js";
 import { number } from "../format.js";
-import { card, cards, facts, heading, link, payload, row, stack, text, time } from "../widgets.js";
+import { card, cards, facts, heading, link, payload, row, stack, text, time, warning } from "../widgets.js";
 
 const ID_CHARACTERS = 1024;
 
@@ -22,6 +22,7 @@ export async function eventView({ stream, version, id }) {
 	}
 	return [
 		heading(["Event ", text(event.event_type, 40)]),
+		event.lost && warning("This event was lost to damage. Its type, data, id and time are not those of the original."),
 		cards(
 			stack(card("Details", details(event)), card("Metadata", payload(event, "metadata"))),
 			stack(card("Data", payload(event, "data")), await causationCard(event)),
