@@ -14,6 +14,8 @@ from shoal.storage.tables.hash_chain import stream_digest
 
 CHECKED_NAMES: Final = 20_000
 """The most streams, types or tags whose index of names is compared with its table at each start."""
+CHECKED_IDS: Final = 2_000
+"""How many of the newest events are looked up in the index of ids at each start. Each may cost a read of the disk."""
 _FINDINGS: Final = 10_000
 _RAISES: Final = re.compile(
     r"btreeInitPage\(\) returns error|unable to get the page|failed to get page|overflow list length is"
@@ -37,6 +39,8 @@ def check_file(connection: apsw.Connection, store: str, *, every_page: bool) -> 
             for table in ("stream", "type", "tag")
             if _has_few_rows(connection, table)
         ]
+        if _lacks_recent_ids(connection):
+            return Damage(store, "misleading", "recent events are missing from the index of ids")
     lines = [line for check in checks for line in _findings(connection, check)]
     if not lines:
         return None
@@ -45,6 +49,24 @@ def check_file(connection: apsw.Connection, store: str, *, every_page: bool) -> 
     if (other := next(others, None)) is not None or raising is None or not store:
         return Damage(store, "misleading", other or lines[0])
     return Damage(store, "unreadable", raising)
+
+
+def _lacks_recent_ids(connection: apsw.Connection) -> bool:
+    """Whether a stale page of the index hides one of the newest events, so that a retry would store it twice."""
+    unfound = (
+        "SELECT position FROM (SELECT position, event_id, stream FROM event ORDER BY position DESC LIMIT ?) e "
+        "WHERE NOT EXISTS (SELECT 1 FROM event i INDEXED BY event_by_id "
+        "WHERE i.event_id = e.event_id AND i.stream = e.stream)"
+    )
+    # If the index has such an event under another id, the row was altered instead, and a retry still finds it.
+    indexed = "SELECT position FROM event INDEXED BY event_by_id WHERE +position >= ?"
+    try:
+        missing = set(connection.execute(unfound, (CHECKED_IDS,)))
+        return bool(missing) and not missing <= set(connection.execute(indexed, min(missing)))
+    except apsw.Error as error:
+        if not is_corrupt(error):
+            raise
+        return False  # a retry that meets an unreadable page fails too, and reports it
 
 
 def _has_few_rows(connection: apsw.Connection, table: str) -> bool:
