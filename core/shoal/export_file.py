@@ -37,6 +37,8 @@ _LINE: Final = b"%b" + _CHECK + b"\n"
 _CHECK_BYTES: Final = len(_CHECK % 0)
 _OWN_LINE: Final = b'{"shoal":'
 _PLACEHOLDER_LINE: Final = b'{"shoal":null,'
+_ERROR_LINE: Final = b'{"error":'
+"""How the last line begins if damage has interrupted an export over HTTP."""
 
 
 class DamagedFile(StorageError):
@@ -108,6 +110,10 @@ class Writer:
                 self._lines.append(self._line(_placeholder(item) if item.lost else _shown(item)))
                 self.events += 1
         part, self._lines = b"".join(self._lines), []
+        return self.compressed(part)
+
+    def compressed(self, part: bytes) -> bytes:
+        """Return whole lines in the file's compression. Raises InvalidRequest if its library is missing."""
         try:
             return archive.compress(part, self._compression) if part and self._compression else part
         except archive.MissingLibrary as error:
@@ -188,6 +194,10 @@ class Reader:
         raise self._damaged("is missing: the file is cut off before its end line. Copy or export it again")
 
     def _decoded(self, line: bytes) -> event_json.ReadEvent | Header | _Beginning | _End:
+        if line.startswith(_ERROR_LINE):
+            raise self._damaged(
+                "says that the export met damage in its node's database: export again after `shoal salvage`"
+            )
         line = line.removesuffix(b"\r")
         self._check = crc32(line[:-_CHECK_BYTES], self._check)
         if not line.endswith(_CHECK % self._check):

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import shutil
 from contextlib import closing
+from http.client import HTTPConnection, IncompleteRead
+from io import BytesIO
 from pathlib import Path
 
 import aiohttp
@@ -14,7 +17,8 @@ import pytest
 from click.testing import CliRunner
 
 import shoal
-from shoal.errors import DatabaseCorrupt, JournalCorrupt, StreamNotFound
+from shoal.errors import DatabaseCorrupt, DiskFull, JournalCorrupt, StreamNotFound
+from shoal.export_file import DamagedFile, Reader
 from shoal.model.reads.series import Fields, SeriesQuery
 from shoal.node.node import Node
 from shoal.storage.engine import engine
@@ -259,6 +263,15 @@ async def test_the_journal_is_kept_while_the_database_is_damaged(data):
         assert first.exists()
 
 
+async def test_a_damaged_node_says_that_it_frees_no_space(data):
+    zero_page_with(data, f"<{HIT}>")
+    async with node_on(data) as node:
+        assert "frees no disk space" in node.info()["damage"][0]
+        node._refuse_appends(DiskFull("the disk is full"))
+        with pytest.raises(DiskFull, match=r"frees no space.*shoal salvage"):
+            await node.store("main").streams.append("b", ANY_VERSION, events(1))
+
+
 @pytest.mark.parametrize("in_snapshot", [False, True])
 async def test_retention_passes_over_a_damaged_stream(data, in_snapshot):
     zero_page_with(data, f"<{HIT}>")
@@ -370,6 +383,24 @@ async def test_a_stream_that_is_missing_from_the_index_of_names_prevents_the_sta
         await node.store("main").streams.append("c", ANY_VERSION, events(1))
     write_page(data, number, stale)
     await failure(Node.open(small(data), dependencies=inline_dependencies()))
+
+
+async def test_a_stale_index_of_ids_stores_no_retry_twice(data, large):
+    number = leaves(data, "event_by_id")[0]
+    stale = database(data).read_bytes()[(number - 1) * PAGE :][:PAGE]
+    async with node_on(data) as node:
+        await node.store("main").streams.append("a", ANY_VERSION, [event(0)])
+    write_page(data, number, stale)
+    error = await failure(Node.open(small(data), dependencies=inline_dependencies()))
+    assert "index of ids" in str(error)
+
+
+async def test_an_altered_id_is_not_taken_for_a_stale_index(data, large):
+    content = database(data).read_bytes()
+    at = content.rindex(f"id-{HIT}".encode(), 0, content.rindex(f"<{HIT}>".encode()))
+    database(data).write_bytes(content[:at] + b"x" + content[at + 1 :])
+    async with node_on(data) as node:
+        await node.store("main").streams.append("a", ANY_VERSION, events(1))
 
 
 @pytest.mark.parametrize("tree", ["event", "event_by_id", "meta"])
@@ -516,3 +547,50 @@ async def test_a_backup_reports_the_damage_that_it_meets_and_a_live_response_end
 
             await failure(follow())
             assert got == [*range(1, lost.start)]
+
+
+def broken_download(url: str, path: str, accept: str = "*/*") -> bytes:
+    """Return what arrives of a response that must break off."""
+    with closing(HTTPConnection(url.removeprefix("http://"), timeout=30)) as connection:
+        connection.request("GET", path, headers={"Accept": accept})
+        with pytest.raises(IncompleteRead) as broken:
+            connection.getresponse().read()
+    return broken.value.partial
+
+
+@pytest.mark.parametrize("path", ["/v1/backup", "/v1/export", "/v1/streams/a?limit=1000"])
+async def test_the_last_line_of_a_download_names_the_damage(data, large, monkeypatch, path):
+    monkeypatch.setattr("shoal.http.formats.ndjson._PAGE", 10)
+    lost = zero_page_with(data, f"<{HIT}>")
+    async with running_node(data) as node:
+        accept = "application/x-ndjson" if "streams" in path else "*/*"
+        body = await asyncio.to_thread(broken_download, node.url, path, accept)
+    detail = json.loads(body.splitlines()[-1])["error"]["detail"]
+    assert re.search(SALVAGE, detail)
+    assert (
+        f"versions {lost[0] - 101} to" in detail
+        if "streams" in path
+        else f"{lost[0]} to {lost[-1]}" in detail
+    )
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "jsonl.zst"])
+async def test_an_export_that_met_damage_says_so_when_it_is_read(data, large, suffix):
+    zero_page_with(data, f"<{HIT}>")
+    async with running_node(data) as node:
+        body = await asyncio.to_thread(broken_download, node.url, f"/v1/export?format={suffix}")
+    with pytest.raises(DamagedFile, match="shoal salvage"):
+        list(Reader(BytesIO(body)))
+
+
+@pytest.mark.parametrize(
+    ("command", "name"), [("backup", "b.shoal"), ("export", "e.jsonl"), ("export", "e.csv")]
+)
+async def test_the_first_command_that_meets_damage_names_it(data, large, tmp_path, command, name):
+    lost = zero_page_with(data, f"<{HIT}>")
+    async with running_node(data) as node:
+        arguments = [command, str(tmp_path / name), "--url", node.url]
+        result = await asyncio.to_thread(CliRunner().invoke, main, arguments)
+    assert result.exit_code == 7
+    assert re.search(f"positions {lost[0]} to {lost[-1]} cannot be read.*{SALVAGE}", result.stderr)
+    assert not (tmp_path / name).exists()

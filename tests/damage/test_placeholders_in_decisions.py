@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import csv
 import json
 import subprocess
 import sys
-from collections.abc import AsyncIterator
 from pathlib import Path
 
-import msgspec
 import pytest
 from click.testing import CliRunner, Result
 from eventsourcing.dcb.api import DCBAppendCondition, DCBEvent, DCBQuery
@@ -22,14 +21,10 @@ from shoal.adapters.eventsourcing.datastore import Datastore
 from shoal.adapters.eventsourcing.dcb import ShoalDCBRecorder
 from shoal.adapters.eventsourcing.layout import Layout
 from shoal.adapters.eventsourcing.recorders import ShoalProcessRecorder
-from shoal.connectors.outputs.influxdb_points import to_lines
-from shoal.connectors.outputs.postgresql_table import to_rows
 from shoal.errors import ConditionFailed, EventsLost, WrongExpectedVersion
-from shoal.model.event_copies import Copies, encode_copies
-from shoal.model.lost import placeholder
 from shoal.store.api import Store
 from shoal.testing.clock import FakeClock
-from shoal.types import ANY_VERSION, Condition, Event, NewEvent, Query, QueryItem, StreamWrite
+from shoal.types import ANY_VERSION, Condition, NewEvent, Query, QueryItem, StreamWrite
 from shoal_host.group import main
 from tests.support.archives import archived, disk, with_archives
 from tests.support.fixtures.alarms import stepped
@@ -51,16 +46,6 @@ QUERY = Query((QueryItem(("booked",), ("seat:1",)),))
 @pytest.fixture
 async def data_dir(tmp_path: Path) -> Path:
     return await with_gaps(tmp_path / "data", [*GAP, ("whole", ONE), ("whole", NewEvent("$lost", {}))])
-
-
-@pytest.fixture(params=["embedded", "remote"])
-async def store(request: pytest.FixtureRequest, data_dir: Path) -> AsyncIterator[Store]:
-    if request.param == "embedded":
-        async with opened(small(data_dir)) as embedded:
-            yield embedded.store("main")
-    else:
-        async with running_node(data_dir) as running, shoal.connect(running.url) as remote:
-            yield remote
 
 
 async def book(store: Store, after: int) -> int:
@@ -185,7 +170,8 @@ async def test_an_export_shows_the_gaps_and_an_import_stops_at_them(tmp_path: Pa
         assert "refused stream 's', line 5: version 3 is a placeholder" in refused.stderr
         assert "refused stream '$lost'" in refused.stderr
         assert (await other.streams.get_version("s"), await other.streams.get_version("whole")) == (2, 0)
-        await command("import", str(file), "--no-snapshot", "--url", node.url)
+        forced = await command("import", str(file), "--no-snapshot", "--url", node.url)
+        assert "2 of the events are placeholders" in forced.stderr
         assert await marks(other) == [False] * len(GAP)
         assert [event.event_type == "$lost" for event in await other.streams.read("s")] == MARKS
 
@@ -227,13 +213,40 @@ async def test_a_placeholder_is_no_sign_of_life_for_an_alarm(tmp_path: Path) -> 
         assert "has had no event that this alarm counts" in status.warning
 
 
-def test_outputs_can_send_a_placeholder() -> None:
-    event = Event.of_row(placeholder("s", 3, 4, time_at(3)))
-    (row,), refused = to_rows([event])
-    assert (row[1:5], refused) == (("s", "$lost", "{}", None), {})
-    assert to_lines([event], set())[0][4].startswith("$lost,stream=s event_id=")
-    (copy,) = msgspec.json.decode(encode_copies([event]), type=Copies).events
-    assert (copy.event_type, copy.metadata_base64) == ("$lost", None)
+async def test_another_shoal_is_told_of_each_gap_and_the_output_counts_it(tmp_path: Path) -> None:
+    data_dir = await with_gaps(tmp_path / "data", [*GAP, ("$lost", None), ("s", NewEvent("$lost", {}))])
+    async with running_node(data_dir) as node, running_node(tmp_path / "central") as central:
+        await node.call("PUT", "/v1/outputs/central", {"url": f"shoal+{central.url}", "prefix": "barn/"})
+        async with asyncio.timeout(30):
+            while (status := (await node.call("GET", "/v1/outputs/central")).json["status"])["lag"]:  # noqa: ASYNC110 - as a client does
+                await asyncio.sleep(0.02)
+        assert status["parked"] == 3
+        assert all("lost to damage" in each["reason"] for each in status["refusals"])
+        copies = (await central.call("GET", "/v1/events")).json["events"]
+    assert [each.get("metadata") == {"lost": True} for each in copies] == [*MARKS, True, False]
+    assert not any(each.get("lost") for each in copies)
+
+
+async def test_tables_show_the_gaps(tmp_path: Path) -> None:
+    def rows(text: str) -> list[dict[str, str]]:
+        return [*csv.DictReader(text.splitlines())]
+
+    planned = [("s", NewEvent("t", {"n": 1, "$lost": True})), ("s", None), ("gone", None), ("whole", ONE)]
+    async with running_node(await with_gaps(tmp_path / "data", planned)) as node:
+        for selection, counts in (
+            ("stream=s", ["1"]),
+            ("stream=gone", ["1"]),
+            ("stream_pattern=s*", ["1"]),
+            ("stream=whole", [None]),
+        ):
+            series = await node.call("GET", f"/v1/series?field=n&format=csv&{selection}")
+            assert [row.get("lost") for row in rows(series.body.decode())] == counts
+        table = (await command("read", "s", "--csv", "--url", node.url)).stdout
+        assert [(row["$lost"], row["data.$lost"]) for row in rows(table)] == [("", "true"), ("true", "")]
+        file = tmp_path / "s.csv"
+        await asyncio.to_thread(file.write_text, table)
+        appended = await command("append", "copy", "t", "--file", str(file), "--url", node.url)
+        assert "marks lost events" in appended.stderr
 
 
 RELEASED_CLIENT = """

@@ -49,16 +49,6 @@ async def node(data_dir: Path) -> AsyncIterator[HttpNode]:
         yield running
 
 
-@pytest.fixture(params=["embedded", "remote"])
-async def store(request: pytest.FixtureRequest, data_dir: Path) -> AsyncIterator[Store]:
-    if request.param == "embedded":
-        async with opened(small(data_dir)) as embedded:
-            yield embedded.store("main")
-    else:
-        async with running_node(data_dir) as running, shoal.connect(running.url) as remote:
-            yield remote
-
-
 def positions(events: list[Event]) -> list[int]:
     assert [event.lost for event in events] == [event.position in LOST for event in events]
     return [event.position for event in events]

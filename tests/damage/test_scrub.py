@@ -236,7 +236,7 @@ async def test_a_damaged_progress_file_begins_a_new_check(tmp_path, caplog):
     await asyncio.to_thread((tmp_path / PROGRESS_FILE).write_bytes, content)
     async with board.running():
         assert board.scrub.finished_us is None
-    assert "begins anew" in caplog.text
+    assert "begins again" in caplog.text
 
 
 async def test_a_node_without_databases_checks_and_writes_nothing(tmp_path):

@@ -56,7 +56,9 @@ def _copy(event: Event) -> CopiedEvent:
         copy.data = Raw(event.data_raw)
     else:
         copy.data_base64, copy.data_content_type = b64encode(event.data_raw).decode(), event.content_type
-    if event.metadata_raw is not None:
+    if event.lost:  # the receiver cannot store a placeholder, so it gets an ordinary event that says so
+        copy.metadata = Raw(b'{"lost":true}')
+    elif event.metadata_raw is not None:
         if event.metadata_type is None:
             copy.metadata = Raw(event.metadata_raw)
         else:

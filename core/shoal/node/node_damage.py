@@ -56,7 +56,8 @@ class NodeDamage:
 
     def problems(self) -> list[str]:
         """Return a message for each damaged store, with the remedy."""
-        return [f"{sentence}. {self.advice}" for sentence in describe(self.known)]
+        until = "" if self.repairs_itself() else ". Until then, the node frees no disk space"
+        return [f"{sentence}. {self.advice}{until}" for sentence in describe(self.known)]
 
     def report(self, damage: Damage) -> None:
         """Remember damage, and stop the node if it repairs itself or cannot safely continue."""

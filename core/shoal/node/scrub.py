@@ -237,7 +237,7 @@ def _read(path: Path) -> _Progress | None:
         return None
     except (OSError, ValueError) as error:
         reason = str(error)
-    _log.warning("%s cannot be read, so the background verification begins anew: %s", path, reason)
+    _log.warning("%s cannot be read, so the background verification begins again: %s", path, reason)
     return None
 
 

@@ -20,6 +20,8 @@ from shoal.model.event_json import event_fields
 from shoal.types import Event
 
 OWN_COLUMNS: Final = ("time", "stream_id", "version", "event_type")
+LOST_COLUMN: Final = "$lost"
+"""The column that marks placeholders. A table has it only if it has a placeholder."""
 COLUMNS: Final = 16_384
 """The maximum number of columns in a spreadsheet."""
 MEMORY_BYTES: Final = 16 * 1024 * 1024
@@ -79,13 +81,15 @@ class EventTable:
 def _row(event: Event) -> dict[str, object]:
     own = (event.clock_time, event.stream_id, event.version, event.event_type)
     row = dict[str, object](zip(OWN_COLUMNS, own, strict=True))
+    if event.lost:
+        return row | {LOST_COLUMN: True}
     fields = event_fields(event)
     data = fields.get("data", fields.get("data_base64"))
     if isinstance(data, msgspec.Raw):
         data = exact_value(bytes(data), None)
     for name, value in _flat(data) if isinstance(data, Mapping) else (("data", data),):
         column = name
-        while column in row:
+        while column in row or column == LOST_COLUMN:
             column = f"data.{column}"
         row[column] = value
     return row

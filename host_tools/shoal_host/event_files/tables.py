@@ -21,7 +21,7 @@ from shoal.model.time.timestamps import EARLIEST_US, LATEST_US
 from shoal.system.text_files import not_utf8
 from shoal.types import JSON, NewEvent, timestamp
 from shoal_host.event_files.cells import number_reader, shown
-from shoal_host.event_files.csv_export import OWN_COLUMNS, unescape_formulas
+from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, unescape_formulas
 from shoal_host.event_files.layout import Layout, TableOptions, cleaned, find_columns, find_layout, fitted
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record
@@ -76,6 +76,8 @@ def read_table_events(
         tuple(header.cells[: len(OWN_COLUMNS)]) == OWN_COLUMNS
     ):  # the table was written by `shoal read` or `shoal export`
         header, rows = _unescape_row(header), map(_unescape_row, rows)
+        if LOST_COLUMN in header.cells:
+            lines.warn(f"the column {LOST_COLUMN} marks lost events, whose rows become ordinary events")
     table = _Table(header, layout, form, common, no_readings)
     if len(table.times) > len(form.time_columns):
         lines.warn(f"times are read from the columns {table.named(table.times)} together")

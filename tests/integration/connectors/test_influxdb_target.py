@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from shoal.connectors.outputs.engine import create_target
 from shoal.connectors.outputs.influxdb import failure_of
 from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.model.lost import placeholder
 from shoal.types import BINARY, Event
 from tests.support.servers.influxdb import PASSWORD, shared_influxdb
 
@@ -220,3 +221,13 @@ def test_only_errors_about_content_park_events(status, message, kind):
 def test_wrong_urls_are_refused(rest):
     with pytest.raises(ValueError, match="bucket"):
         create_target(f"influxdb://127.0.0.1{rest}", ORIGIN)
+
+
+async def test_a_placeholder_differs_from_an_event_of_its_type(server, database):
+    lost = Event.of_row(placeholder("cellar", 3, 4, NOW_US))
+    imitation = event(
+        4, {"version": 4}, event_type="$lost", stream_id="a,lost=true", metadata_raw=b'{"lost":"true"}'
+    )
+    assert await send(server.url(database), lost, imitation) == {}
+    points = server.query('SELECT * FROM "$lost"', database)
+    assert [(point["version"], point.get("lost")) for point in points] == [(3, "true"), (4, None)]

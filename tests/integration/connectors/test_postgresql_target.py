@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from shoal.connectors.outputs.engine import create_target
 from shoal.connectors.outputs.postgresql import failure_of
 from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.model.lost import placeholder
 from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal.types import BINARY, CBOR, Event
 from tests.support.fakes.tcp_server import tcp_server
@@ -291,3 +292,9 @@ async def test_sslmode_says_what_is_verified(tmp_path):
                 await send(f"{url}?{query}")
         with pytest.raises(WrongSetup, match="allow this node"):
             await send(f"{url}?sslmode=disable")
+
+
+async def test_a_placeholder_differs_from_an_event_of_its_type(url, database):
+    lost = Event.of_row(placeholder("cellar", 0, 1, NOW_US))
+    assert await send(url, lost, event(2, event_type="$lost")) == {}
+    assert await column(database, "content_type") == ["lost", "application/json"]

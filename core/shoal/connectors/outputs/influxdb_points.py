@@ -9,6 +9,7 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import Any, Final
 
+from shoal.model.lost import LOST_TYPE
 from shoal.types import Event
 
 SPREAD_NS: Final = 1_000_000
@@ -61,8 +62,12 @@ def _line(event: Event, conflicts: set[tuple[str, ...]]) -> str:
     if measurement.startswith("#"):  # InfluxDB would skip the line as a comment, and report success.
         measurement = "%23" + measurement[1:]
     tags = f",stream={_escape(event.stream_id, ',= ')}{_series_tags(event)}"
+    if event.lost:
+        tags += ",lost=true"
+    elif event.event_type == LOST_TYPE:  # an ordinary event must not pass for a placeholder
+        tags = tags.replace(",lost=", ",lost_=")
     fields: dict[str, str] = {}
-    data = event.data
+    data = {"version": event.version} if event.lost else event.data
     _add_fields(fields, "", data if isinstance(data, dict) else {"value": data})
     if not fields:  # InfluxDB requires at least one field in every point.
         fields["event_id"] = f"event_id={_quote(event.event_id)}"

@@ -27,6 +27,10 @@ from shoal.types import JSON, Event
 RESPONSE_BYTES: Final = 4 * 1024 * 1024
 
 _NOT_SHOAL: Final = "the server does not respond like a shoal node: check the scheme, the host and the port"
+_NO_PLACEHOLDERS: Final = (
+    "the event was lost to damage. The target cannot hold a placeholder, and has stored an ordinary event of the type "
+    "$lost instead. Run `shoal output skip` to dismiss this"
+)
 
 
 class OtherShoal:
@@ -80,9 +84,16 @@ class OtherShoal:
             raise WrongSetup("ca= must name a PEM certificate that every member can read") from None
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
-        """Send the events to the other store. Return the reason for each refused event, keyed by its position."""
+        """Send the events to the other store. Return the reason for each refused event, keyed by its position.
+
+        A placeholder is sent, but counts as refused, because the other store does not treat it as a gap.
+        """
         refused, _ = await self._post(events)
-        return {event.position: refused[place] for place, event in enumerate(events) if place in refused}
+        return {
+            event.position: refused.get(place, _NO_PLACEHOLDERS)
+            for place, event in enumerate(events)
+            if place in refused or event.lost
+        }
 
     async def _post(self, events: Sequence[Event]) -> tuple[dict[int, str], str]:
         """Post a batch. Return the reason for each refused event by index, and the target store's history id."""

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from shoal.base.ids import unpack
-from shoal.types import CBOR, JSON, Event, decode_payload
+from shoal.types import CBOR, JSON, LOST_MARK, Event, decode_payload
 
 DEFAULT_TABLE: Final = "shoal_events"
 NAME_BYTES: Final = 63
@@ -120,7 +120,8 @@ def _row(event: Event) -> Row:
         event_id,
         event.version,
         event.position,
-        content_type,
+        # Existing tables have no column for the mark. It is not a media type, so no append can imitate it here.
+        LOST_MARK if event.lost else content_type,
         None if content_type == JSON else data,
         event.epoch_us,
         blake2b(identity + data, digest_size=16).digest(),

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import io
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
 from aiohttp import web
 
-from shoal.http.protocol import negotiation, preconditions
+from shoal.errors import DatabaseCorrupt
+from shoal.http.protocol import negotiation, preconditions, problems
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import LARGE_BYTES, STREAMED_PAGE_BYTES, ResponseDropped, write_parts
 from shoal.model import event_json
@@ -26,6 +29,22 @@ def one_line(document: bytes) -> bytes:
         if b"\n" in document or b"\r" in document
         else document
     )
+
+
+@asynccontextmanager
+async def telling_of_damage(
+    response: web.StreamResponse, frame: Callable[[bytes], bytes] = bytes
+) -> AsyncIterator[None]:
+    """If damage interrupts a response that has begun, send the line `{"error":PROBLEM}`, passed through `frame`.
+
+    The error is raised again and breaks the connection, so that no client takes the response for complete.
+    """
+    try:
+        yield
+    except DatabaseCorrupt as error:
+        if response.prepared:
+            await response.write(frame(b'{"error":%b}\n' % problems.encode(error)))
+        raise
 
 
 async def read(
@@ -52,7 +71,8 @@ async def read(
         if following is None or limit <= 0:
             break
         await call.share.grow(call.reads.needed_bytes(STREAMED_PAGE_BYTES, None), patient=True)
-        page = await read_page(following, limit)
+        async with telling_of_damage(response):
+            page = await read_page(following, limit)
     await response.write(_encode({"end": True, "version": version}) + b"\n")
     await response.write_eof()
     return response

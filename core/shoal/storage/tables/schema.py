@@ -171,7 +171,7 @@ TOKENS: Final = "tokens"
 """The catalogue's `meta` key for the cluster's shared access tokens (shoal.model.machine.shared_tokens)."""
 
 RECHAINED: Final = "rechained"
-"""The `meta` key for the entry at which a salvage computed the hashes of events anew."""
+"""The `meta` key for the entry at which a salvage computed the hashes of events again."""
 
 CORRECTIONS: Final = "corrections"
 """A store's `meta` key for the corrections of event times (shoal.model.time.corrections)."""

@@ -236,7 +236,7 @@ class StoreVerifier:
             yield
 
     def _slice(self, make: Callable[[], Scan | None]) -> Key | None:
-        """Check the next slice. Its scan is made anew, because a new feature level may have changed the schema."""
+        """Check the next slice. Its scan is made again, because a new feature level may have changed the schema."""
         with read_transaction(self._connection):
             scan = make()
             if scan is None:

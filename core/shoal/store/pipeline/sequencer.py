@@ -169,7 +169,8 @@ class Sequencer:
     def _require_space(self, command: Command) -> None:
         if self.disk_full is not None and needs_space(command):
             self.decider.counters.refused += 1
-            raise DiskFull(self.disk_full.detail)
+            cause = ". A damaged node frees no space: stop it, and run `shoal salvage`"
+            raise DiskFull(self.disk_full.detail + (cause if self.is_damaged() else ""))
 
     @property
     def waiting(self) -> int:

@@ -62,6 +62,8 @@ class Import:
         self.known = 0
         self.left_out = 0
         """How many events were not imported, because their stream is a system stream or was refused."""
+        self.placeholders = 0
+        """How many placeholders were taken as ordinary events."""
         self.refused: dict[str, str] = {}
         """Maps the id of each stream that could not be imported to the reason."""
         self.awaiting_snapshot: dict[str, Snapshot] = {}
@@ -114,6 +116,7 @@ class Import:
             self.left_out += 1
             return
         batch.setdefault(stream_id, []).append(event)
+        self.placeholders += event.lost
         snapshot = self.awaiting_snapshot.get(stream_id)
         if snapshot is not None and event.version >= snapshot.version:
             await self._flush()

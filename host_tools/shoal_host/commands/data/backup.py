@@ -8,8 +8,8 @@ from typing import BinaryIO
 
 import click
 
-from shoal.errors import NoLeader, NoQuorum, NotFound, Timeout, Unreachable
-from shoal_host.admin.cluster_client import open_cluster
+from shoal.errors import DatabaseCorrupt, NoLeader, NoQuorum, NotFound, ShoalError, Timeout, Unreachable
+from shoal_host.admin.cluster_client import ClusterClient, decode_response, open_cluster
 from shoal_host.arguments.options import Target, examples, former_option, target_options
 from shoal_host.terminal.atomic_file import new_file, unwritable
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, one_line
@@ -54,6 +54,18 @@ def _since(path: Path) -> str:
         return encode_since(BackupFile(path, work.advance).since)
 
 
+async def _reported_damage(client: ClusterClient) -> str:
+    """Return the damage that a node reports, if any. A node can only break a download that meets damage."""
+    for url in client.urls:
+        try:
+            health = decode_response((await client.get(url, "/v1/health")).body, "level", url)
+        except ShoalError:
+            continue  # the caller reports the broken connection
+        if damage := [each for each in health.get("problems", ()) if "`shoal salvage" in each]:
+            return ". ".join(damage)
+    return ""
+
+
 async def _download(
     target: Target, params: dict[str, str], path: Path, file: BinaryIO, work: ProgressBar
 ) -> str:
@@ -81,6 +93,8 @@ async def _download(
             error.add_note("or back up this node's local state: --local")
             raise
         except (Timeout, Unreachable) as error:
+            if damage := await _reported_damage(client):
+                raise DatabaseCorrupt(f"the backup broke off, and nothing was kept: {damage}") from error
             if not work.done:
                 raise
             raise Failure(

@@ -76,6 +76,8 @@ def import_files(
             return job
 
     job = run_until_signalled(run())
+    if job.placeholders:
+        note(f"shoal: {_flattened(job)}")
     print_result(_counts(job), _summary(job), as_json=as_json)
 
 
@@ -109,11 +111,17 @@ def _explain(error: ShoalError, job: Import, *, as_json: bool) -> None:
         for stream_id, reason in job.refused.items():
             note(one_line(f"shoal: refused stream {stream_id!r}, {reason}"))
     error.add_note(_summary(job) + (", and one more batch may be stored" if job.in_flight else ""))
+    if job.placeholders:
+        error.add_note(_flattened(job))
     if job.awaiting_snapshot:
         names = ", ".join(map(repr, job.awaiting_snapshot))
         error.add_note(f"the aggregates of {names:.200} are wrong until the import is complete")
     if job.stored or job.in_flight:
         error.add_note("the import can be repeated: nothing is stored twice")
+
+
+def _flattened(job: Import) -> str:
+    return f"{job.placeholders:,} of the events are placeholders of lost events, and are ordinary events in this store"
 
 
 def _counts(job: Import) -> dict[str, int]:

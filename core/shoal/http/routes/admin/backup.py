@@ -11,6 +11,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from shoal.errors import NoLeader, NoQuorum, ShuttingDown, Timeout, Unavailable
+from shoal.http.formats.ndjson import telling_of_damage
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import ReadConsistency
@@ -77,7 +78,10 @@ async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
     response = call.streaming_response(negotiation.BINARY, headers={"Cache-Control": "no-store"})
     if call.head_only:
         return response
-    async with aclosing(maker.parts(query.since)) as parts:
+    async with (
+        telling_of_damage(response, lambda line: b"\n" + line),
+        aclosing(maker.parts(query.since)) as parts,
+    ):
         async for part in parts:
             await response.prepare(call.request)
             await response.write(part)

@@ -10,6 +10,7 @@ from aiohttp import web
 
 from shoal.errors import ShuttingDown, TooBusy
 from shoal.export_file import Writer, compression_of
+from shoal.http.formats.ndjson import telling_of_damage
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import STREAMED_PAGE_BYTES, write_parts
@@ -98,7 +99,8 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
     await response.prepare(call.request)
     await response.write(first)
     with charged_to(call.reads):
-        await _send_pages(call, response, source, writer)
+        async with telling_of_damage(response, writer.compressed):
+            await _send_pages(call, response, source, writer)
     await response.write_eof(writer.end())
     return response
 

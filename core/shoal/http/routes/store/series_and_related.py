@@ -190,7 +190,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     lost = await call.store.scans.lost(scope, query.stream, query.stream_pattern) or UNSET
     if query.stream_pattern is None:
         one = msgspec.structs.replace(await _series(call, checked, scope, previous=query.previous), lost=lost)
-        return await _csv(call, [one], query.stream, {}) if in_csv else call.respond_with_data(one)
+        return await _csv(call, [one], query.stream, {}, lost or 0) if in_csv else call.respond_with_data(one)
     page = msgspec.structs.replace(await _series_of_streams(call, query, checked, scope), lost=lost)
     headers = {"Link": _next_link(call, page.next)} if page.next else {}
     if not in_csv:
@@ -202,7 +202,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
             "or set `limit` and follow the header `Link`",
             pointer="stream_pattern",
         )
-    return await _csv(call, page.series or [], None, headers)
+    return await _csv(call, page.series or [], None, headers, lost or 0)
 
 
 async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: bool) -> SeriesPoints:
@@ -298,20 +298,26 @@ def _next_link(call: Call, after: str) -> str:
 
 
 async def _csv(
-    call: Call, found: list[SeriesPoints], stream_id: str | None, headers: dict[str, str]
+    call: Call, found: list[SeriesPoints], stream_id: str | None, headers: dict[str, str], lost: int
 ) -> web.StreamResponse:
-    """Respond with one CSV row per stream and time interval. `stream_id` is used for a series that names no stream."""
+    """Respond with one CSV row per stream and time interval. `stream_id` is used for a series that names no stream.
+
+    The column `lost` is added only if events were lost, so that other tables keep their columns.
+    """
+    gap = {"lost": lost} if lost else {}
     rows: dict[int, list[tuple[object, ...]]] = defaultdict(list)
     for one in found:
         name, sampled = escape_formulas(one.stream_id or stream_id or ""), str(one.sampled).lower()
         for point in one.points or ():
             values = (point.min, point.max, None if point.mean is UNSET else point.mean, point.last)
             cells = (escape_formulas(each) if isinstance(each, str) else each for each in values)
-            rows[point.epoch_us].append((name, point.time, *cells, point.count, sampled))
+            rows[point.epoch_us].append((name, point.time, *cells, point.count, sampled, *gap.values()))
         await asyncio.sleep(0)  # a large table must not block other requests
     text = io.StringIO()
     table = csv.writer(text)
-    table.writerow(("stream_id", "time", "min", "max", "mean", "last", "count", "sampled"))
+    table.writerow(("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *gap))
+    if lost and not rows:
+        table.writerow((escape_formulas(stream_id or ""), *[None] * 5, 0, "false", lost))
     # Grafana splits a table into one line for each stream only if the rows are sorted by time.
     for start_us in sorted(rows):
         table.writerows(rows.pop(start_us))
