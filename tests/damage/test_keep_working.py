@@ -385,7 +385,7 @@ async def test_a_stream_that_is_missing_from_the_index_of_names_prevents_the_sta
     await failure(Node.open(small(data), dependencies=inline_dependencies()))
 
 
-async def test_a_stale_index_of_ids_stores_no_retry_twice(data, large):
+async def test_a_stale_index_of_ids_stores_no_retry_twice(data, large, tmp_path):
     number = leaves(data, "event_by_id")[0]
     stale = database(data).read_bytes()[(number - 1) * PAGE :][:PAGE]
     async with node_on(data) as node:
@@ -393,6 +393,10 @@ async def test_a_stale_index_of_ids_stores_no_retry_twice(data, large):
     write_page(data, number, stale)
     error = await failure(Node.open(small(data), dependencies=inline_dependencies()))
     assert "index of ids" in str(error)
+    arguments = ["salvage", "--data-dir", str(data), "--to", str(tmp_path / "new")]
+    await asyncio.to_thread(CliRunner().invoke, main, arguments)
+    async with node_on(tmp_path / "new") as node:
+        assert (await node.store("main").streams.append("a", ANY_VERSION, [event(0)])).version == 300
 
 
 async def test_an_altered_id_is_not_taken_for_a_stale_index(data, large):
