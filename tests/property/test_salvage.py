@@ -61,7 +61,17 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("past", "seed"),
-    [(1, 93), (3, 103), (1001, 1041), (2001, 2021), (2001, 2033), (7002, 7266), (7002, 7918), (20002, 20442)],
+    [
+        (1, 93),
+        (3, 103),
+        (1001, 1041),
+        (2001, 2021),
+        (2001, 2033),
+        (7002, 7266),
+        (7002, 7918),
+        (20002, 20442),
+        (31000, 31048),
+    ],
 )
 def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int, seed: int) -> None:
     case = draw(*aged(past), seed)

@@ -244,8 +244,8 @@ class Streams:
         )
         return int(max(start, first - earlier))
 
-    def _first_confirmed(self, stream: _Stream) -> tuple[int, bool]:
-        """Return the first readable version that two trees vouch for, and whether two deny all earlier ones.
+    def _first_confirmed(self, stream: _Stream) -> tuple[int, int, bool]:
+        """Return the first readable version that one tree has, that two have, and whether two deny earlier ones.
 
         One tree is not enough, because an outdated page still has the events that were deleted since.
         """
@@ -253,9 +253,9 @@ class Streams:
         for tree in EVENT_TREES:
             found = self._one(_WITNESSES[tree] + " ORDER BY version", stream.number, stream.visible_from)
             firsts[tree] = stream.version + 1 if found is None else min(found, stream.version + 1)
-        confirmed = sorted(firsts.values())[1]
+        seen, confirmed = sorted(firsts.values())[:2]
         denying = [tree for tree, first in firsts.items() if first >= confirmed]
-        return confirmed, sum(map(self._evidence.is_readable, denying)) > 1
+        return seen, confirmed, sum(map(self._evidence.is_readable, denying)) > 1
 
     def _rule_out_deletes(self, stream: _Stream) -> None:
         """Keep only the events that are known not to be deleted.
@@ -275,14 +275,14 @@ class Streams:
             stream.visible_from, stream.certain = first, False
             # A soft delete would have left a record.
             stream.tombstoned = first == end and whole("deletion")
-        confirmed, denied = self._first_confirmed(stream)
+        seen, confirmed, denied = self._first_confirmed(stream)
         if stream.certain:
             safe_from = confirmed if denied else first if witnesses else stream.visible_from
         elif pending or not self._records_deletes(stream):
             safe_from = end
         else:
-            never_deleted = confirmed < end and whole("deletion") and not denied
-            safe_from = stream.visible_from if never_deleted else confirmed
+            # If the stream is not deleted forever, the table `deletion` can stand in for the second tree.
+            safe_from = seen if confirmed < end and whole("deletion") and not denied else confirmed
         sql = "UPDATE kept SET candidate = NULL WHERE stream = ? AND version >= ? AND version < ?"
         self._execute(sql, (stream.number, stream.visible_from, safe_from))
         if self._evidence.connection.changes():
