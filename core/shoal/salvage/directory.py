@@ -158,6 +158,10 @@ class DamagedDirectory:
         whole = all(gap.stop <= after + 1 for gap in journal.missing)
         return whole and journal.first_index <= after + 1 and journal.last_index >= through
 
+    def precedes_journal(self, index: int) -> bool:
+        """Whether the journal has dropped entries after `index`, so that the files must have been newer than that."""
+        return index < self.journal.first_index - 1
+
     def level_after(self, index: int) -> int:
         """Return the feature level that was in force after entry `index`. Call `stores` first."""
         earlier = [level for at, level in self._levels.items() if at <= index]

@@ -111,6 +111,7 @@ class Examination:
         reached = Matcher(evidence, self.names).match(self._directory, store)
         newest, meta = next(iter(earlier), None), store.meta
         current = newest is not None and newest.index == file_index
+        current &= not self._directory.precedes_journal(file_index)
         if newest is not None and (left_out := add_copied(evidence, newest, store.name, current=current)):
             self.losses.report.dropped.append(
                 "The backup's snapshots of these streams are left out, because they may have been deleted since: "

@@ -114,7 +114,9 @@ class StoreSalvage:
         for backup in (each for each in backups if each.same_history):
             continued = ends_well and directory.covers(backup.index, reached)
             newer = (
-                backup.index >= reached and backup.meta(store.name)["position"] >= examination.state.position
+                backup.index >= reached
+                and not directory.precedes_journal(backup.index)
+                and backup.meta(store.name)["position"] >= examination.state.position
             )
             if (continued or (newer and reached >= store.created_index)) and (
                 chain := chain_of(backup, backups)
