@@ -227,11 +227,23 @@ def unlisted_cells(data: bytes, page: Page, shape: Shape) -> Iterator[Cell]:
     listed = {cell.start: cell.end for cell in page.cells if cell and shape.fits(cell)}
     # The space before the content has remnants of rows that were moved or deleted.
     at = min([page.content_start, *listed]) if page.content_start < len(data) else 0
+    # So have the free blocks. Their list is believed where it contradicts no cell.
+    skipped = listed | {
+        start: end
+        for start, end in _freeblocks(data, _PAGE_HEADER.unpack_from(data)[1])
+        if start < end <= len(data)
+        and not any(start < last and first < end for first, last in listed.items())
+    }
+    # If every pointer is good, only their number can be too low, and the other pointers still follow them.
+    pointed = None
+    if 0 < len(listed) == len(page.cells):
+        pointed = set(struct.unpack_from(f">{max(min(listed) - 8, 0) // 2}H", data, 8))
     while at < len(data):
-        if at in listed:
-            at = listed[at]
+        if at in skipped:
+            at = skipped[at]
         elif data[at] and (cell := cell_at(data, at, shape.leaf)) and shape.fits(cell):
-            yield cell
+            if pointed is None or at in pointed:
+                yield cell
             at = cell.end
         else:
             at += 1
