@@ -10,7 +10,7 @@ from shoal.model.lost import LOST_STREAM
 from shoal.model.machine.commands import Append, AppendAndSave, SaveSnapshot
 from shoal.model.machine.feature_levels import CUTS
 from shoal.model.machine.machine import StoreState
-from shoal.salvage.backups import Backup, add_copied, add_names, add_rows, shared_through
+from shoal.salvage.backups import Backup, add_copied, add_names, add_rows, chain_of, shared_through
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import COPIED, Evidence, Source
 from shoal.salvage.gaps import Gaps
@@ -134,7 +134,9 @@ class Examination:
         for backup in others:
             stated = int(meta.get("position", 0)) if backup.same_history else 0
             if position := max(stated, shared_through(evidence, backup, self._key)):
-                backup.related, through[backup] = True, position
+                # The backups that a shared increment continues are shared too.
+                for each in chain_of(backup, others) or [backup]:
+                    each.related, through[each] = True, max(position, through.get(each, 0))
         for backup in through:
             add_names(evidence, backup, self._store.name, heads=backup in earlier)
         self.names.resolve()

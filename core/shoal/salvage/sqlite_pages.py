@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.salvage.digests import checked_meta
 from shoal.salvage.sources import Opener, Source, open_source
 from shoal.salvage.sqlite_cells import (
     FILE_HEADER_BYTES,
@@ -171,9 +172,10 @@ class SqliteFile:
         differing = sum(layout.roots.get(name, root) != root for name, root in stated.items())
         predicted = layout.roots if 4 * differing <= len(stated) else {}
         roots = {}
+        mapped = self._use_of(3)[0] == ROOT_PAGE  # Noise in the pointer map must not deny that a tree exists.
         for name in self._known:
             root = predicted.get(name) or stated.get(name, 0)
-            use = self._use_of(root)[0]
+            use = self._use_of(root)[0] if mapped else 0
             unknown = self.schema is None and not use and not (listed and len(rows) == len(stated))
             if name in stated or use == ROOT_PAGE or unknown or (self.schema and name in expected):
                 roots[name] = root
@@ -430,8 +432,9 @@ def _keys_in_order(shape: Shape, page: Page, bounds: Gap, keys: list[Values | No
 
 
 def _applied_index(database: SqliteFile) -> int:
-    rows = (item.values for item in database.walk("meta") if isinstance(item, Found))
-    return next((value for key, value in rows if key == "applied_index" and isinstance(value, int)), 0)
+    rows = [item.values for item in database.walk("meta") if isinstance(item, Found)]
+    index = (checked_meta(rows) or dict(rows)).get("applied_index")
+    return index if isinstance(index, int) else 0
 
 
 @contextmanager
