@@ -102,7 +102,7 @@ class StoreSalvage:
         level = min(self._level, directory.level_after(reached))
         if store.schema is not None:
             level = min(
-                level,
+                level if directory.configuration.members else self._level,  # which the schemas imply
                 max((n for n, each in SCHEMAS.items() if each.store <= store.schema), default=FIRST_LEVEL),
             )
         examination.of_file(backups, level, self._throttled(f"reading {store.name}"))
