@@ -76,6 +76,7 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (63000, 63024),
         (74001, 74125),
         (85002, 85210),
+        (96001, 96185),
     ],
 )
 def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int, seed: int) -> None:

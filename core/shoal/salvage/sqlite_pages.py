@@ -431,10 +431,21 @@ def _keys_in_order(shape: Shape, page: Page, bounds: Gap, keys: list[Values | No
     return kept
 
 
-def _applied_index(database: SqliteFile) -> int:
+def _stated(database: SqliteFile, key: str) -> int:
     rows = [item.values for item in database.walk("meta") if isinstance(item, Found)]
-    index = (checked_meta(rows) or dict(rows)).get("applied_index")
-    return index if isinstance(index, int) else 0
+    value = (checked_meta(rows) or dict(rows)).get(key)
+    return value if isinstance(value, int) else 0
+
+
+def _is_newer(alone: SqliteFile, logged: SqliteFile) -> bool:
+    """Whether a file is ahead of the state that its write-ahead log gives it."""
+    if index := _stated(alone, "applied_index"):
+        return index > _stated(logged, "applied_index") > 0
+    if not (position := _stated(logged, "position")) or "event" not in alone.trees:
+        return False
+    # The position of a single row may be damaged.
+    later = (item for item in alone.walk("event") if isinstance(item, Found) and item.values[0] > position)
+    return sum(1 for _ in later) > 1
 
 
 @contextmanager
@@ -448,6 +459,6 @@ def open_database(
         if wal.offsets:
             # If the end of the log is lost after a checkpoint copied it, the rest would put old pages over new ones.
             alone = SqliteFile(file, log, Wal(wal.page_bytes, hides_commits=wal.hides_commits), migrations)
-            if _applied_index(alone) > _applied_index(database) > 0:
+            if _is_newer(alone, database):
                 database = alone
         yield database
