@@ -39,8 +39,6 @@ class LongSet:
     environ: Mapping[str, str] = field(default_factory=dict)
     expected_s: int = 0
     """The estimated time for one run of this test set on two cores. The set is skipped if less time remains."""
-    least_rounds: int = 0
-    """How many rounds of this set a run begins with, if it is long enough for them."""
 
 
 SETS: Final = (
@@ -92,8 +90,7 @@ SETS: Final = (
         4,
         "1,000 salvages of damaged directories and 3,000 reads of damaged files",
         ("tests/property/test_salvage.py", "tests/unit/salvage", "-k", "damage_costs_only"),
-        expected_s=200,
-        least_rounds=2,
+        expected_s=420,
     ),
     LongSet(
         "mutants",
@@ -229,15 +226,6 @@ def next_set(sets: Sequence[LongSet], rounds: Sequence[Round], left_s: float) ->
     return min(fitting, key=lambda each: sum(seconds(each)) / each.share, default=None)
 
 
-def _owed_set(sets: Sequence[LongSet], rounds: Sequence[Round]) -> LongSet | None:
-    """Return a set that has not failed, and has not had its `least_rounds` yet."""
-    for each in sets:
-        results = [done.passed for done in rounds if done.of is each]
-        if len(results) < each.least_rounds and all(results):
-            return each
-    return None
-
-
 def take_turns(
     sets: Sequence[LongSet],
     first_seed: int,
@@ -252,8 +240,7 @@ def take_turns(
     first = first_seed // SEEDS_A_ROUND % len(sets)
     sets = [*sets[first:], *sets[:first]]
     end, rounds = now() + budget_s, list[Round]()
-    owed = [each for each in sets if each.least_rounds * each.expected_s <= budget_s]
-    while (chosen := _owed_set(owed, rounds) or next_set(sets, rounds, end - now())) is not None:
+    while (chosen := next_set(sets, rounds, end - now())) is not None:
         seed, begun = first_seed + len(rounds) * SEEDS_A_ROUND, now()
         passed = run(chosen, seed)
         rounds.append(Round(chosen, seed, now() - begun, passed))
@@ -318,9 +305,7 @@ def main() -> int:
     parser.add_argument("--only", choices=[each.name for each in SETS], help="one set")
     options = parser.parse_args()
     # The first round always runs to its end, so a short run leaves out the sets that take more than twice its time.
-    fitting = [
-        each for each in SETS if each.expected_s * max(each.least_rounds, 1) <= 2 * options.minutes * 60
-    ]
+    fitting = [each for each in SETS if each.expected_s <= 2 * options.minutes * 60]
     sets = [each for each in SETS if each.name == options.only] if options.only else fitting
     seed = random.randrange(1, 1_000_000) * SEEDS_A_ROUND if options.seed is None else options.seed
     again = options.only is not None and options.seed is not None

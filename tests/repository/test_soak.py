@@ -44,14 +44,6 @@ def test_short_runs_reach_every_set_with_some_seed() -> None:
     assert reached == list(SETS)
 
 
-@pytest.mark.parametrize("seed", [0, 7_000, 11_000])
-def test_ten_minutes_have_two_rounds_of_salvages_and_other_sets(seed: int) -> None:
-    runs = Runs({each.name: each.expected_s or 10 for each in SETS})
-    names = [done.of.name for done in take_turns(SETS, seed, 600, runs.run, runs.now)]
-    assert names.count("salvage") == 2 < len(names)
-    assert runs.now_s <= 600
-
-
 def test_no_round_begins_that_would_not_end_in_time() -> None:
     runs = Runs({"large": 50, "small": 8})
     rounds = list(take_turns((LARGE, SMALL), 0, 100, runs.run, runs.now))
