@@ -102,8 +102,11 @@ class LocalRetention(Retention):
         require_level(context.leadership.feature_level, CUTS, "retention")
         if archive is not None:
             require_archive(context, archive, everywhere=True)
+        # The removal begins as soon as the policy is stored, so a later plan could miss what is already gone.
+        await context.read_barrier(None)
+        plan = await self._plan(policy)
         await context.submit(retention_command(context.name, policy), policy.name, 0)
-        return await self._plan(policy)
+        return plan
 
     async def get(self, name: str) -> RetentionPlan:
         name = check_subscription_name(plain_text(name), self._context.limits)
@@ -123,8 +126,12 @@ class LocalRetention(Retention):
         reason = None if policy.max_age_ms is None else waiting_reason(clock)
         notes = [] if reason is None else [reason]
         archives = set() if policy.archive is None else {policy.archive}
+        policies = [
+            policy,
+            *(each for each in self._context.memory.state.policies if each.name != policy.name),
+        ]
         async for found in self._surpluses(policy, before_us):
-            archives |= archives_of(self._context.memory.state.policies, found.stream_id)
+            archives |= archives_of(policies, found.stream_id)
             streams += found.surplus.end > found.surplus.first
             events += found.surplus.end - found.surplus.first
             size += found.surplus.bytes
@@ -146,7 +153,7 @@ class LocalRetention(Retention):
             age_counts=clock.steady_us is not None,
             notes=notes,
         )
-        return with_conflicts(plan, self._context.memory.state.policies)
+        return with_conflicts(plan, policies)
 
     async def _why_kept(self, found: _Found, before_us: int) -> str | None:
         """Return the reason why a stream's expired events cannot be removed, or None."""

@@ -211,6 +211,21 @@ async def test_on_a_full_disk_held_events_are_removed_last(tmp_path: Path) -> No
         assert loss.data["stream_id"] == "held"
 
 
+async def test_a_new_policy_reports_what_it_removes_however_quickly_that_goes(tmp_path, monkeypatch):
+    async with opened(small(tmp_path)) as node:
+        store = node.store("main")
+        await store.streams.append("s", ANY_VERSION, events(10))
+        plan = store.retention._plan
+
+        async def late_plan(policy):
+            if await store.retention.list():
+                await until_first(node, 8)
+            return await plan(policy)
+
+        monkeypatch.setattr(store.retention, "_plan", late_plan)
+        assert (await store.retention.set("s", max_count=2)).events == 8
+
+
 async def test_the_record_of_losses_can_have_a_limit_too(tmp_path: Path) -> None:
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
