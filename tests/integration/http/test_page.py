@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 
 from shoal.http.page import FILES
@@ -11,9 +12,23 @@ from tests.support.fixtures.http_node import running_node
 CONTENTS = {path.relative_to(FILES).as_posix(): path.read_bytes() for path in FILES.rglob("*.*")}
 
 
-def test_the_page_is_small_and_never_parses_text_as_html() -> None:
+def test_the_first_view_is_small() -> None:
+    """It needs every file but the views that no loaded module imports."""
+    loaded = {name for name in CONTENTS if not name.startswith("views/")}
+    waiting = list(loaded)
+    while waiting:
+        name = waiting.pop()
+        for relative in re.findall(r'(?:from|import) "(\.[^"]+)"', CONTENTS[name].decode()):
+            imported = posixpath.normpath(posixpath.join(posixpath.dirname(name), relative))
+            if imported not in loaded:
+                loaded.add(imported)
+                waiting.append(imported)
+    assert "views/now.js" in loaded
+    assert sum(len(CONTENTS[name]) for name in loaded) < 150_000
+
+
+def test_the_page_never_parses_text_as_html() -> None:
     everything = b"".join(CONTENTS.values())
-    assert len(everything) < 150_000
     assert re.findall(rb"innerHTML|outerHTML|insertAdjacentHTML|document\.write|DOMParser", everything) == []
 
 
