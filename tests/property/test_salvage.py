@@ -69,6 +69,7 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (2001, 2033),
         (7002, 7266),
         (7002, 7918),
+        (107002, 107010),
         (20002, 20442),
         (31000, 31048),
         (41001, 41565),

@@ -165,6 +165,12 @@ class Examination:
         gaps = Gaps(evidence, end, self._step(f"placing the lost events of {self._store.name}", missing))
         gaps.place_lost_versions()
         gaps.place_lost_positions(self.names)
+        if gaps.end > end:
+            self.losses.new_history = True
+            self.losses.report.unknown.append(
+                f"The log went on after position {end}, but its end is not known."
+            )
+        end = gaps.end
         last_us = one(
             "SELECT max(epoch_us) FROM kept CROSS JOIN candidate ON number = candidate WHERE verified"
         )

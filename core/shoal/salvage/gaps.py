@@ -35,7 +35,7 @@ class _Run(NamedTuple):
 
 
 class Gaps:
-    """Adds the lost events to the table `kept`. `end` is the last position of the store.
+    """Adds the lost events to the table `kept`. `end` is the last position of the store, and may grow.
 
     `tick` is called for each position that is tried.
     """
@@ -43,7 +43,7 @@ class Gaps:
     def __init__(self, evidence: Evidence, end: int, tick: Callable[[], None]) -> None:
         self._evidence = evidence
         self._execute, self._one = evidence.execute, evidence.one
-        self._end = end
+        self.end = end
         self._tick = tick
 
     def place_lost_versions(self) -> None:
@@ -64,11 +64,22 @@ class Gaps:
         # Positions that an index lists held events. Others may have been emptied by retention.
         pools = (self._listed, self._suspect, self._free)
         if not any(self._guess(pool(), hinted=hinted) for hinted in (True, False) for pool in pools):
-            raise StorageError(
-                "the rows that are left contradict each other about the positions of the lost events. This is a "
-                "defect in shoal: please report it, and keep the damaged directory"
-            )
+            self._guess_with_later_end()
         self._execute("INSERT INTO kept SELECT position, stream, version, NULL, 0 FROM guess")
+
+    def _guess_with_later_end(self) -> None:
+        """Raise `end` until the runs fit. If they need more positions than are free, the log was longer than known."""
+        known = self.end
+        enough = self._one("SELECT total(last - first + 1) FROM run WHERE before > ?", known)
+        while self.end < known + enough:
+            self.end += max(1, self.end - known)
+            self._execute("UPDATE run SET before = ? WHERE before > ?", (self.end + 1, known))
+            if self._guess(self._free(), hinted=False):
+                return
+        raise StorageError(
+            "the rows that are left contradict each other about the positions of the lost events. This is a "
+            "defect in shoal: please report it, and keep the damaged directory"
+        )
 
     def _runs(self, stream: int, first: int, last: int) -> Iterator[_Run]:
         """Yield each run of missing versions."""
@@ -79,7 +90,7 @@ class Gaps:
                 yield _Run(position, stream, version - 1, expected, after)
             expected, after = max(first, version + 1), position
         if expected <= last:
-            yield _Run(self._end + 1, stream, last, expected, after)
+            yield _Run(self.end + 1, stream, last, expected, after)
 
     def _from_versions(self, before: int, stream: int, last: int, first: int, after: int) -> None:
         sql = (
@@ -155,7 +166,7 @@ class Gaps:
 
     def _holes(self) -> Iterator[range]:
         """Yield the runs of positions that no event has yet, from the last to the first."""
-        before = self._end + 1
+        before = self.end + 1
         for (position,) in self._execute("SELECT position FROM kept ORDER BY position DESC"):
             if position < before - 1:
                 yield range(position + 1, before)
@@ -180,10 +191,10 @@ class Gaps:
 
     def _in_damaged_ranges(self) -> Iterator[int]:
         ranges = sorted(
-            (gap.before[0] if gap.before else self._end, gap.after[0] if gap.after else 0)
+            (gap.before[0] if gap.before else self.end, gap.after[0] if gap.after else 0)
             for gap in self._evidence.gaps["event"]
         )
-        lowest = self._end
+        lowest = self.end
         for hole in self._holes():
             position = hole.stop - 1
             while position >= hole.start:
@@ -231,11 +242,11 @@ class Gaps:
         doubtful = not self._evidence.is_whole("stream") or self._one(
             "SELECT 1 FROM stream WHERE NOT certain"
         )
-        if counted >= self._end and not (recounted and doubtful):
+        if counted >= self.end and not (recounted and doubtful):
             return
         indexed = any(map(self._evidence.is_whole, EVENT_TREES[1:]))
         # An index that looks whole may be outdated, so it is believed only if it explains enough positions.
-        enough = indexed and sum(1 for _ in self._unowned(self._listed())) >= self._end - counted
+        enough = indexed and sum(1 for _ in self._unowned(self._listed())) >= self.end - counted
         yield from self._unowned(self._listed() if enough else self._suspect())
 
     def _unowned(self, positions: Iterator[int]) -> Iterator[int]:
