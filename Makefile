@@ -86,7 +86,7 @@ slow-test: $(DEV) native  ## The tests that mostly wait for processes and timers
 
 .PHONY: page-test
 page-test: $(PAGE)  ## Lint the web page and test it in Chromium; needs chromium and npm. Screenshots go to build/screenshots.
-	$(VENV)/node_modules/.bin/biome check --error-on-warnings core/shoal/page
+	$(VENV)/node_modules/.bin/biome check --error-on-warnings core/shoal/features/page/static
 	$(BIN)/pytest tests/page $(ARGS)
 
 .PHONY: bench-test

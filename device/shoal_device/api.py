@@ -1,4 +1,4 @@
-"""Serves the routes of `shoal.http.routes.devices.board_agent`. Requests are authorised before they arrive here."""
+"""Serves the routes of `shoal.features.board_agent.routes`. Requests are authorised before they arrive here."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ import msgspec
 from aiohttp import web
 
 from shoal.errors import DiskFull, InvalidRequest, NotFound, ShoalError, StorageError, TooBusy, Unavailable
+from shoal.features.board_agent.agent_proxy import PREFIX
+from shoal.features.board_agent.routes import ROUTES
 from shoal.firmware.device import (
     CHUNK_BYTES,
     SERVICE_PATTERN,
@@ -25,12 +27,10 @@ from shoal.firmware.device import (
 )
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import UpdateStatus
-from shoal.http.agent_proxy import PREFIX
 from shoal.http.protocol import params, problems
 from shoal.http.protocol.bodies import BodyReader, decode
 from shoal.http.protocol.budget import MemoryBudget, Share
 from shoal.http.protocol.routing import Router, request_target
-from shoal.http.routes.devices.board_agent import ROUTES
 from shoal.system.durable import write_durably
 from shoal.types import JSON, Limits
 from shoal_device import apps

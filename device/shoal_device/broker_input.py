@@ -10,9 +10,9 @@ from urllib.parse import quote
 
 import shoal
 from shoal.base.wildcard import compile_wildcard
-from shoal.connectors.definitions import InputDefinition
-from shoal.connectors.views import InputList
 from shoal.errors import NotFound, ShoalError, Unavailable
+from shoal.features.connectors.definitions import InputDefinition
+from shoal.features.connectors.views import InputList
 from shoal.firmware.provisioning import MQTT_PORT, MQTT_USER, Provisioning, broker_host, broker_input_name
 from shoal.system.durable import write_durably
 from shoal_device.init.settings import saved_provisioning

@@ -163,6 +163,11 @@ async def test_a_node_without_connectors_loads_none_of_their_libraries(tmp_path)
         sys.executable, "-c", IDLE_NODE, str(tmp_path), stdout=asyncio.subprocess.PIPE, env=clean_environ()
     )
     loaded = (await process.communicate())[0].decode().split()
-    assert "shoal.connectors.store_connectors" in loaded
-    unwanted = ("paho", "asyncpg", "shoal.connectors.mqtt", "shoal.connectors.outputs.engine")
+    assert "shoal.features.connectors.store_connectors" in loaded
+    unwanted = (
+        "paho",
+        "asyncpg",
+        "shoal.features.connectors.mqtt",
+        "shoal.features.connectors.outputs.engine",
+    )
     assert [name for name in loaded if name.startswith(unwanted)] == []

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.devices import wire
-from shoal.devices.events import Drafter, Source
-from shoal.devices.numbers import plain_numbers
 from shoal.errors import InvalidRequest
+from shoal.features.devices import wire
+from shoal.features.devices.events import Drafter, Source
+from shoal.features.devices.numbers import plain_numbers
 from shoal.types import Limits, decode_payload
 from tests.support.fakes.device_sender import batch, payload
 

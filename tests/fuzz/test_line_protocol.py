@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from shoal.base.ids import EventIds, unpack
-from shoal.http.formats import line_protocol
-from shoal.http.formats.points import Points, point_id
+from shoal.features.connectors.influx import line_protocol
+from shoal.features.connectors.influx.points import Points, point_id
 from shoal.http.protocol.auth import EVERYTHING
 from shoal.types import Limits
 from tests.support.simulation.seeds import FIRST_SEED

@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 import shoal
-from shoal.alarms.rules import AlarmRule
 from shoal.errors import InvalidRequest
+from shoal.features.alarms.rules import AlarmRule
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
 from tests.support.fixtures.http_node import HttpNode, running_node

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 import shoal
-from shoal.connectors import running_connector
-from shoal.connectors.definitions import InputDefinition
 from shoal.errors import InvalidRequest
+from shoal.features.connectors import running_connector
+from shoal.features.connectors.definitions import InputDefinition
 from shoal.model.machine.feature_levels import CONNECTORS
 from tests.released.test_alarms_of_releases import level_2, released_node  # noqa: F401 - a fixture
 from tests.support.fixtures.http_node import HttpNode, running_node

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.connectors.outputs import engine
+from shoal.features.connectors.outputs import engine
 from shoal.model.machine.feature_levels import CONNECTORS, LATEST_LEVEL
 from tests.support.fakes.output_target import set_output, until_status
 from tests.support.fixtures.http_node import running_node

@@ -112,7 +112,7 @@ def test_errors_are_set_on_futures_only_through_the_shared_helper() -> None:
 
 
 def test_no_folder_has_too_many_modules() -> None:
-    scripts = (ROOT / "core/shoal/page").rglob("*.*")
+    scripts = (ROOT / "core/shoal/features/page/static").rglob("*.*")
     counts = Counter(where(path.parent) for path in chain(python_files(), scripts))
     assert {folder: count for folder, count in counts.items() if count > FOLDER_MODULES} == {}
 

@@ -15,8 +15,8 @@ import pytest
 from shoal.__main__ import parser
 from shoal.accel.native import PURE_VARIABLE
 from shoal.config import CONFIGURATION
+from shoal.features.connectors.influx import api as influxdb
 from shoal.http.openapi import document
-from shoal.http.routes.store import influxdb
 from shoal.http.service import ROUTES
 from shoal.observe.metrics import METRICS
 from shoal.types import Limits, SubscriptionOptions

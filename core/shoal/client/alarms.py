@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import msgspec
 
-from shoal.alarms.notify.attempt import TIMEOUT_S
-from shoal.alarms.rules import AlarmRule, check_level_2
-from shoal.alarms.views import Alarm, AlarmList, AlarmTest
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
+from shoal.features.alarms.rules import AlarmRule, check_level_2
+from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest
+from shoal.outbound.attempt import TIMEOUT_S
 
 
 class RemoteAlarms:

@@ -6,15 +6,15 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
-from shoal.alarms.views import TargetResult
 from shoal.client import wire
 from shoal.client.problems import is_unknown_route
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
 from shoal.client.transport import HttpTransport, Request
-from shoal.connectors.definitions import Definition, Kind, check_level
-from shoal.connectors.views import Input, InputList, Output, OutputList
 from shoal.errors import NotFound
+from shoal.features.alarms.views import TargetResult
+from shoal.features.connectors.definitions import Definition, Kind, check_level
+from shoal.features.connectors.views import Input, InputList, Output, OutputList
 
 V = TypeVar("V", Input, Output)
 

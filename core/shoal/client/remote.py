@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from shoal.client.alarms import RemoteAlarms
     from shoal.client.connectors import RemoteConnectors
-    from shoal.connectors.views import Input, Output
+    from shoal.features.connectors.views import Input, Output
 
 
 @documented_by(Store)
@@ -70,7 +70,7 @@ class RemoteStore:
     def inputs(self) -> RemoteConnectors[Input]:
         """The store's input connectors. Only a remote store has them, because only shoald runs connectors."""
         from shoal.client.connectors import RemoteConnectors
-        from shoal.connectors.views import Input
+        from shoal.features.connectors.views import Input
 
         return RemoteConnectors(self._transport, "input", Input)
 
@@ -78,7 +78,7 @@ class RemoteStore:
     def outputs(self) -> RemoteConnectors[Output]:
         """The store's output connectors. They run only in shoald, so only a remote store has this property."""
         from shoal.client.connectors import RemoteConnectors
-        from shoal.connectors.views import Output
+        from shoal.features.connectors.views import Output
 
         return RemoteConnectors(self._transport, "output", Output)
 

@@ -11,7 +11,7 @@ import msgspec
 
 import shoal
 from shoal import errors
-from shoal.devices.wire import LOG_PATTERN, NAME_PATTERN
+from shoal.features.devices.wire import LOG_PATTERN, NAME_PATTERN
 from shoal.firmware.device import CHUNK_BYTES, RANGE_PATTERN, SERVICE_PATTERN, SHA256_PATTERN
 from shoal.http.protocol.context import DEFAULT_PAGE, HISTORY
 from shoal.http.protocol.params import WITHOUT_DEFAULT

@@ -17,8 +17,15 @@ from aiohttp.http import RawRequestMessage
 from shoal.base.address import is_loopback, split_address
 from shoal.config import DEFAULT_STORE, Config, valid_store_name
 from shoal.errors import ConfigError, DatabaseCorrupt, InvalidRequest, ShoalError
+from shoal.features.alarms import routes as alarms
+from shoal.features.board_agent import routes as board_agent
+from shoal.features.connectors import routes as connectors
+from shoal.features.connectors.influx import api as influxdb
+from shoal.features.devices import mip
+from shoal.features.devices import routes as microcontrollers
+from shoal.features.page import dashboard_routes as dashboard
+from shoal.features.page.files import PAGE_PATH, page_file
 from shoal.http import openapi
-from shoal.http.page import PAGE_PATH, page_file
 from shoal.http.protocol import negotiation, params, preconditions, problems
 from shoal.http.protocol.auth import ACCESS, EVERYTHING, Access, Authenticator, Tokens, decode_access
 from shoal.http.protocol.browser_guard import RequestHead
@@ -28,17 +35,14 @@ from shoal.http.protocol.context import HISTORY, Call, Context, ServedCluster, S
 from shoal.http.protocol.pacing import LargeResponse, ResponseDropped
 from shoal.http.protocol.params import ReadQuery
 from shoal.http.protocol.routing import SLASH_HINT, Route, Router, request_target
-from shoal.http.routes.admin import alarms, backup, cluster, cluster_time, connectors, diagnostics, operations
-from shoal.http.routes.devices import board_agent, microcontrollers, mip
+from shoal.http.routes.admin import backup, cluster, cluster_time, diagnostics, operations
 from shoal.http.routes.store import (
     append,
     append_each,
     causation,
     copies,
-    dashboard,
     events,
     export,
-    influxdb,
     retention,
     scavenging,
     series_and_related,

@@ -21,14 +21,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from shoal import telemetry
-from shoal.alarms.runner import AlarmRunner
 from shoal.base.address import is_loopback, join_address, split_address
 from shoal.base.clock import Clock, SystemClock
 from shoal.config import Config
-from shoal.connectors.store_connectors import ConnectorRunner
-from shoal.devices.discovery_responder import Responder
-from shoal.devices.fleet import Fleet
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
+from shoal.features.alarms.runner import AlarmRunner
+from shoal.features.connectors.store_connectors import ConnectorRunner
+from shoal.features.devices.discovery_responder import Responder
+from shoal.features.devices.fleet import Fleet
 from shoal.http import Connections, Service
 from shoal.http.board_health import Health, read_health
 from shoal.http.protocol.charged_backups import ChargedBackups

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.devices import wire
-from shoal.devices.events import read_event, recorded_quality
 from shoal.errors import InvalidRequest
+from shoal.features.devices import wire
+from shoal.features.devices.events import read_event, recorded_quality
 from shoal.model.encoding.cbor import decode_cbor
 from shoal.model.encoding.strict_json import check_json
 from shoal.types import Limits

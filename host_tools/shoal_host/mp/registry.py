@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 
 from shoal.client.http_request import HttpRequest
-from shoal.devices.views import KeyRotation, RegisteredDevice, RegisteredDevices
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
+from shoal.features.devices.views import KeyRotation, RegisteredDevice, RegisteredDevices
 from shoal_host.admin.cluster_client import with_cluster
 from shoal_host.arguments.options import Target
 from shoal_host.mp.releases import release_key

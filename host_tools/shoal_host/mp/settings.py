@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from shoal.devices.wire import rotated_key
+from shoal.features.devices.wire import rotated_key
 from shoal.system.durable import move_durably, write_durably
 from shoal.system.text_files import read_text
 from shoal_host.terminal.exits import NOT_FOUND, USAGE, Failure

@@ -10,8 +10,8 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from shoal.alarms import event_probes, fields, store_alarms
 from shoal.errors import Timeout
+from shoal.features.alarms import event_probes, fields, store_alarms
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.types import NO_STREAM, NewEvent
 from shoal_host.group import main
@@ -271,7 +271,7 @@ async def test_nothing_is_written_without_alarms_or_while_a_value_hovers(node, h
 
 @pytest.mark.soak
 async def test_the_server_does_not_import_evaluation_or_delivery_code():
-    unwanted = {"smtplib", "paho", "shoal.alarms.running_alarm"}
+    unwanted = {"smtplib", "paho", "shoal.features.alarms.running_alarm"}
     program = f"import sys, shoal.server.shoald; sys.exit(bool({unwanted} & set(sys.modules)))"
     assert await (await asyncio.create_subprocess_exec(sys.executable, "-c", program)).wait() == 0
 

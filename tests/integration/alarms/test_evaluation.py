@@ -7,8 +7,8 @@ from decimal import Decimal
 import cbor2
 import pytest
 
-from shoal.alarms import evaluation, event_probes, fields, store_alarms
 from shoal.errors import InvalidRequest
+from shoal.features.alarms import evaluation, event_probes, fields, store_alarms
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, CBOR, NewEvent
 from tests.support.fixtures.alarms import HOT, stepped

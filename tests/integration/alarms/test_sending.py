@@ -20,11 +20,11 @@ import pytest
 from aiosmtpd.smtp import SMTP, AuthResult
 from paho.mqtt.client import CallbackAPIVersion, Client
 
-from shoal.alarms.notify import attempt
-from shoal.alarms.notify.mail import greeting_name
-from shoal.alarms.notify.sending import deliver, send
-from shoal.alarms.notify.webhook import retry_after_s
-from shoal.alarms.views import Notification
+from shoal.features.alarms.notify.mail import greeting_name
+from shoal.features.alarms.notify.sending import deliver, send
+from shoal.features.alarms.notify.webhook import retry_after_s
+from shoal.features.alarms.views import Notification
+from shoal.outbound import attempt
 from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal_host.local.cluster_layout import free_ports
 from tests.support.fakes.tcp_server import tcp_server

@@ -8,11 +8,11 @@ import json
 import pytest
 
 import shoal
-from shoal.connectors import running_connector, store_connectors
-from shoal.connectors.connector import Activity, ConnectorError
-from shoal.connectors.definitions import InputDefinition
-from shoal.connectors.views import Counts, Refusal
 from shoal.errors import InvalidRequest
+from shoal.features.connectors import running_connector, store_connectors
+from shoal.features.connectors.connector import Activity, ConnectorError
+from shoal.features.connectors.definitions import InputDefinition
+from shoal.features.connectors.views import Counts, Refusal
 from shoal.security.tokens import TokenFile
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.testing.clock import FakeClock

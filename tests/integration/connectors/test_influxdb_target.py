@@ -14,9 +14,9 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from msgspec.structs import replace
 
-from shoal.connectors.outputs.engine import create_target
-from shoal.connectors.outputs.influxdb import failure_of
-from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.features.connectors.outputs.engine import create_target
+from shoal.features.connectors.outputs.influxdb import failure_of
+from shoal.features.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
 from shoal.model.lost import placeholder
 from shoal.types import BINARY, Event
 from tests.support.servers.influxdb import PASSWORD, shared_influxdb

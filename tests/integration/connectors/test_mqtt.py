@@ -9,14 +9,14 @@ from functools import partial
 
 import pytest
 
-from shoal.alarms.notify.mqtt import ConnectionEnded, Session
-from shoal.connectors.connector import Activity, ConnectorContext, ConnectorError
-from shoal.connectors.definitions import InputDefinition, server_of
-from shoal.connectors.mqtt import input as mqtt_input
-from shoal.connectors.mqtt import link
-from shoal.connectors.outputs.engine import create_target
-from shoal.connectors.outputs.target import Origin, WrongSetup
 from shoal.errors import DiskFull, OutcomeUnknown
+from shoal.features.connectors.connector import Activity, ConnectorContext, ConnectorError
+from shoal.features.connectors.definitions import InputDefinition, server_of
+from shoal.features.connectors.mqtt import input as mqtt_input
+from shoal.features.connectors.mqtt import link
+from shoal.features.connectors.outputs.engine import create_target
+from shoal.features.connectors.outputs.target import Origin, WrongSetup
+from shoal.outbound.mqtt import ConnectionEnded, Session
 from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent

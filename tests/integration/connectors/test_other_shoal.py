@@ -12,9 +12,9 @@ import pytest_asyncio
 
 import shoal
 from shoal import ANY_VERSION, NewEvent
-from shoal.connectors.outputs import engine
-from shoal.connectors.outputs.engine import create_target
-from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.features.connectors.outputs import engine
+from shoal.features.connectors.outputs.engine import create_target
+from shoal.features.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
 from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.types import Event

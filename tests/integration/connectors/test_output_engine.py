@@ -7,9 +7,9 @@ import asyncio
 import pytest
 import pytest_asyncio
 
-from shoal.connectors import running_connector
-from shoal.connectors.outputs import engine
-from shoal.connectors.outputs.target import Outage, WrongSetup
+from shoal.features.connectors import running_connector
+from shoal.features.connectors.outputs import engine
+from shoal.features.connectors.outputs.target import Outage, WrongSetup
 from tests.support.fakes.output_target import FakeTarget, set_output, until_status
 from tests.support.fixtures.alarms import set_alarm, shown
 from tests.support.waiting import until

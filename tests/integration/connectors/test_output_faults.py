@@ -10,7 +10,7 @@ from random import Random
 import aiohttp
 import pytest
 
-from shoal.connectors.outputs import engine
+from shoal.features.connectors.outputs import engine
 from shoal_host.lab.proxy import Direction, Proxy
 from tests.support.fakes.output_target import set_output, until_status
 from tests.support.fixtures.http_node import HttpNode, running_node

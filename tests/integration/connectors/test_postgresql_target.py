@@ -16,9 +16,9 @@ import cbor2
 import pytest
 from msgspec.structs import replace
 
-from shoal.connectors.outputs.engine import create_target
-from shoal.connectors.outputs.postgresql import failure_of
-from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.features.connectors.outputs.engine import create_target
+from shoal.features.connectors.outputs.postgresql import failure_of
+from shoal.features.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
 from shoal.model.lost import placeholder
 from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal.types import BINARY, CBOR, Event

@@ -6,9 +6,9 @@ import random
 import aiohttp
 import pytest
 
-from shoal.devices import discovery_responder, registry
-from shoal.devices.registry import Device, Keys, Registry
 from shoal.errors import NoLeader
+from shoal.features.devices import discovery_responder, registry
+from shoal.features.devices.registry import Device, Keys, Registry
 from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.machine.commands import AppendAndSave, SaveSnapshot
 from shoal.server.shoald import Shoald

@@ -13,8 +13,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from shoal.devices import log_progress, registry, releases
-from shoal.http.routes.devices import mip
+from shoal.features.devices import log_progress, mip, registry, releases
 from shoal.node.node import Dependencies
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import START_US, FakeClock

@@ -7,8 +7,8 @@ from base64 import b64encode
 import aiohttp
 import pytest
 
-from shoal.devices.receiving import load_marks
 from shoal.errors import DiskFull, TooBusy
+from shoal.features.devices.receiving import load_marks
 from shoal.model.machine.commands import TimedEvent, TimedWrite
 from shoal.server.shoald import Shoald
 from shoal.types import ANY_VERSION
@@ -148,7 +148,7 @@ async def test_a_node_responds_to_probes_while_it_has_devices(tmp_path, port):
 
 @pytest.mark.slow
 async def test_every_member_serves_devices_whoever_leads(tmp_path, monkeypatch, port):
-    monkeypatch.setattr("shoal.devices.discovery_responder.POLL_S", 0.02)
+    monkeypatch.setattr("shoal.features.devices.discovery_responder.POLL_S", 0.02)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow(3, **{"discovery.device_port": port})
         pump = await Sender(cluster.up["n3"].http).register()

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from shoal.features.page.dashboard import MAX_CHARTS, load_charts
 from shoal.storage.transfer.backup_file import BackupFile
-from shoal.store.dashboard import MAX_CHARTS, load_charts
 from tests.support.fixtures.backups import restored
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import running_node

@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 import re
 
-from shoal.http.page import FILES
+from shoal.features.page.files import FILES
 from tests.support.fixtures import tokens
 from tests.support.fixtures.http_node import running_node
 

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import pytest
 
-from shoal.alarms.rules import AlarmRule, ValueCondition
-from shoal.alarms.store_alarms import StoreAlarms
 from shoal.config import Config
 from shoal.export_file import Reader, Writer
+from shoal.features.alarms.rules import AlarmRule, ValueCondition
+from shoal.features.alarms.store_alarms import StoreAlarms
 from shoal.model.machine.commands import ChangeTokens
 from shoal.model.machine.shared_tokens import merge
 from shoal.model.time.corrections import Correction

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from shoal.connectors.outputs.target import Refused
+from shoal.features.connectors.outputs.target import Refused
 from shoal.types import Event
 from tests.support.fixtures.http_node import HttpNode
 from tests.support.waiting import TIMEOUT_S

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from shoal.alarms.notify.chat_services import compose
-from shoal.alarms.views import Notification
+from shoal.features.alarms.notify.chat_services import compose
+from shoal.features.alarms.views import Notification
 
 DISCORD = "https://discord.com/api/webhooks/1/key"
 NTFY = "https://x.test/topic?tpl=1&m={{.text}}"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.alarms.evaluation import FIRINGS_RESET_MS, MAX_FIRING, Evaluator, Observation
-from shoal.alarms.rules import AlarmRule, AwayCondition
-from shoal.alarms.state import MAX_WAITING, AlarmState, Notice
+from shoal.features.alarms.evaluation import FIRINGS_RESET_MS, MAX_FIRING, Evaluator, Observation
+from shoal.features.alarms.rules import AlarmRule, AwayCondition
+from shoal.features.alarms.state import MAX_WAITING, AlarmState, Notice
 
 
 def play(evaluator, steps):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from shoal.alarms.rules import AlarmRule, AwayCondition
-from shoal.alarms.state import MAX_PAST, AlarmState, Notice, PastIncident, decode, encode
+from shoal.features.alarms.rules import AlarmRule, AwayCondition
+from shoal.features.alarms.state import MAX_PAST, AlarmState, Notice, PastIncident, decode, encode
 
 
 def test_the_latest_incidents_are_kept_and_stored_from_level_3_on() -> None:

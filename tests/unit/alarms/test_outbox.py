@@ -7,11 +7,11 @@ import asyncio
 import msgspec
 import pytest
 
-from shoal.alarms.notify import outbox
-from shoal.alarms.notify.attempt import Outcome
-from shoal.alarms.rules import AlarmRule, AwayCondition
-from shoal.alarms.state import AlarmState, Notice
-from shoal.alarms.views import Notification
+from shoal.features.alarms.notify import outbox
+from shoal.features.alarms.rules import AlarmRule, AwayCondition
+from shoal.features.alarms.state import AlarmState, Notice
+from shoal.features.alarms.views import Notification
+from shoal.outbound.attempt import Outcome
 
 DELIVERED, FAILED, REFUSED = Outcome("delivered"), Outcome("failed", "down"), Outcome("refused", "400")
 

@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.alarms.notify.targets import hide_secrets, lacks_secrets, parse_target
-from shoal.alarms.rules import (
+from shoal.errors import InvalidRequest
+from shoal.features.alarms.notify.targets import hide_secrets, lacks_secrets, parse_target
+from shoal.features.alarms.rules import (
     AlarmRule,
     AwayCondition,
     LagCondition,
@@ -15,7 +16,6 @@ from shoal.alarms.rules import (
     ValueCondition,
     check_rule,
 )
-from shoal.errors import InvalidRequest
 from shoal.types import Limits
 
 

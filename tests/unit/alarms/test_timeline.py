@@ -7,7 +7,7 @@ from itertools import takewhile
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.alarms.timeline import KEPT_TIMES, Reading, Timeline
+from shoal.features.alarms.timeline import KEPT_TIMES, Reading, Timeline
 
 
 @given(st.lists(st.tuples(st.integers(0, 99), st.booleans()), min_size=1, unique_by=lambda each: each[0]))

@@ -9,8 +9,8 @@ from urllib.parse import quote, quote_plus
 
 import pytest
 
-from shoal.connectors.connector import ERROR_CHARACTERS, Activity
-from shoal.connectors.masking import Mask
+from shoal.features.connectors.connector import ERROR_CHARACTERS, Activity
+from shoal.features.connectors.masking import Mask
 from shoal.testing.clock import FakeClock
 
 TOKEN = "Zk3v9QxT7bLm2RwY8sHd"

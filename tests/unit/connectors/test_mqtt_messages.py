@@ -10,15 +10,15 @@ from contextlib import suppress
 import pytest
 from paho.mqtt.client import topic_matches_sub
 
-from shoal.alarms.notify.attempt import NotDelivered
-from shoal.connectors.definitions import InputDefinition
-from shoal.connectors.mqtt.mapping import Mapping
-from shoal.connectors.mqtt.packets import Message, PacketReader
-from shoal.connectors.mqtt.redeliveries import Redeliveries
-from shoal.connectors.mqtt.topics import pattern_of, without_overlaps
 from shoal.errors import InvalidRequest
+from shoal.features.connectors.definitions import InputDefinition
+from shoal.features.connectors.mqtt.mapping import Mapping
+from shoal.features.connectors.mqtt.packets import Message, PacketReader
+from shoal.features.connectors.mqtt.redeliveries import Redeliveries
+from shoal.features.connectors.mqtt.topics import pattern_of, without_overlaps
 from shoal.model.encoding.strict_json import check_json
 from shoal.model.time.timestamps import parse_timestamp
+from shoal.outbound.attempt import NotDelivered
 from shoal.types import Limits, timestamp
 
 NOW_US = parse_timestamp("2026-10-25T01:31:00Z", "now")

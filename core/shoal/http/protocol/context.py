@@ -13,12 +13,12 @@ from typing import Any, Final, Protocol, TypeVar, cast
 import msgspec
 from aiohttp import hdrs, web
 
-from shoal.alarms.runner import AlarmRunner
 from shoal.base.ids import EventIds
 from shoal.config import DEFAULT_STORE, Config
-from shoal.connectors.store_connectors import ConnectorRunner
-from shoal.devices.fleet import Fleet
 from shoal.errors import InvalidRequest, Unavailable
+from shoal.features.alarms.runner import AlarmRunner
+from shoal.features.connectors.store_connectors import ConnectorRunner
+from shoal.features.devices.fleet import Fleet
 from shoal.http.protocol import pacing
 from shoal.http.protocol.auth import Access, Authenticator
 from shoal.http.protocol.bodies import BodyReader, decode

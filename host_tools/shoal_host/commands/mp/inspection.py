@@ -8,8 +8,8 @@ from typing import TypeVar
 
 import click
 
-from shoal.devices.views import RegisteredDevice
 from shoal.errors import ShoalError
+from shoal.features.devices.views import RegisteredDevice
 from shoal.model.time.event_time import FIRST_US, LAST_US
 from shoal_host.arguments.options import Target, json_option, target_options
 from shoal_host.commands.mp.options import explaining_extras

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import click
 
-from shoal.devices.wire import NAME_PATTERN
+from shoal.features.devices.wire import NAME_PATTERN
 from shoal_host.terminal.exits import USAGE, Failure
 
 _EXTRAS: Final = {"esptool": "esp", "littlefs": "mp", "mpremote": "mp", "mpy_cross": "mp", "serial": "mp"}

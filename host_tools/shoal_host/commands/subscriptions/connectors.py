@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 import msgspec
 
-from shoal.connectors.definitions import DEFINITIONS, Kind, server_of
 from shoal.errors import NotFound
+from shoal.features.connectors.definitions import DEFINITIONS, Kind, server_of
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.subscriptions.subscription import parked, replay, skip
@@ -19,7 +19,7 @@ from shoal_host.terminal.output import note, print_json, print_result, print_tab
 
 if TYPE_CHECKING:
     from shoal.client.connectors import RemoteConnectors
-    from shoal.connectors.views import Input, Output
+    from shoal.features.connectors.views import Input, Output
 
 T = TypeVar("T")
 

@@ -14,9 +14,9 @@ from msgspec import Meta
 
 import shoal
 from shoal.accel.native import Implementation, implementations
-from shoal.connectors.store_connectors import StoreConnectors
 from shoal.errors import NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
-from shoal.http.agent_proxy import board_problems
+from shoal.features.board_agent.agent_proxy import board_problems
+from shoal.features.connectors.store_connectors import StoreConnectors
 from shoal.http.board_health import BoardClock, Health, NatsReplicas, read_health
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call

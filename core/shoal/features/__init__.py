@@ -1,0 +1,1 @@
+"""The features around the event store, one folder each."""

@@ -1,0 +1,61 @@
+"""Caches the event fields that alarms check, so that each event is decoded only once for all alarms."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Iterable
+from decimal import Decimal
+from typing import Any, Final
+
+from shoal.features.alarms.rules import TEXT_CHARACTERS
+from shoal.model.reads.series import FieldPath, field_path, value_at
+from shoal.types import Event, decode_payload
+
+CACHE_BYTES: Final = 2_000_000
+_ENTRY_BYTES: Final = 200
+_VALUE_BYTES: Final = 50
+
+Value = str | float | bool | tuple[()] | None
+"""A field's value in a compact form for caching. The empty tuple stands for objects, arrays and binary data."""
+
+
+class FieldCache:
+    """Caches the event fields that alarms check.
+
+    A caller must hold the lock `reading` while it processes a page of events, so that only one page is in memory at a
+    time.
+    """
+
+    def __init__(self) -> None:
+        self.reading = asyncio.Lock()
+        self._paths: dict[str, FieldPath] = {}
+        self._values: OrderedDict[int, dict[str, Value]] = OrderedDict()
+
+    def watch(self, fields: Iterable[str]) -> None:
+        """Set the payload fields that alarms check, and clear the cached values."""
+        self._paths = {field: field_path(field, "field") for field in fields}
+        self._values.clear()
+
+    def value(self, event: Event, field: str) -> Value:
+        """Return the value of a watched field, or None if the event lacks that field."""
+        values = self._values.get(event.position)
+        if values is None:
+            # Avoid `event.data`, which would keep the decoded payload in memory.
+            data = decode_payload(event.data_raw, event.content_type)
+            found = ((name, value_at(data, path)) for name, path in self._paths.items())
+            values = {name: _compact(value) for name, value in found if value is not None}
+            self._values[event.position] = values
+            if len(self._values) * (_ENTRY_BYTES + _VALUE_BYTES * len(self._paths)) > CACHE_BYTES:
+                self._values.popitem(last=False)
+        return values.get(field)
+
+
+def _compact(value: Any) -> Value:
+    if isinstance(value, str):
+        # Truncate to one character more than a string in an alarm rule may have, so that truncation cannot create a
+        # false match.
+        return value[: TEXT_CHARACTERS + 1]
+    if isinstance(value, Decimal):  # CBOR has exact decimals
+        return float(value)
+    return value if isinstance(value, int | float) else ()

@@ -1,0 +1,120 @@
+"""Posts a notification as JSON, and interprets the response."""
+
+from __future__ import annotations
+
+import ssl
+import time
+from collections.abc import Mapping
+from email.utils import mktime_tz, parsedate_tz
+from http import HTTPStatus
+from typing import Final, Literal
+from urllib.parse import urljoin, urlsplit
+
+import aiohttp
+import msgspec
+
+from shoal.features.alarms.notify.chat_services import Post, compose
+from shoal.features.alarms.notify.targets import Webhook
+from shoal.features.alarms.views import Notification
+from shoal.outbound.attempt import Attempt, NotDelivered, Outcome
+from shoal.types import JSON
+
+RETRY_AFTER_MAX_S: Final = 3600.0
+"""The longest `Retry-After` that is honoured, so that a wrong header cannot silence an alarm for days."""
+
+_MESSAGE_REFUSALS: Final = {400, 409, 413, 422, 451}
+_HINTS: Final = {
+    401: "check the login or the key in the URL",
+    403: "check that the key in the URL is valid and permits posting",
+    405: "the URL does not accept POST",
+    410: "the webhook or its channel was removed",
+    413: "the notification is too large",
+    429: "the server's rate limit was reached",
+}
+
+
+async def post(
+    target: Webhook, notification: Notification, attempt: Attempt, tls: ssl.SSLContext | None
+) -> Outcome:
+    """Post the notification once. `tls` may be None for plain HTTP. Raises NotDelivered, OSError."""
+    request = compose(target.url, notification)
+    headers = {
+        "Content-Type": JSON,
+        "Idempotency-Key": notification.id,
+        "User-Agent": "shoal",
+        **request.headers,
+    }
+    body, timeout = msgspec.json.encode(request.body), aiohttp.ClientTimeout(total=attempt.left_s())
+    jar = aiohttp.DummyCookieJar()  # A real jar would log the text of a malformed cookie.
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=timeout, auto_decompress=False, cookie_jar=jar) as session,
+            session.post(
+                request.url, data=body, headers=headers, ssl=tls or True, allow_redirects=False
+            ) as response,
+        ):
+            return _outcome(request, response.status, response.headers)
+    except aiohttp.ClientConnectorCertificateError as error:
+        raise error.certificate_error from None
+    except aiohttp.ClientConnectorError as error:
+        raise error.os_error from None
+    except aiohttp.ServerDisconnectedError:
+        raise NotDelivered("the server closed the connection: check the scheme and the port") from None
+    except UnicodeEncodeError:
+        raise NotDelivered(
+            "the user and password of a webhook must contain only Latin-1 characters"
+        ) from None
+    except aiohttp.ClientResponseError:
+        raise NotDelivered("the server's response is not valid HTTP: check the scheme and the port") from None
+
+
+def _outcome(request: Post, status: int, headers: Mapping[str, str]) -> Outcome:
+    if status // 100 == 2:
+        return Outcome("delivered")
+    error = f"the server responded with {status}"
+    if status // 100 == 3:  # following a 301 or 302 would turn the POST into a GET, which delivers nothing
+        error += (
+            f", and redirects are not followed: {_redirect_hint(request.url, headers.get('Location', ''))}"
+        )
+    elif hint := request.hint if status == HTTPStatus.BAD_REQUEST else _HINTS.get(status):
+        error += f": {hint}"
+    pause_s = retry_after_s(headers, time.time())
+    kind: Literal["refused", "failed"] = (
+        "refused" if status in _MESSAGE_REFUSALS and not pause_s else "failed"
+    )
+    return Outcome(kind, error, pause_s)
+
+
+def _redirect_hint(url: str, location: str) -> str:
+    """Return advice on how to avoid a redirect. The advice omits `location`, which may contain an API key."""
+    try:
+        old, new = urlsplit(url), urlsplit(urljoin(url, location))
+    except ValueError:
+        return "use the final URL"
+    if new.hostname != old.hostname:
+        return "it points to another host, which may be a login page; use the final URL"
+    if (old.scheme, new.scheme) == ("http", "https"):
+        return "use https://"
+    return "add / to the path" if new.path == f"{old.path}/" else "use the final URL"
+
+
+def retry_after_s(headers: Mapping[str, str], now_s: float) -> float:
+    """Return the seconds that the `Retry-After` header asks to wait, or 0.
+
+    A date is compared with the response's `Date` header, because the board's clock may be wrong.
+    """
+    value = headers.get("Retry-After", "")
+    try:
+        pause_s = float(value)
+    except ValueError:
+        until_s = _epoch_s(value)
+        pause_s = until_s - (_epoch_s(headers.get("Date", "")) or now_s) if until_s else 0
+    return min(pause_s, RETRY_AFTER_MAX_S) if pause_s > 0 else 0.0
+
+
+def _epoch_s(date: str) -> float | None:
+    try:
+        parsed = parsedate_tz(date)
+        return float(mktime_tz(parsed)) if parsed else None
+    except (ValueError, OverflowError):
+        return None

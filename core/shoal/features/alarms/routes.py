@@ -1,0 +1,92 @@
+"""The alarm routes. The leader handles them all, because only the leader evaluates alarms and sends notifications."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from aiohttp import web
+
+from shoal.errors import NotFound
+from shoal.features.alarms.rules import AlarmRule, check_level_2
+from shoal.features.alarms.store_alarms import StoreAlarms
+from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest
+from shoal.http.protocol.bodies import decode
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Body, Response, RouteTable
+from shoal.model.machine.feature_levels import SEPARATE_ALARMS
+
+_ONE: Final = "/alarms/{name}"
+_ALARM: Final = Response("The alarm", Alarm)
+
+ROUTES: Final = RouteTable(problems=(NotFound,), all_streams=True, by_leader=True)
+
+
+def _explain_refusal(call: Call, body: bytes) -> None:
+    """Raise a clear error if the alarm rule has fields that the cluster's feature level does not allow yet.
+
+    Without this check, a leader on an older release would just report "unknown" fields.
+    """
+    if call.context.node.feature_level.status().confirmed < SEPARATE_ALARMS:
+        rule = decode(body, call.request.headers.get("Content-Type"), AlarmRule, call.context.limits)
+        check_level_2(rule.condition)
+
+
+@ROUTES.add(
+    "PUT",
+    _ONE,
+    "admin",
+    "Create or replace an alarm",
+    _ALARM,
+    Body(AlarmRule),
+    explain_refusal=_explain_refusal,
+)
+async def put(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Create or replace an alarm."""
+    rule = await call.decoded(AlarmRule)
+    alarms = await _alarms(call)
+    return call.respond(await alarms.set(call.ids["name"], rule))
+
+
+@ROUTES.add("GET", _ONE, "read", "Get an alarm", _ALARM)
+async def show(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Respond with an alarm's rule and its current state."""
+    alarms = await _alarms(call)
+    return call.respond_with_data(alarms.get(call.ids["name"]).view())
+
+
+@ROUTES.add("GET", "/alarms", "read", "List alarms", Response("The alarms", AlarmList))
+async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Return all alarms."""
+    alarms = await _alarms(call)
+    return call.respond_with_data(alarms.list())
+
+
+@ROUTES.add("DELETE", _ONE, "admin", "Delete an alarm", Response("It is deleted"))
+async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Delete an alarm."""
+    alarms = await _alarms(call)
+    await alarms.remove(call.ids["name"])
+    return web.Response(status=204)
+
+
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/test",
+    "admin",
+    "Send a test notification",
+    Response("The result for each notification target", AlarmTest),
+)
+async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Send a test notification to each of an alarm's targets (webhook, MQTT topic or mail server)."""
+    await call.refuse_body("a test request")
+    alarms = await _alarms(call)
+    return call.respond(await alarms.get(call.ids["name"]).test())
+
+
+async def _alarms(call: Call) -> StoreAlarms:
+    if call.context.alarms is None:
+        raise NotFound("this server has no alarms: only shoald evaluates them")
+    # A partitioned leader must not report stale state, such as that no alarm is firing.
+    await call.store.read_barrier(None)
+    return await call.context.alarms.of(call.store_name)

@@ -1,0 +1,229 @@
+"""Alarm rules: the types of conditions, their validation, and their descriptions in plain English."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import isfinite
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta
+
+from shoal.errors import InvalidRequest
+from shoal.features.alarms.notify.targets import hide_secrets, lacks_secrets, parse_target
+from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
+from shoal.model.machine.feature_levels import SEPARATE_ALARMS
+from shoal.model.reads.series import field_path, number_in
+from shoal.types import MAX_VERSION, Limits
+
+MAX_TYPES: Final = 16
+MAX_TARGETS: Final = 8
+TEXT_CHARACTERS: Final = 256
+URL_CHARACTERS: Final = 2048
+_UNITS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1_000, "millisecond": 1}
+
+
+class _Condition(
+    msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag_field="kind"
+):
+    pass
+
+
+class SilentCondition(_Condition, frozen=True, tag="silent"):
+    """A stream receives no events, or no events of the given `types`.
+
+    `stream` is an id or a pattern. Each stream that matches is checked separately.
+    """
+
+    stream: str
+    types: Annotated[tuple[str, ...], Meta(max_length=MAX_TYPES)] = ()
+
+
+class ValueCondition(_Condition, frozen=True, tag="value"):
+    """The condition that the latest value of `field` in a stream passes a comparison.
+
+    The value must be greater than `above`, less than `below`, or equal to `equals`.
+    """
+
+    field: str
+    stream: str | None = None
+    types: Annotated[tuple[str, ...], Meta(max_length=MAX_TYPES)] = ()
+    above: float | None = None
+    below: float | None = None
+    equals: Annotated[str, Meta(max_length=TEXT_CHARACTERS)] | None = None
+
+    def compare(self, value: Any) -> tuple[bool, str] | None:
+        """Return the pair (condition is met, description of `value`), or None if `value` cannot be compared."""
+        number = number_in(value)
+        if self.equals is not None:
+            if not isinstance(value, str | int | float):
+                return None
+            text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+            # A string value is never compared as a number, because the code "007" must differ from "7".
+            same_number = (
+                not isinstance(value, str) and number is not None and number == number_in(self.equals)
+            )
+            # Ignore case for a boolean, because users may write True or TRUE, as in Python or InfluxDB's line protocol.
+            wanted = self.equals.lower() if isinstance(value, bool) else self.equals
+            return text == wanted or same_number, text
+        if number is None:
+            return None
+        if self.above is not None and number > self.above:
+            return True, f"{number:.15g}, above {self.above:.15g}"
+        if self.below is not None and number < self.below:
+            return True, f"{number:.15g}, below {self.below:.15g}"
+        return False, f"{number:.15g}"
+
+    def can_match_type_of(self, value: Any) -> bool:
+        """Return whether any value of the same type as `value` meets the condition. `value` must be comparable."""
+        if isinstance(value, bool):
+            return any(compared[0] for compared in map(self.compare, (False, True)) if compared)
+        return self.equals is None or isinstance(value, str) or number_in(self.equals) is not None
+
+
+class DiskCondition(_Condition, frozen=True, tag="disk"):
+    """More than `above` percent of a board's disk is used."""
+
+    above: Annotated[float, Meta(ge=0, lt=100)]
+
+
+class LagCondition(_Condition, frozen=True, tag="lag"):
+    """A subscription or an output is more than `above` events behind, or does not exist."""
+
+    subscription: str
+    above: Annotated[int, Meta(ge=0, le=MAX_VERSION)]
+
+
+class AwayCondition(_Condition, frozen=True, tag="away"):
+    """A member of the cluster does not respond to the leader."""
+
+
+AlarmCondition = SilentCondition | ValueCondition | DiskCondition | LagCondition | AwayCondition
+
+
+class AlarmRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An alarm's rule. The alarm fires when `condition` has held for `for_ms`.
+
+    `notify` lists the target URLs: `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
+    `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`. When you update an alarm, you can keep an existing
+    target by sending its URL as the API shows it, with the secrets hidden.
+    """
+
+    condition: AlarmCondition
+    for_ms: Annotated[int, Meta(ge=0, le=MAX_VERSION)] = 0
+    notify: Annotated[
+        tuple[Annotated[str, Meta(max_length=URL_CHARACTERS)], ...], Meta(max_length=MAX_TARGETS)
+    ] = ()
+
+
+def at_level_2(condition: AlarmCondition) -> AlarmCondition:
+    """Return `condition` without the fields that nodes and clients at feature level 2 would refuse."""
+    match condition:
+        case SilentCondition():
+            return msgspec.structs.replace(condition, types=())
+        case ValueCondition():
+            return msgspec.structs.replace(condition, equals=None)
+        case _:
+            return condition
+
+
+def check_level_2(condition: AlarmCondition) -> None:
+    """Raise InvalidRequest, with upgrade advice, if `condition` uses a field that feature level 2 lacks."""
+    if at_level_2(condition) != condition:
+        field = "equals" if isinstance(condition, ValueCondition) else "types"
+        raise InvalidRequest(
+            f"an alarm with {field} needs feature level {SEPARATE_ALARMS}: update every node, then run "
+            "`shoal cluster confirm`",
+            pointer=f"/condition/{field}",
+        )
+
+
+def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -> AlarmRule:
+    """Validate an alarm rule, and return it with complete notification URLs. Raises InvalidRequest.
+
+    A URL whose secrets are masked is replaced by the matching URL from the rule's previous version (`former_targets`).
+    """
+    match rule.condition:
+        case SilentCondition(stream, types):
+            _check_selection(stream, types, limits)
+            if not rule.for_ms:
+                raise InvalidRequest("set `for_ms` to how long a stream may be silent", pointer="/for_ms")
+        case ValueCondition() as condition:
+            _check_value(condition, limits)
+        case LagCondition(subscription):
+            check_text(subscription, limits.subscription_name_bytes, "/condition/subscription")
+    targets: list[str] = []
+    for index, url in enumerate(rule.notify):
+        try:
+            parse_target(url)
+            targets += (
+                _unmasked_urls(url, rule.notify.count(url), former_targets) if lacks_secrets(url) else [url]
+            )
+        except ValueError as error:
+            raise InvalidRequest(str(error), pointer=f"/notify/{index}") from None
+    return msgspec.structs.replace(rule, notify=tuple(dict.fromkeys(targets)))
+
+
+def _unmasked_urls(hidden: str, count: int, former_targets: Sequence[str]) -> list[str]:
+    """Return the full URLs in `former_targets` that match `hidden`, a URL whose secrets are masked.
+
+    The new alarm rule lists `hidden` `count` times. Raises ValueError unless exactly `count` URLs match, because it
+    would be unclear which ones the user means.
+    """
+    meant = [url for url in former_targets if hide_secrets(url) == hidden]
+    if len(meant) != count:
+        raise ValueError("it is not clear which secret *** stands for in this target: give the whole URL")
+    return meant
+
+
+def _check_selection(stream: str | None, types: Sequence[str], limits: Limits) -> None:
+    if stream is not None:
+        check_stream_id(stream, limits, "/condition/stream")
+    for event_type in types:
+        check_event_type(event_type, limits, "/condition/types")
+
+
+def _check_value(condition: ValueCondition, limits: Limits) -> None:
+    field_path(condition.field, "/condition/field")
+    _check_selection(condition.stream, condition.types, limits)
+    bounds = [bound for bound in (condition.below, condition.above) if bound is not None]
+    if condition.equals is not None:
+        if bounds:
+            raise InvalidRequest(
+                "`equals` cannot be combined with `above` or `below`", pointer="/condition/equals"
+            )
+        return
+    if not bounds or not all(map(isfinite, bounds)):
+        raise InvalidRequest(
+            "set `above` or `below` to a number, or set `equals` to a string", pointer="/condition"
+        )
+    if bounds[0] > bounds[-1]:
+        raise InvalidRequest(
+            "`below` exceeds `above`, so every value would fire: swap them", pointer="/condition/below"
+        )
+
+
+def describe(rule: AlarmRule) -> str:
+    """Describe the rule in one sentence."""
+    match rule.condition:
+        case SilentCondition(stream, types):
+            what = f"{stream} gets no {' or '.join(types)} event" if types else f"{stream} gets no event"
+        case ValueCondition(field, stream, types, above, below, equals):
+            sides = (("above", above), ("below", below))
+            bounds = " or ".join(f"{side} {bound:.15g}" for side, bound in sides if bound is not None)
+            bounds = bounds if equals is None else f'"{equals}"'
+            of_type = f" of {' or '.join(types)} events" if types else ""
+            what = f"{field}{of_type} in {stream or 'any stream'} is {bounds}"
+        case DiskCondition(percent):
+            what = f"the disk of a board is more than {percent:g} % full"
+        case LagCondition(subscription, events):
+            what = f"subscription {subscription} is more than {events:,} events behind"
+        case AwayCondition():
+            what = "a member of the cluster does not respond"
+    return f"Fires when {what} for {duration(rule.for_ms)}." if rule.for_ms else f"Fires when {what}."
+
+
+def duration(ms: int) -> str:
+    """Format a duration in the largest unit that gives a whole number, such as `10 minutes`."""
+    unit, count = next((unit, ms // size) for unit, size in _UNITS.items() if ms % size == 0)
+    return f"{count} {unit}" if count == 1 else f"{count} {unit}s"

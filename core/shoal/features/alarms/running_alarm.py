@@ -1,0 +1,217 @@
+"""Runs one alarm on the leader, with one task for evaluation and one delivery task per target."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+from uuid import uuid4
+
+import msgspec
+
+from shoal.errors import NotFound, ShoalError
+from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
+from shoal.features.alarms.event_probes import SilenceProbe, ValueProbe
+from shoal.features.alarms.notify.outbox import Outbox, Source
+from shoal.features.alarms.notify.targets import hide_secrets
+from shoal.features.alarms.probes import AwayProbe, DiskProbe, LagProbe, Probe, Sources
+from shoal.features.alarms.rules import (
+    AlarmRule,
+    AwayCondition,
+    DiskCondition,
+    LagCondition,
+    SilentCondition,
+    ValueCondition,
+    describe,
+)
+from shoal.features.alarms.state import MAX_WAITING, AlarmState, Notice, Status, marked_id
+from shoal.features.alarms.views import Alarm, AlarmTest, Firing, More, Notification
+from shoal.types import timestamp
+
+FIRST_CHECK_S: Final = 2.0
+"""How long a request to create or replace an alarm waits for the alarm's first check."""
+UNSTORED_WAIT_MS: Final = 60_000
+"""How long an alarm's condition must hold before its start time is stored, so that spikes cause no writes.
+
+The actual delay is this value or a tenth of the alarm's `for_ms`, whichever is shorter.
+"""
+
+_PROBES: Final[dict[type, Callable[[Any, AlarmState, Sources], Probe[Any]]]] = {
+    SilentCondition: SilenceProbe,
+    ValueCondition: ValueProbe,
+    DiskCondition: DiskProbe,
+    LagCondition: LagProbe,
+    AwayCondition: AwayProbe,
+}
+
+_log = logging.getLogger("shoal.alarms")
+
+
+class AlarmContext(NamedTuple):
+    """The dependencies of an alarm. `changed` marks the alarm's state as dirty, and `save` persists all changes.
+
+    `stores_waits` returns whether the cluster's feature level allows storing `AlarmState.pending`.
+    """
+
+    sources: Sources
+    changed: Callable[[], None]
+    save: Callable[[], Awaitable[None]]
+    stores_waits: Callable[[], bool]
+
+
+class RunningAlarm:
+    """An alarm that is being evaluated. Its rule is fixed: changing the rule creates a new instance."""
+
+    def __init__(self, name: str, state: AlarmState, context: AlarmContext) -> None:
+        self.name = name
+        self.state = state
+        sources, self._changed, self._save, self._stores_waits = context
+        self._store, self._clock = sources.store, sources.clock
+        self._probe = _PROBES[type(state.rule.condition)](state.rule.condition, state, sources)
+        self._error: str | None = None
+        self._checked = asyncio.Event()
+        self._first_check_ms: int | None = None
+        # The wall clock may not be set yet, for example after booting without a hardware clock.
+        self._awaits_clock = self._clock.wall().quality == "unknown"
+        self._outbox = Outbox(Source(name, state, self._notification, self._changed, self._save))
+
+    def view(self) -> Alarm:
+        """The alarm as clients see it."""
+        rule = self.state.rule
+        targets = [hide_secrets(url) for url in rule.notify]
+        firing = [Firing(name, each.since, each.message) for name, each in sorted(self.state.firing.items())]
+        beyond = [*self._probe.evaluator.overflow.subjects]
+        more = More(len(beyond), and_more(beyond)) if beyond else None
+        error, warning = self._outbox.error, self._warning()
+        return Alarm(
+            self.name,
+            rule.condition,
+            rule.for_ms,
+            targets,
+            describe(rule),
+            firing,
+            error,
+            warning,
+            more,
+            past=self.state.past,
+        )
+
+    def _warning(self) -> str | None:
+        if self._error is not None:
+            return f"cannot be evaluated: {self._error}"
+        if self._first_check_ms is None:
+            return "has not been evaluated yet"
+        if self._probe.evaluator.full:
+            return f"follows {MAX_SUBJECTS:,} streams and ignores the rest: narrow the stream pattern"
+        return self._probe.warning
+
+    async def until_checked(self) -> None:
+        """Wait briefly for the alarm's first check, so that `view` can include any warning from that check."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._checked.wait(), FIRST_CHECK_S)
+
+    def state_with(self, rule: AlarmRule) -> AlarmState:
+        """Return this alarm's state, adapted to the new `rule`. A changed condition ends all current incidents."""
+        state = self.state.with_rule(rule)
+        if rule.condition != self.state.rule.condition:
+            state.position, state.pending, state.overflow = self._store.head, {}, 0
+            message = "the condition of the alarm was changed"
+            for subject in self.state.firing:
+                state.record(self._notice("over", subject, message))
+            if self.state.overflow:
+                state.queue(self._notice("over", "", message))
+            state.past = ()  # old incidents must not appear in charts of the new condition
+        return state
+
+    async def test(self) -> AlarmTest:
+        """Send a test notification to all targets, once."""
+        return await self._outbox.test(self._notice("test", "", "this is a test"))
+
+    async def run(self) -> None:
+        """Evaluate the alarm and deliver its notifications until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._evaluate_repeatedly())
+            tasks.create_task(self._outbox.run())
+
+    async def _evaluate_repeatedly(self) -> None:
+        while True:
+            try:
+                await self._evaluate()
+                await self._save()
+            except NotFound:  # the store was dropped
+                raise
+            except (ShoalError, OSError) as error:  # one alarm's error must not stop the other alarms
+                if self._error is None:
+                    _log.warning("alarm %r cannot be evaluated and will be retried: %s", self.name, error)
+                self._error = str(error)
+            else:
+                self._error = None
+            self._checked.set()
+            await asyncio.sleep(self._probe.interval_s)
+
+    async def _evaluate(self) -> None:
+        probe, state = self._probe, self.state
+        await probe.poll()
+        now_ms = self._clock.monotonic_ms()
+        if self._first_check_ms is None:
+            self._first_check_ms = now_ms
+        if self._awaits_clock and self._clock.wall().quality != "unknown":
+            self._awaits_clock = False
+            probe.backdate(self._first_check_ms)
+        state.position = probe.position  # saved only when the alarm's state next changes
+        for change in probe.evaluator.changes(now_ms):
+            self._record(change)
+        if (message := probe.evaluator.overflow.announce(now_ms, scanning=probe.scanning)) is not None:
+            state.overflow = probe.evaluator.overflow.announced
+            notice = self._notice("firing" if state.overflow else "over", "", message)
+            self._announce(notice)
+            state.queue(notice)
+        if self._stores_waits():
+            self._store_waits(now_ms)
+
+    def _store_waits(self, now_ms: int) -> None:
+        now_us, stored = self._clock.wall().epoch_us, self.state.pending
+        minimum_ms = min(UNSTORED_WAIT_MS, self.state.rule.for_ms // 10)
+        pending: dict[str, int] = {}
+        for subject, since_ms in self._probe.waiting_since_ms.items():
+            since_us = now_us - (now_ms - since_ms) * 1_000
+            # `stored` has the saved time at which the alarm's condition became true. Keep that time if it roughly
+            # matches `since_us`, or if the clock cannot be trusted yet.
+            if subject in stored and (
+                self._awaits_clock or abs(stored[subject] - since_us) <= (minimum_ms + 1_000) * 1_000
+            ):
+                pending[subject] = stored[subject]
+            elif now_ms - since_ms >= minimum_ms and len(pending) < MAX_FIRING:
+                pending[subject] = since_us
+        if pending != stored:
+            self.state.pending = pending
+            self._changed()
+
+    def _record(self, change: Observation) -> None:
+        notice = self._notice("firing" if change.holds else "over", change.subject, change.message)
+        self._announce(notice)
+        self.state.record(notice, change.version)
+
+    def _announce(self, notice: Notice) -> None:
+        """Log a notice that is about to be queued, mark the state as dirty, and wake the delivery tasks."""
+        _log.info("%s", self._notification(notice).text)
+        if MAX_WAITING in self.state.waiting:
+            _log.warning("alarm %r drops its oldest undelivered notification: check its targets", self.name)
+        self._changed()
+        self._outbox.wake()
+
+    def _notice(self, status: Status, subject: str, message: str) -> Notice:
+        notice_id = marked_id(str(uuid4()), self._store.name, self._store.history)
+        return Notice(notice_id, status, subject, message, timestamp(self._clock.wall().epoch_us))
+
+    def _notification(self, notice: Notice) -> Notification:
+        text = f"[{notice.state}] {self.name}: {notice.message}"
+        return Notification(
+            **msgspec.structs.asdict(notice),
+            store=self._store.name,
+            alarm=self.name,
+            description=describe(self.state.rule),
+            text="".join(character if character.isprintable() else " " for character in text),
+        )

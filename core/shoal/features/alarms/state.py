@@ -1,0 +1,148 @@
+"""The stored state of an alarm: its rule, what it is firing for, and its undelivered notifications."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Final, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.features.alarms.notify.targets import hide_secrets
+from shoal.features.alarms.rules import AlarmRule
+
+MAX_WAITING: Final = 200
+"""The maximum number of undelivered notifications per alarm. Beyond that, the oldest are dropped."""
+
+MAX_PAST: Final = 100
+"""The maximum number of ended incidents that an alarm keeps. Beyond that, the oldest are dropped."""
+
+Status = Literal["firing", "over", "test"]
+
+
+class Notice(msgspec.Struct, frozen=True):
+    """The stored part of an alarm notification. Its `id` stays the same across retries and recipients."""
+
+    id: str
+    state: Status
+    subject: str
+    message: str
+    time: str
+
+
+def marked_id(uuid: str, store: str, history: str) -> str:
+    """Return `uuid` with its last 12 digits replaced by a hash of its other digits, `store` and `history`.
+
+    The result is used as a notification id. If the notification comes back through an MQTT input, the store recognises
+    it as its own. Marking an id a second time does not change it.
+    """
+    return uuid[:24] + blake2b(f"{uuid[:24]} {store} {history}".encode(), digest_size=6).hexdigest()
+
+
+class Incident(msgspec.Struct, frozen=True):
+    """When and why an alarm began to fire for one stream, node or subscription.
+
+    If the alarm fired because a stream stopped receiving events, `version` is that stream's version.
+    """
+
+    since: str
+    message: str
+    version: int | None
+
+
+class PastIncident(msgspec.Struct, frozen=True):
+    """A period in which an alarm fired for a stream, node or subscription. The times are in RFC 3339."""
+
+    subject: str
+    since: str
+    until: str
+
+
+class AlarmState(msgspec.Struct, omit_defaults=True):
+    """The stored state of one alarm.
+
+    - `position`: the position of the last event that was evaluated.
+    - `waiting[i]`: how many of the newest notices in `outbox` have not been delivered to target i.
+    - `pending`: when the condition began (microseconds since 1970), for each subject that is not firing yet.
+    - `overflow`: how many subjects exceeded `MAX_FIRING`, as reported in the last notification.
+    - `past`: the latest incidents that have ended, oldest first.
+
+    `pending`, `overflow` and `past` are stored only at feature level 3 or higher.
+    """
+
+    rule: AlarmRule
+    position: int
+    waiting: list[int]
+    outbox: list[Notice] = []
+    firing: dict[str, Incident] = {}
+    pending: dict[str, int] = {}
+    overflow: int = 0
+    past: tuple[PastIncident, ...] = ()
+
+    def record(self, notice: Notice, version: int | None = None) -> None:
+        """Record that the alarm started or stopped firing for a subject, such as a stream or a node.
+
+        The notification is also queued for each of the alarm's destinations.
+        """
+        if notice.state == "firing":
+            self.firing[notice.subject] = Incident(notice.time, notice.message, version)
+        else:
+            ended = PastIncident(notice.subject, self.firing.pop(notice.subject).since, notice.time)
+            self.past = (*self.past, ended)[-MAX_PAST:]
+        self.queue(notice)
+
+    def queue(self, notice: Notice) -> None:
+        """Queue a notification for each of the alarm's destinations."""
+        self.outbox.append(notice)
+        self.waiting = [min(count + 1, MAX_WAITING) for count in self.waiting]
+        self._trim()
+
+    def waiting_for(self, target: int) -> list[Notice]:
+        """Return the notices that the target at index `target` has not received, oldest first."""
+        return self.outbox[len(self.outbox) - self.waiting[target] :]
+
+    def delivered(self, target: int, notice: Notice) -> None:
+        """Record that notification target number `target` received `notice`.
+
+        Does nothing if the notice was removed from the queue while it was being sent.
+        """
+        if self.waiting_for(target)[:1] == [notice]:
+            self.waiting[target] -= 1
+            self._trim()
+
+    def with_rule(self, rule: AlarmRule) -> AlarmState:
+        """Return a copy of this state that uses `rule`.
+
+        A notification URL that is in both the old and the new rule keeps its queued notifications.
+        """
+        before = dict(zip(self.rule.notify, self.waiting, strict=True))
+        # Compare URLs without their secrets, so that a URL keeps its queued notifications when its password changes.
+        replaced = {hide_secrets(url): count for url, count in before.items() if url not in rule.notify}
+        waiting = [before.get(url, replaced.get(hide_secrets(url), 0)) for url in rule.notify]
+        return replace(
+            self,
+            rule=rule,
+            waiting=waiting,
+            outbox=[*self.outbox],
+            firing={**self.firing},
+            pending={**self.pending},
+        )
+
+    def _trim(self) -> None:
+        del self.outbox[: len(self.outbox) - max(self.waiting, default=0)]
+
+
+def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
+    """Encode an alarm as two JSON documents: its state with secrets hidden, and its notification URLs in full."""
+    public = replace(alarm, rule=replace(alarm.rule, notify=tuple(map(hide_secrets, alarm.rule.notify))))
+    if level_2:
+        public = replace(public, pending={}, overflow=0, past=())
+    return msgspec.json.encode(public), msgspec.json.encode(alarm.rule.notify)
+
+
+def decode(content: bytes, secrets: bytes | None) -> AlarmState:
+    """Decode the output of `encode`. If `secrets` is None, as after a restore, notification URLs stay redacted."""
+    alarm = msgspec.json.decode(content, type=AlarmState)
+    if secrets is not None:
+        alarm.rule = replace(alarm.rule, notify=msgspec.json.decode(secrets, type=tuple[str, ...]))
+    return alarm

@@ -1,0 +1,78 @@
+"""The data about alarms that is sent to API clients and in notifications. It contains no secrets."""
+
+from __future__ import annotations
+
+import msgspec
+
+from shoal.features.alarms.rules import AlarmCondition
+from shoal.features.alarms.state import Notice, PastIncident
+
+
+class Firing(msgspec.Struct, frozen=True):
+    """A stream, node or subscription for which an alarm fires, with the start time (RFC 3339) and the cause."""
+
+    subject: str
+    since: str
+    message: str
+
+
+class More(msgspec.Struct, frozen=True):
+    """Summarises the subjects (such as streams) that do not fit in an alarm's `firing` list.
+
+    `message` has the form `and 3 more: ...`, and names the most recent of them.
+    """
+
+    count: int
+    message: str
+
+
+class Alarm(msgspec.Struct, frozen=True):
+    """An alarm. Secrets in `notify` are shown as `***`.
+
+    `delivery_error` says why notifications cannot be delivered. `warning` says why the alarm may fail to fire, for
+    example because it has seen no value. `past` lists the latest incidents that have ended, oldest first.
+
+    Older clients cannot parse the field `equals` of a value condition, or the field `types` of a silence condition. In
+    a list of alarms, `condition` therefore omits these two fields. If one was omitted, `full_condition` holds the
+    complete condition.
+    """
+
+    name: str
+    condition: AlarmCondition
+    for_ms: int
+    notify: list[str]
+    description: str
+    firing: list[Firing]
+    delivery_error: str | None
+    warning: str | None = None
+    more: More | None = None
+    full_condition: AlarmCondition | None = None
+    past: tuple[PastIncident, ...] = ()
+
+
+class AlarmList(msgspec.Struct, frozen=True):
+    """All alarms, sorted by name."""
+
+    alarms: list[Alarm]
+
+
+class TargetResult(msgspec.Struct, frozen=True):
+    """The result for one target. `target` is its URL with secrets hidden, and `error` is null on success."""
+
+    target: str
+    error: str | None
+
+
+class AlarmTest(msgspec.Struct, frozen=True):
+    """The results of a test notification."""
+
+    results: list[TargetResult]
+
+
+class Notification(Notice, frozen=True):
+    """The notification that is sent to a target. `text` is a one-line summary."""
+
+    store: str
+    alarm: str
+    description: str
+    text: str

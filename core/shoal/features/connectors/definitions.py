@@ -1,0 +1,141 @@
+"""The definitions of inputs and outputs, and the checks that apply to all of their URLs."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Final, Literal
+from urllib.parse import parse_qs, urlsplit
+
+import msgspec
+from msgspec import Meta
+
+from shoal.errors import InvalidRequest
+from shoal.features.alarms.notify.targets import ESCAPE, Server, hide_secrets, lacks_secrets, parse_server
+from shoal.model.machine.feature_levels import CONNECTORS
+
+Kind = Literal["input", "output"]
+
+MAX_TOPICS: Final = 64
+PORTS: Final[dict[Kind, dict[str, int]]] = {
+    "input": {"mqtt": 1883, "mqtts": 8883},
+    "output": {
+        "shoal+https": 4589,
+        "shoal+http": 4589,
+        "postgresql": 5432,
+        "postgres": 5432,
+        "influxdb": 8086,
+        "influxdbs": 8086,
+        "mqtt": 1883,
+        "mqtts": 8883,
+    },
+}
+"""The URL schemes of each kind of connector, with their default ports."""
+
+_Url = Annotated[str, Meta(max_length=2048)]
+_Text = Annotated[str, Meta(min_length=1, max_length=256)]
+
+
+class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An input, which stores the messages of an MQTT broker as events.
+
+    `url` is `mqtt(s)://USER:PASSWORD@HOST:PORT`. To keep the stored credentials, send the URL as the API shows it.
+    `topics` and `exclude` are MQTT topic filters. `stream_template` and `type_template` give each event's stream id and
+    type. `time_field` is the path of a field that holds the event's time, and `time_zone` applies to times without a
+    zone.
+    """
+
+    url: _Url
+    topics: Annotated[tuple[_Text, ...], Meta(min_length=1, max_length=MAX_TOPICS)]
+    exclude: Annotated[tuple[_Text, ...], Meta(max_length=MAX_TOPICS)] = ()
+    stream_template: _Text | None = None
+    type_template: _Text | None = None
+    time_field: _Text | None = None
+    time_zone: _Text | None = None
+    max_message_bytes: Annotated[int, Meta(ge=1, le=1 << 24)] = 1 << 18
+
+
+class OutputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An output, which sends the events of the streams that match `stream_pattern` to `url`.
+
+    The API masks the credentials in `url`. When you update an output, send that masked URL to keep the stored
+    credentials. `start` says from which event a new output begins. `prefix` is added to the front of each stream id
+    that is sent. `table` is the name of the PostgreSQL table.
+    """
+
+    url: _Url
+    stream_pattern: _Text | None = None
+    start: Literal["beginning", "now"] = "beginning"
+    prefix: _Text | None = None
+    table: _Text | None = None
+
+
+Definition = InputDefinition | OutputDefinition
+DEFINITIONS: Final[dict[Kind, type[Definition]]] = {"input": InputDefinition, "output": OutputDefinition}
+
+
+def server_of(url: str, kind: Kind) -> Server:
+    """Return the address and the credentials in a connector's URL. Raises InvalidRequest, which never quotes the URL.
+
+    A token without a colon, as in `shoal+https://TOKEN@host`, is returned as the user.
+    """
+    try:
+        server = parse_server(url, PORTS[kind])
+    except ValueError as error:
+        raise InvalidRequest(str(error), pointer="/url") from None
+    # Refuse a secret in the path or query: when the URL is displayed, only credentials before the host are masked.
+    parts = urlsplit(url)
+    if "@" in parts.path + parts.query:
+        raise InvalidRequest(
+            f"write @ after the host as %40 (in the path or the query); {ESCAPE}", pointer="/url"
+        )
+    if any(key == "p" or "pass" in key or "token" in key for key in parse_qs(parts.query.lower())):
+        raise InvalidRequest(
+            "put the secret before the host, where it is masked when the URL is shown: "
+            "USER:PASSWORD@HOST or TOKEN@HOST",
+            pointer="/url",
+        )
+    return server
+
+
+def check_level(confirmed: int) -> None:
+    """Raise InvalidRequest if the cluster's `confirmed` feature level is too low for connectors."""
+    if confirmed < CONNECTORS:
+        raise InvalidRequest(
+            f"inputs and outputs need feature level {CONNECTORS}: update every node, then run "
+            "`shoal cluster confirm`"
+        )
+
+
+def check_name(name: str) -> None:
+    """Raise InvalidRequest unless the connector name `name` is safe to use in stream ids and in metrics."""
+    if not re.fullmatch(r"\w[\w.-]{0,63}", name):
+        raise InvalidRequest(
+            "use up to 64 letters, digits, dots, hyphens and underscores as the name, beginning with a letter",
+            pointer="name",
+        )
+
+
+def with_secrets(definition: Definition, former: Definition | None, kind: Kind) -> Definition:
+    """Validate the URL, and replace masked credentials (`***`) with those of the `former` definition.
+
+    Raises InvalidRequest.
+    """
+    server_of(definition.url, kind)
+    if not lacks_secrets(definition.url):
+        return definition
+    # The masked URL must equal the stored URL apart from the credentials. Otherwise a caller could have the stored
+    # credentials sent to another server.
+    if former is None or lacks_secrets(former.url) or hide_secrets(former.url) != definition.url:
+        raise InvalidRequest(
+            "there is no stored secret to replace *** in this URL: give the whole URL, without ***",
+            pointer="/url",
+        )
+    return msgspec.structs.replace(definition, url=former.url)
+
+
+def destination(definition: Definition, kind: Kind) -> tuple[object, ...]:
+    """Return the values that identify a connector's source or target, without credentials and TLS options."""
+    server, parts = server_of(definition.url, kind), urlsplit(definition.url)
+    query = {key: value for key, value in parse_qs(parts.query).items() if not key.startswith(("ssl", "ca"))}
+    place = (definition.table, definition.prefix) if isinstance(definition, OutputDefinition) else ()
+    return server.host, server.port, parts.path.strip("/"), query, *place

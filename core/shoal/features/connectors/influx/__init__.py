@@ -1,0 +1,1 @@
+"""Accepts writes in InfluxDB's line protocol."""

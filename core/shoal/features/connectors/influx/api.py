@@ -1,0 +1,211 @@
+"""The part of InfluxDB's HTTP API that programs use to write points.
+
+These routes keep InfluxDB's conventions for parameters, credentials and errors. They are therefore not declared as
+`Route`s, and the OpenAPI document does not describe them.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from base64 import b64decode
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+import msgspec
+from aiohttp import web
+
+from shoal.config import DEFAULT_STORE, valid_store_name
+from shoal.errors import (
+    EventDeleted,
+    EventIdReused,
+    InvalidRequest,
+    ShoalError,
+    StreamTombstoned,
+    Unauthorized,
+    Unavailable,
+)
+from shoal.features.connectors.influx import line_protocol
+from shoal.features.connectors.influx.points import Lines, Points, needed_bytes
+from shoal.http.protocol import preconditions, problems
+from shoal.http.protocol.auth import Access
+from shoal.http.protocol.budget import Share
+from shoal.http.protocol.context import Context
+from shoal.model.machine.commands import Write
+from shoal.model.machine.feature_levels import OWN_TIMES, SKIP_KNOWN
+from shoal.store.local import LocalStore
+from shoal.types import ANY_VERSION, JSON
+
+METHODS: Final = {
+    "/write": ["POST"],
+    "/api/v2/write": ["POST"],
+    "/query": ["GET", "POST"],
+    "/ping": ["GET", "HEAD"],
+    "/health": ["GET", "HEAD"],
+}
+"""The paths, and the methods that each supports."""
+
+_VERSION: Final = "1.8.0+shoal"
+"""The InfluxDB version reported to clients. Version 1.8 supports the write routes of both InfluxDB 1 and 2."""
+_HEADERS: Final = {"X-Influxdb-Version": _VERSION, "X-Influxdb-Build": "shoal"}
+_CODES: Final = {
+    400: "invalid",
+    401: "unauthorized",
+    403: "forbidden",
+    405: "method not allowed",
+    413: "request too large",
+    415: "unsupported media type",
+}
+"""InfluxDB 2's error codes, by HTTP status. A status that is not listed becomes 503, so that clients retry."""
+_INLINE_BYTES: Final = 16 * 1024
+"""A larger body is parsed in a thread, because it would block the event loop for milliseconds."""
+_QUERY_BYTES: Final = 16 * 1024
+_WARN_EVERY_MS: Final = 60_000
+_CREATE_DATABASE: Final = re.compile(r"\s*CREATE\s+DATABASE\s+[^;]++[;\s]*", re.IGNORECASE)
+
+_log = logging.getLogger(__name__)
+
+
+class InfluxApi:
+    """Handles the requests for the paths in `METHODS`."""
+
+    def __init__(self, context: Context, now_ms: Callable[[], int]) -> None:
+        self._context = context
+        self._now_ms = now_ms
+        self._warned_ms: dict[str, int] = {}
+
+    async def handle(self, request: web.BaseRequest, path: str, raw_query: str, share: Share) -> web.Response:
+        """Return the response to a request. Raises ShoalError, which `error_response` turns into a response."""
+        context, query = self._context, dict(parse_qsl(raw_query))
+        if await context.authenticator.allows_anyone():
+            context.browsers.check(request)
+        if request.method not in METHODS[path]:
+            raise problems.MethodNotAllowed(METHODS[path])
+        if path == "/ping":
+            verbose = query.get("verbose", "false") not in {"false", "0"}
+            return _json({"version": _VERSION}) if verbose else web.Response(status=204, headers=_HEADERS)
+        if path == "/health":
+            state, status = ("pass", 200) if context.cluster.why_unavailable() is None else ("fail", 503)
+            return _json({"name": "shoal", "status": state, "checks": [], "version": _VERSION}, status)
+        access = await self._authorize(request, query)
+        preconditions.refuse_unsupported(request, ())
+        if path == "/query":
+            form = await context.bodies.read(request, share, _QUERY_BYTES, inflate=True)
+            statement = query.get("q") or dict(parse_qsl(form.decode(errors="replace"))).get("q", "")
+            if not _CREATE_DATABASE.fullmatch(statement):
+                raise InvalidRequest("shoal supports no query but CREATE DATABASE: read events at /v1/events")
+            return _json({"results": [{"statement_id": 0}]})
+        await self._write(request, query, access, share)
+        return web.Response(status=204, headers=_HEADERS)
+
+    async def _authorize(self, request: web.BaseRequest, query: Mapping[str, str]) -> Access:
+        token = query.get("p") or _token_in(request.headers.get("Authorization", ""))
+        try:
+            return await self._context.authenticator.authorize("append", f"Bearer {token}" if token else None)
+        except Unauthorized as error:
+            if token:
+                raise
+            raise Unauthorized(
+                "send a shoal token as the password or as the InfluxDB API token "
+                "(`shoal tokens create` makes one)"
+            ) from error
+
+    async def _write(
+        self, request: web.BaseRequest, query: Mapping[str, str], access: Access, share: Share
+    ) -> None:
+        context, bodies = self._context, self._context.bodies
+        precision = query.get("precision", "ns")
+        if (unit_ns := line_protocol.PRECISIONS.get(precision)) is None:
+            raise InvalidRequest(f"precision must be ns, us, ms, s, m or h, not {precision!r:.20}")
+        # In InfluxDB 1.8, a bucket has the form DATABASE/RETENTION_POLICY. Use only the database as the store name.
+        name = (query.get("bucket") or query.get("db") or DEFAULT_STORE).partition("/")[0]
+        if name not in context.node.stores:
+            await context.node.await_store(name if valid_store_name(name) else DEFAULT_STORE)
+        store = context.node.store(name if name in context.node.stores else DEFAULT_STORE)
+        estimate = partial(needed_bytes, limits=context.limits)
+        raw = await bodies.read(request, share, inflate=True, needed_bytes=estimate)
+        large = len(raw) > _INLINE_BYTES
+        text = await bodies.parse(line_protocol.decode, raw)
+        del raw
+        points = Points(text, unit_ns, context.limits, access, context.event_ids(in_thread=large))
+        next_part = partial(next, points.parts(), None)
+        while (part := await bodies.off_loop(next_part) if large else next_part()) is not None:
+            streams, most = [*part.items()], context.limits.writes_per_append
+            for first in range(0, len(streams), most):
+                await self._append(store, dict(streams[first : first + most]), points)
+        if points.dated_1970 is not None:
+            self._warn(
+                "points from %s are dated 1970, such as one of %r (logged once a minute): "
+                "check the sender's clock, and send `precision=s` or `ms` unless its timestamps are nanoseconds",
+                request.remote,
+                points.dated_1970,
+            )
+        if (refusal := points.refusal()) is not None:
+            # Log the refusal too. Some clients ignore the response, so their users would not notice the lost points.
+            self._warn("refused points from %s (logged once a minute): %s", request.remote, refusal)
+            raise refusal
+
+    def _warn(self, message: str, *arguments: object) -> None:
+        """Log a warning, unless the same kind of warning was logged within the last minute."""
+        if abs(self._now_ms() - self._warned_ms.get(message, -_WARN_EVERY_MS)) >= _WARN_EVERY_MS:
+            self._warned_ms[message] = self._now_ms()
+            _log.warning(message, *arguments)
+
+    async def _append(self, store: LocalStore, streams: dict[str, Lines], points: Points) -> None:
+        """Append the new events. If the store refuses some events, drop them and retry with the rest."""
+        level = store.feature_level
+        while writes := [
+            Write(stream_id, ANY_VERSION, [event for _, event in lines.values()])
+            for stream_id, lines in streams.items()
+            if lines
+        ]:
+            if level < OWN_TIMES and any(event.own_id for write in writes for event in write.events):
+                raise Unavailable(
+                    f"timestamps need feature level {OWN_TIMES}: confirm it with `shoal cluster confirm`"
+                )
+            try:
+                await store.streams.append_proposed(writes, skip_known=level >= SKIP_KNOWN)
+            except StreamTombstoned as error:
+                for offset, _ in streams.pop(error.stream_id).values():
+                    points.refuse(offset, error.detail)
+            except (EventIdReused, EventDeleted) as error:
+                # The store refused the append because it has seen some of the event ids before. Remove those events,
+                # and try again.
+                deleted = isinstance(error, EventDeleted)
+                candidates = [write for write in writes if not deleted or write.stream_id == error.stream_id]
+                if not (known := await store.streams.versions_of(candidates)):
+                    raise
+                for stream_id, event_id, version in known:
+                    offset, _ = streams[stream_id].pop(event_id)
+                    if deleted and version <= error.facts["reuse_ids"]:
+                        points.refuse(offset, f"this point was deleted with the stream {stream_id!r}")
+            else:
+                return
+
+
+def error_response(path: str, error: ShoalError) -> web.Response:
+    """Return the response to a request that failed, in the format of the InfluxDB version that has this path."""
+    status = problems.status_of(error)
+    response = problems.respond(error, status if status in _CODES else 503)
+    code, detail = _CODES.get(status, "unavailable"), problems.document(error)["detail"]
+    body = {"code": code, "message": detail} if path.startswith("/api/") else {"error": detail}
+    response.body, response.content_type = msgspec.json.encode(body), JSON
+    response.headers.update(_HEADERS)
+    return response
+
+
+def _json(body: Any, status: int = 200) -> web.Response:
+    return web.Response(status=status, body=msgspec.json.encode(body), content_type=JSON, headers=_HEADERS)
+
+
+def _token_in(authorization: str) -> str:
+    """Return the token in a header of the scheme Basic, Token or Bearer, or "". A user name is ignored."""
+    scheme, _, text = authorization.partition(" ")
+    if scheme.lower() == "basic":
+        try:
+            text = b64decode(text).decode()
+        except ValueError:
+            return ""
+    return text.rpartition(":")[2].strip() if scheme.lower() in {"basic", "token", "bearer"} else ""

@@ -1,0 +1,218 @@
+"""An input that subscribes to an MQTT broker, and acknowledges each message when its event is durable."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from typing import Final
+
+import msgspec
+from paho.mqtt.reasoncodes import ReasonCode
+
+from shoal.base.backoff import backoff
+from shoal.base.futures import cancel_and_wait
+from shoal.errors import InvalidRequest
+from shoal.features.alarms.notify.sending import reason_for
+from shoal.features.connectors.connector import ConnectorContext, ConnectorError
+from shoal.features.connectors.definitions import InputDefinition, server_of
+from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
+from shoal.features.connectors.mqtt.mapping import Mapping
+from shoal.features.connectors.mqtt.packets import Message
+from shoal.features.connectors.mqtt.recorder import Recorder
+from shoal.features.connectors.mqtt.topics import without_overlaps
+from shoal.features.connectors.views import Counts, Refusal
+from shoal.outbound.attempt import NotDelivered
+from shoal.outbound.mqtt import RECEIVE_MAXIMUM, ConnectionEnded, Session
+
+BATCH_BYTES: Final = 1 << 20
+STABLE_MS: Final = 10_000
+"""A connection to the broker counts as stable once it has lasted this long.
+
+MQTT subscriptions that the broker denied are also retried at this interval.
+"""
+
+_MESSAGE_OVERHEAD: Final = 200
+_TAKEOVER_CONNECTIONS: Final = 3
+"""After this many short-lived connections in a row, assume that another MQTT client uses the same client id."""
+_TAKEN_OVER: Final = 0x8E
+_HINT: Final = "check that the broker is running"
+
+
+class MqttInput:
+    """A `Connector` that stores the messages of an MQTT broker. It uses a persistent session and QoS 1."""
+
+    def __init__(self, definition: InputDefinition, context: ConnectorContext) -> None:
+        self._server = server_of(definition.url, "input")
+        if definition.url.partition("://")[2].partition("/")[2] or "?" in definition.url:
+            raise InvalidRequest("write mqtt://HOST:PORT, and give the topics separately", pointer="/url")
+        self._context = context
+        self._mapping = Mapping(context.name, definition, context.store.limits)
+        self._recorder = Recorder(self._mapping, context)
+        self._filters = without_overlaps(definition.topics)
+        self._denied: dict[str, str] = {}
+        self._short_connections = 0
+
+    async def run(self) -> None:
+        """Store messages until cancelled, and reconnect whenever the connection fails."""
+        failures = 0
+        while True:
+            saved = await self._recorder.prepare(self._filters)
+            connected_ms = None
+            try:
+                session = Session(saved.client_id, persistent=True)
+                with closing(await open_link(self._server, session, self._mapping.max_bytes)) as link:
+                    connected_ms = self._context.clock.monotonic_ms()
+                    await self._transfer(link, [each for each in saved.filters if each not in self._filters])
+            except (NotDelivered, OSError) as error:
+                stable = (
+                    connected_ms is not None
+                    and self._context.clock.monotonic_ms() - connected_ms >= STABLE_MS
+                )
+                failures = 1 if stable else failures + 1
+                evicted = connected_ms is not None and not stable and isinstance(error, ConnectionEnded)
+                self._short_connections = self._short_connections + 1 if evicted else 0
+                self._context.activity.failed(self._explain(error, saved.client_id))
+            await asyncio.sleep(backoff(failures, 0.1, 5))
+
+    def _explain(self, error: Exception, client_id: str) -> str:
+        reason = error.reason if isinstance(error, ConnectionEnded) else None
+        if reason == _TAKEN_OVER or (reason is None and self._short_connections >= _TAKEOVER_CONNECTIONS):
+            return (
+                f"the broker keeps closing the connection. Unless it is restarting, another client uses the id "
+                f"{client_id}: stop any node that runs on a copy of this data, or remove the input and set it again"
+            )
+        return reason_for(error) + remedy_for(error)
+
+    async def _transfer(self, link: Link, former_filters: list[str]) -> None:
+        """Receive MQTT messages and store them concurrently, until the connection fails.
+
+        Raises NotDelivered, OSError.
+        """
+        await self._recorder.connected(resumed=link.client.session_present)
+        # Reading continues while a batch is being stored. When the queue is full, further messages wait at the broker.
+        queue: asyncio.Queue[list[Message] | None] = asyncio.Queue(maxsize=16)
+        reading = asyncio.create_task(self._read(link, former_filters, queue))
+        try:
+            await self._store(link, queue)
+            await reading
+        finally:
+            await cancel_and_wait(reading)
+
+    async def _read(
+        self, link: Link, former_filters: list[str], queue: asyncio.Queue[list[Message] | None]
+    ) -> None:
+        """Subscribe, and put the received messages into `queue`. On a failure, add None to mark the end."""
+        clock, activity = self._context.clock, self._context.activity
+        # Subscribe even if the broker has resumed the session, because a broker that crashed may have lost the latest
+        # subscriptions.
+        requested = self._filters
+        responses = _subscribe(link, requested)
+        if former_filters:
+            link.client.unsubscribe(former_filters)
+            link.flush()
+        checked_ms = clock.monotonic_ms()
+        held_bytes = 0
+        try:
+            while True:
+                if messages := await link.receive(_HINT):
+                    await queue.put(messages)
+                    held_bytes = held_bytes if queue.qsize() > 1 else 0
+                    held_bytes += sum(len(each.payload) + _MESSAGE_OVERHEAD for each in messages)
+                    if held_bytes > BATCH_BYTES:
+                        await queue.join()
+                if responses:
+                    self._denied = _denied(requested, responses.pop())
+                    # Report a denied subscription only on the first attempt, not on retries.
+                    if self._denied and requested is self._filters:
+                        activity.failed(_describe(self._denied))
+                    elif not self._denied and self._short_connections < _TAKEOVER_CONNECTIONS:
+                        activity.succeeded()
+                if clock.monotonic_ms() - checked_ms >= STABLE_MS:
+                    checked_ms = clock.monotonic_ms()
+                    if self._denied:
+                        requested = [*self._denied]
+                        responses = _subscribe(link, requested)
+                    elif self._short_connections:
+                        self._short_connections = 0
+                        activity.succeeded()
+        except Exception:
+            await queue.put(None)
+            raise
+
+    async def _store(self, link: Link, queue: asyncio.Queue[list[Message] | None]) -> None:
+        """Store the queued messages in batches and acknowledge them in order, until the queue yields None.
+
+        The queue is drained even after the connection has failed, because the broker never resends QoS 0 messages.
+        """
+        while True:
+            parts = [await queue.get()]
+            parts += [queue.get_nowait() for _ in range(queue.qsize())]
+            messages = [message for part in parts for message in part or ()]
+            for start in range(0, len(messages), RECEIVE_MAXIMUM):
+                batch = messages[start : start + RECEIVE_MAXIMUM]
+                stored = await self._recorder.record(batch)
+                for message in batch:
+                    link.client.ack(message.packet_id, 1 if message.packet_id else 0)
+                link.flush()
+                if stored or not self._denied:
+                    self._context.activity.succeeded(stored)
+            if parts[-1] is None:
+                return
+            for _ in parts:
+                queue.task_done()
+
+    async def test(self) -> None:
+        """Test connecting and subscribing.
+
+        A separate MQTT client id is used, so the running input is not disconnected.
+        """
+        with _as_connector_error(), closing(await open_link(self._server)) as link:
+            responses = _subscribe(link, self._filters)
+            while not responses:
+                await link.receive(_HINT)
+            if denied := _denied(self._filters, responses[0]):
+                raise ConnectorError(_describe(denied))
+
+    async def status(self) -> Counts:
+        """Return the input's message counts. Topic filters that the broker denied are added to `refusals`."""
+        counts = self._recorder.counts
+        denied = [Refusal(text, _describe({text: why})) for text, why in self._denied.items()]
+        return msgspec.structs.replace(counts, refusals=[*counts.refusals, *denied])
+
+    async def remove(self) -> None:
+        """End the session, so that the broker stops queueing messages for it."""
+        saved = (await self._recorder.session()).value
+        if saved.input_id == self._context.id and saved.client_id:
+            with _as_connector_error():
+                (await open_link(self._server, Session(saved.client_id, persistent=False))).close()
+
+
+def _subscribe(link: Link, filters: Sequence[str]) -> list[list[ReasonCode]]:
+    """Subscribe at QoS 1. Returns an empty list, to which the broker's response is appended when it arrives."""
+    responses: list[list[ReasonCode]] = []
+    link.client.on_subscribe = lambda _client, _data, _id, reasons, _properties: responses.append(reasons)
+    link.client.subscribe([(text, 1) for text in filters])
+    link.flush()
+    return responses
+
+
+def _denied(filters: Sequence[str], reasons: Sequence[ReasonCode]) -> dict[str, str]:
+    return {
+        text: str(reason).lower() if reason.is_failure else "it grants only QoS 0"
+        for text, reason in zip(filters, reasons, strict=False)
+        if reason.value != 1
+    }
+
+
+def _describe(denied: dict[str, str]) -> str:
+    listed = ", ".join(f"{text} ({why})" for text, why in denied.items())
+    return f"the broker denies the subscription to {listed}: check this user's permissions at the broker"
+
+
+@contextmanager
+def _as_connector_error() -> Iterator[None]:
+    try:
+        yield
+    except NotDelivered as error:
+        raise ConnectorError(f"{error}{remedy_for(error)}") from None

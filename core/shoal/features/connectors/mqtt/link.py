@@ -1,0 +1,139 @@
+"""Runs a connection of the MQTT client on the event loop, with keep-alive."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from contextlib import suppress
+from typing import Final, cast
+
+from paho.mqtt.enums import MQTTProtocolVersion
+
+from shoal.base.futures import resolve
+from shoal.features.alarms.notify.targets import Server
+from shoal.features.connectors.mqtt.packets import Message, PacketReader
+from shoal.outbound.attempt import TIMED_OUT, Attempt, NotDelivered, ResponseTimeout
+from shoal.outbound.mqtt import Connection, ConnectionEnded, Session, connect
+
+SILENCE_S = 30.0
+"""A broker that responds to nothing for this long, not even to pings, counts as unreachable."""
+
+_PING: Final = b"\xc0\0"
+_WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class Link:
+    """An open connection. The methods of `client` only queue packets, which `flush` then sends."""
+
+    def __init__(self, client: Connection, max_payload_bytes: int) -> None:
+        self.client = client
+        self.is_version_5 = client.protocol == MQTTProtocolVersion.MQTTv5
+        self._outgoing = client.outgoing = bytearray()
+        self._socket = cast("socket.socket", client.socket())
+        self._socket.setblocking(False)  # noqa: FBT003
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._reader = PacketReader(max_payload_bytes, has_properties=self.is_version_5)
+        self._ended: NotDelivered | None = None
+        self._loop = asyncio.get_running_loop()
+        client.on_socket_close = self._stop_writing
+        self._ping()
+
+    def limit(self, name: str, default: int) -> int:
+        """Return a limit that the broker has announced, by the name of its MQTT 5 property."""
+        return getattr(self.client.broker_limits, name, None) or default
+
+    async def receive(self, hint: str) -> list[Message]:
+        """Wait for data from the MQTT broker, and return the published messages in it.
+
+        Other packets, such as acknowledgements, are passed to `self.client`. Raises NotDelivered and OSError. If the
+        broker disconnects without giving a reason, the error message includes `hint`.
+        """
+        if self._ended is not None:
+            raise self._ended
+        await asyncio.sleep(0)  # a fast broker must not keep other tasks from running
+        while (received := self._read()) is None:
+            readable = self._loop.create_future()
+            self._loop.add_reader(self._socket.fileno(), resolve, readable, None)
+            try:
+                async with asyncio.timeout(SILENCE_S):
+                    await readable
+            except TimeoutError:
+                raise ResponseTimeout(TIMED_OUT) from None
+            finally:
+                self._loop.remove_reader(self._socket.fileno())
+        if not received:
+            raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
+        messages = []
+        try:
+            for packet in self._reader.feed(received):
+                if isinstance(packet, Message):
+                    messages.append(packet)
+                else:
+                    self.client.handle(packet, hint)
+        except NotDelivered as error:
+            if not messages:
+                raise
+            # Raise the error on the next call, so that the messages already received are not lost.
+            self._ended = error
+        return messages
+
+    def _read(self) -> bytes | None:
+        try:
+            return self._socket.recv(1 << 16)
+        except _WOULD_BLOCK:
+            return None
+        except ConnectionError:
+            return b""
+
+    def flush(self) -> None:
+        """Send the queued packets, and continue in the background if the socket is full."""
+        if self._socket.fileno() < 0:
+            return
+        try:
+            while self._outgoing:
+                del self._outgoing[: self._socket.send(self._outgoing[: 1 << 16])]
+        except _WOULD_BLOCK:
+            self._loop.add_writer(self._socket.fileno(), self.flush)
+            return
+        except OSError:
+            # Do not raise here. `receive` will report the failure, after reading any disconnect reason that the broker
+            # sent.
+            self._outgoing.clear()
+        self._stop_writing()
+
+    def _stop_writing(self, *_: object) -> None:
+        self._loop.remove_writer(self._socket.fileno())
+
+    def _ping(self) -> None:
+        """Ping the broker regularly, so that it keeps the connection open while this client waits for a slow store."""
+        if not self._outgoing:
+            self._outgoing += _PING
+            self.flush()
+        # Cap the broker's keep-alive at SILENCE_S. With rarer pings, `receive` would take an idle connection for a dead
+        # one.
+        keepalive_s = min(self.limit("ServerKeepAlive", self.client.keepalive), SILENCE_S)
+        self._timer = self._loop.call_later(keepalive_s / 2, self._ping)
+
+    def close(self) -> None:
+        """Disconnect without waiting for the broker."""
+        self._timer.cancel()
+        with suppress(OSError):
+            self._socket.send(self._outgoing + b"\xe0\0")  # DISCONNECT
+        self.client.close()
+
+
+async def open_link(server: Server, session: Session | None = None, max_payload_bytes: int = 0) -> Link:
+    """Connect to a broker. The caller must close the link. Raises NotDelivered, OSError."""
+    attempt = Attempt()
+    client = await attempt.run_in_thread(lambda: connect(server, attempt, session), discard=Connection.close)
+    return Link(client, max_payload_bytes)
+
+
+def remedy_for(error: Exception) -> str:
+    """Return advice to append to the error message if the broker refused the login, and otherwise ""."""
+    refused = isinstance(error, ConnectionEnded) and str(error.reason) in {
+        "Not authorized",
+        "Bad user name or password",
+    }
+    return "; check the user and the password in the URL" if refused else ""

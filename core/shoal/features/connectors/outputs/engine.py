@@ -1,0 +1,289 @@
+"""Runs one output connector, which sends the store's events to another system in batches.
+
+It retries during outages, and parks the events that the other system refuses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.base.backoff import backoff
+from shoal.errors import InvalidRequest, StreamNotFound
+from shoal.features.alarms.notify.sending import reason_for
+from shoal.features.connectors.connector import ConnectorContext, ConnectorError
+from shoal.features.connectors.definitions import PORTS, OutputDefinition
+from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Target, WrongSetup
+from shoal.features.connectors.views import Counts, Refusal
+from shoal.model.encoding.names import check_text, check_writable_stream_id
+from shoal.model.machine.sizes import row_bytes
+from shoal.model.machine.subscriptions import OUTPUT_PREFIX
+from shoal.store.streams.retention_holds import LOSSES, lost_events
+from shoal.store.subscriptions.output_progress import OutputFeed
+from shoal.types import Event
+
+BATCH_EVENTS: Final = 1_000
+CONNECT_S: Final = 20.0
+SEND_S: Final = 15.0
+SLOWEST_BYTES_PER_S: Final = 50_000
+"""The timeout for a batch is `SEND_S` plus the time to send the batch at this rate.
+
+The timeout doubles each time it expires, and is reset when the output has caught up.
+"""
+MAX_TIMEOUT_FACTOR: Final = 16
+LINGER_S: Final = 0.05
+"""The pause after the output has caught up, so that frequent small appends share one batch and one disk write."""
+FIRST_RETRY_S: Final = 0.1
+OUTAGE_RETRY_S: Final = 10.0
+SETUP_RETRY_S: Final = 30.0
+REFUSALS_SHOWN: Final = 5
+WARN_EVERY_MS: Final = 3_600_000
+
+_log = logging.getLogger("shoal.connectors")
+
+
+class _Saved(msgspec.Struct, frozen=True):
+    """The replicated state of an output, which sends events to an external system.
+
+    `after` is the output's starting point: it sends the events that follow this position. `created` is the store's head
+    position when the output was created. `target_id` identifies the external system that received the events.
+    """
+
+    after: int
+    created: int
+    target_id: str | None = None
+
+
+class Output:
+    """Implements `Connector` for an output. Unsent events wait in the store, so at most two batches are in memory."""
+
+    def __init__(self, definition: OutputDefinition, context: ConnectorContext) -> None:
+        self._definition = definition
+        self._context = context
+        self._store = store = context.store
+        self._url = _checked_url(definition, context)
+        self._saved = msgspec.json.decode(context.saved, type=_Saved | None)
+        self._initial = _Saved(store.head if definition.start == "now" else 0, store.head)
+        self._prepared = asyncio.Event()
+        self._batch_events = BATCH_EVENTS
+        self._timeout_factor = 1
+        self._failures = 0
+        self._warn_after_ms = 0
+        self._counting = asyncio.Lock()
+        self._lost = self._lost_version = 0
+
+    async def run(self) -> None:
+        """Send events until cancelled. Errors of the local store are raised; errors of the destination are retried."""
+        self._failures = 1
+        while True:
+            await self._prepare()
+            try:
+                async with self._connected() as (target, target_id):
+                    await self._prepare(target_id)
+                    with self._store.output_progress.feed(self._context.name) as feed:
+                        await self._send_all(feed, target)
+            except (Outage, WrongSetup, OSError) as error:
+                self._failures += 1
+                wrong = isinstance(error, WrongSetup)
+                # The first outage after a success is not reported, because the server may only have closed an idle
+                # connection.
+                if wrong or self._failures > 1:
+                    self._context.activity.failed(_reason(error))
+                longest_s, jitter = SETUP_RETRY_S if wrong else OUTAGE_RETRY_S, random.random()  # noqa: S311
+                await asyncio.sleep(backoff(self._failures, FIRST_RETRY_S, longest_s, jitter))
+
+    async def test(self) -> None:
+        """Check that a new connection to the output's destination can be opened. Raises ConnectorError, OSError."""
+        try:
+            async with self._connected():
+                return
+        except (Outage, WrongSetup) as error:
+            raise ConnectorError(str(error)) from None
+
+    async def status(self) -> Counts:
+        """Count the events that are unsent, parked (refused by the target) or lost (removed before being sent)."""
+        subscriptions, name = self._store.subscriptions, OUTPUT_PREFIX + self._context.name
+        if self._saved is None or not await subscriptions.exists(name):
+            # The request that creates an output calls this method, and must not return until the output's subscription
+            # exists. Without that subscription, retention could remove events that have not been sent.
+            await self._prepared.wait()
+        stats = await subscriptions.stats(name)
+        parked = await subscriptions.parked(name, count=REFUSALS_SHOWN) if stats.parked else []
+        safe = self._context.activity.safe
+        refusals = [Refusal(event.event_id, safe(event.reason)) for event in parked]
+        return Counts(
+            lag=stats.lag, parked=stats.parked, lost=await self._count_lost(name), refusals=refusals
+        )
+
+    async def remove(self) -> None:
+        """Delete the output's saved progress, so that retention no longer keeps events for this output."""
+        await self._store.output_progress.remove(self._context.name)
+
+    async def _prepare(self, target_id: str | None = None) -> None:
+        """Create the subscription that tracks the output's progress, if it is missing.
+
+        `target_id` identifies the destination system. If it has changed, that system was replaced or restored, so all
+        events are sent again.
+        """
+        context, definition, progress = self._context, self._definition, self._store.output_progress
+        saved = self._saved or self._initial
+        replaced = None not in (target_id, saved.target_id) and target_id != saved.target_id
+        if replaced:
+            _log.warning(
+                "output %r sends all events again: its target was restored or replaced", context.name
+            )
+        if replaced or self._saved is None:
+            await progress.remove(context.name)
+        if (saved := replace(saved, target_id=target_id or saved.target_id)) != self._saved:
+            await context.save(msgspec.json.encode(saved))
+            self._saved = saved
+        if self._url.startswith("shoal+"):
+            await self._store.copies.expect_echoes(definition.prefix or "")
+        await progress.prepare(context.name, definition.stream_pattern, saved.after)
+        self._prepared.set()
+
+    @asynccontextmanager
+    async def _connected(self) -> AsyncIterator[tuple[Target, str | None]]:
+        target = create_target(self._url, _origin(self._context))
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                target_id = await target.connect()
+            yield target, target_id
+        finally:
+            await target.close()
+
+    async def _send_all(self, feed: OutputFeed, target: Target) -> None:
+        """Send batches until the target fails. Progress is saved while the next batch is being sent."""
+        activity, prefix = self._context.activity, self._definition.prefix
+        while True:
+            rows = await feed.next(self._batch_events)
+            if not rows:
+                await feed.saved()
+                if activity.state != "running":
+                    activity.succeeded()
+                self._failures, self._timeout_factor = 0, 1
+                await asyncio.sleep(LINGER_S)
+                await feed.wait()
+                continue
+            events = [*map(Event.of_row, rows)]
+            if prefix:
+                for event in events:
+                    event.stream_id = prefix + event.stream_id
+            timeout_s = self._timeout_factor * (SEND_S + sum(map(row_bytes, rows)) / SLOWEST_BYTES_PER_S)
+            try:
+                refused = await self._deliver(target, events, timeout_s)
+            except (Outage, WrongSetup, OSError) as error:
+                # Halve the batch size, in case the batch was too large for a slow connection.
+                self._batch_events = max(1, len(events) // 2)
+                if isinstance(error, TimeoutError):
+                    self._timeout_factor = min(MAX_TIMEOUT_FACTOR, 2 * self._timeout_factor)
+                await feed.saved()
+                raise
+            self._batch_events, self._failures = min(BATCH_EVENTS, 2 * self._batch_events), 0
+            await feed.finish(rows, refused)
+            activity.succeeded(len(events) - len(refused))
+            self._log_refusals(refused)
+
+    async def _deliver(self, target: Target, events: Sequence[Event], timeout_s: float) -> Mapping[int, str]:
+        """Send the events. Return a map from the position of each refused event to the reason.
+
+        If the destination refuses the whole batch, bisect the batch to find the offending events.
+        """
+        try:
+            async with asyncio.timeout(timeout_s):
+                refused = await target.send(events)
+        except Refused as error:
+            if half := len(events) // 2:
+                first = await self._deliver(target, events[:half], timeout_s)
+                return {**first, **await self._deliver(target, events[half:], timeout_s)}
+            refused = {events[0].position: str(error)}
+        return {position: self._context.activity.safe(reason) for position, reason in refused.items()}
+
+    def _log_refusals(self, refused: Mapping[int, str]) -> None:
+        if refused and (now_ms := self._context.clock.monotonic_ms()) >= self._warn_after_ms:
+            self._warn_after_ms = now_ms + WARN_EVERY_MS
+            name, reason = self._context.name, next(iter(refused.values()))
+            _log.warning(
+                "output %r is parking events that its destination refused (see `shoal output parked`): %s",
+                name,
+                reason,
+            )
+
+    async def _count_lost(self, subscription: str) -> int:
+        """Return how many events were removed from the store before this output could send them.
+
+        The count comes from the `LOSSES` stream. Each call reads only the records added since the previous call.
+        """
+        created = (self._saved or self._initial).created
+        async with self._counting:
+            with suppress(StreamNotFound):  # nothing was ever lost
+                while events := await self._store.streams.read(
+                    LOSSES, self._lost_version, BATCH_EVENTS, consistency="local"
+                ):
+                    self._lost += sum(
+                        lost_events(each, subscription) for each in events if each.position > created
+                    )
+                    self._lost_version = events[-1].version + 1
+        return self._lost
+
+
+def create_target(url: str, origin: Origin) -> Target:
+    """Return an unconnected client for the external system at `url`.
+
+    Raises ValueError, whose message never quotes the URL.
+    """
+    # Imported late, so that a node loads only the libraries of the targets that it uses.
+    match url.partition("://")[0]:
+        case "shoal+http" | "shoal+https":
+            from shoal.features.connectors.outputs.other_shoal import OtherShoal
+
+            return OtherShoal(url, origin)
+        case "postgresql" | "postgres":
+            from shoal.features.connectors.outputs.postgresql import Postgresql
+
+            return Postgresql(url)
+        case "influxdb" | "influxdbs":
+            from shoal.features.connectors.outputs.influxdb import Influxdb
+
+            return Influxdb(url)
+        case "mqtt" | "mqtts":
+            from shoal.features.connectors.outputs.mqtt import MqttBroker
+
+            return MqttBroker(url, origin)
+    raise ValueError(
+        f"the URL of an output must begin with one of {', '.join(PORTS['output'])}, followed by ://"
+    )
+
+
+def _origin(context: ConnectorContext) -> Origin:
+    return Origin(context.name, context.store.name, context.store.history)
+
+
+def _checked_url(definition: OutputDefinition, context: ConnectorContext) -> str:
+    """Validate an output's definition, and return its URL with the `table` option added. Raises InvalidRequest."""
+    url, limits = definition.url, context.store.limits
+    if definition.stream_pattern is not None:
+        check_text(definition.stream_pattern, limits.stream_id_bytes, "/stream_pattern")
+    if definition.prefix is not None:
+        check_writable_stream_id(definition.prefix, limits, "/prefix")
+    if definition.table is not None:
+        if not url.startswith("postgres"):
+            raise InvalidRequest("a table can be set only for an output to PostgreSQL", pointer="/table")
+        url += f"{'&' if '?' in url else '?'}table={quote(definition.table, safe='')}"
+    try:
+        create_target(url, _origin(context))
+    except ValueError as error:
+        raise InvalidRequest(str(error), pointer="/url") from None
+    return url
+
+
+def _reason(error: Exception) -> str:
+    return reason_for(error) if isinstance(error, OSError) else str(error)

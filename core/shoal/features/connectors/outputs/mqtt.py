@@ -1,0 +1,134 @@
+"""The output connector for MQTT, which publishes each event to a broker as JSON at QoS 1."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Final
+from urllib.parse import quote, unquote, urlsplit
+
+import msgspec
+from paho.mqtt.reasoncodes import ReasonCode
+
+from shoal.features.alarms.notify.targets import parse_server
+from shoal.features.connectors.definitions import PORTS
+from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
+from shoal.features.connectors.mqtt.mapping import origin_of
+from shoal.features.connectors.mqtt.topics import PLACEHOLDER, check_template
+from shoal.features.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.model import event_json
+from shoal.outbound.attempt import NotDelivered
+from shoal.outbound.mqtt import CLOSED_ON_PUBLISH, MESSAGE_REFUSALS, ConnectionEnded
+from shoal.types import JSON, Event
+
+_WINDOW: Final = 20
+"""The maximum number of unacknowledged messages in flight, if the broker announces no limit of its own."""
+_MAX_TOPIC_LEVELS: Final = 200
+"""The maximum number of levels in a topic. Mosquitto disconnects a client that exceeds it."""
+_NONCHARACTERS: Final = "".join(chr(plane << 16 | low) for plane in range(17) for low in (0xFFFE, 0xFFFF))
+_NOT_IN_TOPICS: Final = re.compile(f"[+#\0-\x1f\x7f-\x9f\ufdd0-\ufdef{_NONCHARACTERS}]")
+
+
+class _Published(event_json.RecordedEvent, frozen=True):
+    origin: str = ""
+
+
+class MqttBroker:
+    """Publishes to `mqtt(s)://HOST/TEMPLATE`. The constructor raises ValueError for a wrong URL."""
+
+    def __init__(self, url: str, origin: Origin) -> None:
+        self._server = parse_server(url, PORTS["output"])
+        parts = urlsplit(url)
+        self._template = unquote(parts.path[1:]) or "shoal/{stream_id}"
+        if parts.query or _NOT_IN_TOPICS.search(self._template):
+            raise ValueError("write mqtt://HOST/TOPIC, with a topic that has no wildcards")
+        check_template(self._template, ("store", "stream_id", "event_type"))
+        self._store = origin.store
+        self._origin = origin_of(origin.store, origin.history)
+        self._link: Link | None = None
+
+    async def connect(self) -> None:
+        with _as_target_error():
+            self._link = await open_link(self._server)
+
+    async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
+        link = self._link
+        if link is None:
+            raise Outage("the broker is not connected")
+        refused: dict[int, str] = {}
+        waiting = deque(events)
+        in_flight: dict[int, Event] = {}
+        responses: list[tuple[int, ReasonCode]] = []
+        link.client.on_publish = lambda _client, _data, number, reason, _more: responses.append(
+            (number, reason)
+        )
+        while waiting or in_flight:
+            while waiting and len(in_flight) < min(link.limit("ReceiveMaximum", _WINDOW), 1_000):
+                event = waiting.popleft()
+                topic, payload = self._topic(event), self._payload(event)
+                if problem := _problem(topic, payload, link):
+                    refused[event.position] = problem
+                else:
+                    in_flight[link.client.publish(topic, payload, qos=1).mid] = event
+            link.flush()
+            if in_flight:
+                with _as_target_error():
+                    await link.receive(CLOSED_ON_PUBLISH)
+            while responses:
+                number, reason = responses.pop(0)
+                event = in_flight.pop(number)
+                if reason.is_failure:
+                    refused[event.position] = _refusal(reason, self._topic(event))
+        return refused
+
+    def _topic(self, event: Event) -> str:
+        values = {"store": self._store, "stream_id": event.stream_id, "event_type": event.event_type}
+        topic = PLACEHOLDER.sub(lambda found: values[found[1]], self._template)
+        if topic[0] == "$" != self._template[0]:  # topics that begin with "$" are reserved for the broker
+            topic = f"%24{topic[1:]}"
+        return _NOT_IN_TOPICS.sub(lambda found: quote(found[0]), topic)
+
+    def _payload(self, event: Event) -> bytes:
+        shown = event_json.event_as(_Published, event, JSON, origin=self._origin)
+        return msgspec.json.encode(msgspec.structs.replace(shown, clock_time=event.clock_time))
+
+    async def close(self) -> None:
+        if self._link is not None:
+            self._link.close()
+
+
+def _problem(topic: str, payload: bytes, link: Link) -> str | None:
+    """Return why the MQTT broker would refuse this message and disconnect, or None if the message is acceptable."""
+    topic_bytes = len(topic.encode())
+    size, limit = topic_bytes + len(payload) + 10, link.limit("MaximumPacketSize", 1 << 28)
+    if size > limit:
+        return f"the message has {size} bytes, but the broker accepts at most {limit}"
+    if topic.count("/") >= _MAX_TOPIC_LEVELS or topic_bytes > 0xFFFF:
+        return "the topic is too long, or has too many levels"
+    return None
+
+
+def _refusal(reason: ReasonCode, topic: str) -> str:
+    """Return an error text if the broker refused a message because of that message's content or topic name.
+
+    If the broker refused it for any other reason, raise Outage or WrongSetup.
+    """
+    text = f"the broker refused a message for the topic {topic}: {str(reason).lower()}"
+    if str(reason) == "Not authorized":
+        raise WrongSetup(f"{text}; allow this user to publish there")
+    if str(reason) not in (*MESSAGE_REFUSALS, "Topic name invalid"):
+        raise Outage(text)
+    return text
+
+
+@contextmanager
+def _as_target_error() -> Iterator[None]:
+    try:
+        yield
+    except NotDelivered as error:
+        if isinstance(error, ConnectionEnded) and str(error.reason) in MESSAGE_REFUSALS:
+            raise Refused(str(error)) from None
+        remedy = remedy_for(error)
+        raise (WrongSetup if remedy else Outage)(f"{error}{remedy}") from None

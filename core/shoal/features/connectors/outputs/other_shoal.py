@@ -1,0 +1,164 @@
+"""An output that sends events to another shoal store, at `shoal+http(s)://TOKEN@HOST:PORT/STORE?ca=FILE`."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import re
+import ssl
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
+
+import aiohttp
+import msgspec
+
+from shoal.client.http_request import HISTORY
+from shoal.client.problems import error_of
+from shoal.errors import Forbidden, InvalidRequest, NotFound, OtherHistory, Unauthorized
+from shoal.features.connectors.definitions import server_of
+from shoal.features.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.model.event_copies import Received, encode_copies
+from shoal.outbound.attempt import verifying_context
+from shoal.system.tls import client_context
+from shoal.types import JSON, Event
+
+RESPONSE_BYTES: Final = 4 * 1024 * 1024
+
+_NOT_SHOAL: Final = "the server does not respond like a shoal node: check the scheme, the host and the port"
+_NO_PLACEHOLDERS: Final = (
+    "the event was lost to damage. The target cannot hold a placeholder, and has stored an ordinary event of the type "
+    "$lost instead. Run `shoal output skip` to dismiss this"
+)
+
+
+class OtherShoal:
+    """An output that sends compressed batches to another shoal node, whose `/copies` route skips duplicate ids."""
+
+    def __init__(self, url: str, origin: Origin) -> None:
+        server, parts = server_of(url, "output"), urlsplit(url)
+        options = dict(parse_qsl(parts.query, keep_blank_values=True))
+        self._ca_file = options.pop("ca", None)
+        store, token = unquote(parts.path).strip("/") or "main", server.password or server.user
+        if options or not re.fullmatch(r"[\w-][\w.-]*", store):
+            raise ValueError(
+                "the URL must have the form shoal+https://TOKEN@HOST:PORT, and optionally /STORE and ?ca=FILE"
+            )
+        if self._ca_file is not None and not (self._ca_file and server.tls):
+            raise ValueError("ca= needs shoal+https:// and the path of a certificate file on the node")
+        if not re.fullmatch(r"[!-~]*", token):
+            raise ValueError("the token must be the text that `shoal tokens create` printed")
+        host = f"[{server.host}]" if ":" in server.host else server.host
+        self._url = f"http{'s' * server.tls}://{host}:{server.port}/v1/stores/{quote(store)}/copies"
+        self._headers = {"Content-Type": JSON, "Content-Encoding": "gzip", "Accept-Encoding": "identity"}
+        if token:
+            self._headers["Authorization"] = f"Bearer {token}"
+        self._origin = origin
+        self._session: aiohttp.ClientSession | None = None
+
+    async def connect(self) -> str:
+        """Send an empty batch, and return the target store's history id, which changes when a backup is restored."""
+        tls = await asyncio.to_thread(self._tls) if self._url.startswith("https:") else True
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=tls),
+            auto_decompress=False,
+            timeout=aiohttp.ClientTimeout(),
+            cookie_jar=aiohttp.DummyCookieJar(),  # A real jar would log the text of a malformed cookie.
+        )
+        try:
+            _, history = await self._post([])
+        except Refused as error:
+            raise WrongSetup(f"{_NOT_SHOAL} ({error})") from None
+        if history == self._origin.history:
+            raise WrongSetup("the target is the output's own store: name another node or store")
+        # Send the target store's history id with every batch. Restoring that store from a backup changes the id, and
+        # the store then refuses the batches.
+        self._headers[HISTORY] = history
+        return history
+
+    def _tls(self) -> ssl.SSLContext:
+        try:
+            return client_context(cafile=self._ca_file) if self._ca_file else verifying_context()
+        except OSError:
+            raise WrongSetup("ca= must name a PEM certificate that every member can read") from None
+
+    async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
+        """Send the events to the other store. Return the reason for each refused event, keyed by its position.
+
+        A placeholder is sent, but counts as refused, because the other store does not treat it as a gap.
+        """
+        refused, _ = await self._post(events)
+        return {
+            event.position: refused.get(place, _NO_PLACEHOLDERS)
+            for place, event in enumerate(events)
+            if place in refused or event.lost
+        }
+
+    async def _post(self, events: Sequence[Event]) -> tuple[dict[int, str], str]:
+        """Post a batch. Return the reason for each refused event by index, and the target store's history id."""
+        if self._session is None:
+            raise RuntimeError("the target is not connected")
+        body = await asyncio.to_thread(lambda: gzip.compress(encode_copies(events), compresslevel=3))
+        try:
+            async with self._session.post(
+                self._url, data=body, headers=self._headers, allow_redirects=False
+            ) as response:
+                raw = b""
+                while len(raw) < RESPONSE_BYTES and (chunk := await response.content.readany()):
+                    raw += chunk
+        except aiohttp.ClientConnectorCertificateError as error:
+            reason = str(getattr(error.certificate_error, "verify_message", "")).rstrip(".")
+            raise WrongSetup(
+                f"the target's certificate is not trusted ({reason}): check the host name and the board's date, or add "
+                "?ca=FILE to the URL for a private authority"
+            ) from None
+        except aiohttp.ClientConnectorError as error:
+            raise error.os_error from None
+        except aiohttp.ClientResponseError:
+            raise WrongSetup(_NOT_SHOAL) from None
+        except aiohttp.ClientError:
+            raise Outage("the target closed the connection: if that persists, check the scheme") from None
+        if response.status != HTTPStatus.OK:
+            raise _failure(response.status, raw, from_shoal=response.content_type.endswith("problem+json"))
+        try:
+            return msgspec.json.decode(raw, type=Received).refused, response.headers[HISTORY]
+        except (ValueError, KeyError):
+            raise WrongSetup(_NOT_SHOAL) from None
+
+    async def close(self) -> None:
+        """Close the connection."""
+        if self._session is not None:
+            await self._session.close()
+
+
+def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
+    """Return the exception for an error response.
+
+    `Refused` makes the output park events, so it is returned only if the error is about the batch's content.
+    """
+    error = error_of(status, body)
+    # Without a code, the detail quotes a cut of the body, which may end inside a secret.
+    detail = (
+        error.detail if from_shoal and b'"code"' in body else f"a server or proxy responded with {status}"
+    )
+    if isinstance(error, Unauthorized | Forbidden):
+        return WrongSetup(
+            f"the target refused the token ({detail}): set the output again with a token that may append"
+        )
+    if (
+        status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        or status in {408, 409, 429}
+        or isinstance(error, OtherHistory)
+    ):
+        return Outage(f"the target is unavailable: {detail}")
+    if isinstance(error, InvalidRequest) and error.pointer[:1] in {"", "/"}:
+        return Refused(detail)
+    if not from_shoal:
+        return WrongSetup(f"{_NOT_SHOAL} (status {status})")
+    if isinstance(error, NotFound) and "store" not in error.facts:
+        return WrongSetup(
+            "the receiving node's release of shoal cannot accept forwarded events: "
+            "update it, and run `shoal cluster confirm` there"
+        )
+    return WrongSetup(f"the receiving shoal node must be reconfigured: {detail}")

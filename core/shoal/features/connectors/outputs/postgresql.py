@@ -1,0 +1,241 @@
+"""Sends events to a PostgreSQL table. The primary key prevents a resent event from being stored twice."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote, urlsplit
+
+from shoal.base.text import escape_controls
+from shoal.features.connectors.definitions import server_of
+from shoal.features.connectors.outputs.postgresql_table import (
+    COLUMNS,
+    DEFAULT_TABLE,
+    FIND_COLUMNS,
+    FIND_ID,
+    KEY,
+    Row,
+    Table,
+    missing_columns,
+    to_rows,
+)
+from shoal.features.connectors.outputs.target import Outage, Refused, WrongSetup, url_options
+from shoal.outbound.attempt import verifying_context
+from shoal.types import Event
+
+if TYPE_CHECKING:
+    import asyncpg
+
+SSL_MODES: Final = ("disable", "prefer", "require", "verify-ca", "verify-full")
+
+# To work with PgBouncer, every statement runs in a transaction, and changed settings apply only to that transaction.
+_BEGIN: Final = (
+    "BEGIN ISOLATION LEVEL READ COMMITTED; "
+    # If the leader loses power during a transaction, PostgreSQL must soon release the row locks, because the next
+    # leader inserts the same rows.
+    "SET LOCAL idle_in_transaction_session_timeout = '2min'; SET LOCAL tcp_keepalives_idle = 30; "
+    "SET LOCAL tcp_keepalives_interval = 10; SET LOCAL tcp_keepalives_count = 6; "
+    # Limit lock waits, so that an abandoned attempt does not occupy a server connection indefinitely.
+    "SET LOCAL lock_timeout = '15s'; "
+    # Force synchronous commits. Otherwise a PostgreSQL crash could lose events that shoal has marked as delivered.
+    "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"
+)
+# This lock stops two output connectors from creating the table at the same time.
+_LOCK_CREATION: Final = "SELECT pg_advisory_xact_lock(hashtext('shoal creates a table'))"
+
+_OTHER_TABLE: Final = "change the table, or name another one with --table"
+_REMEDIES: Final = {
+    "25006": "the server is a standby or read-only, so use the address of the primary",
+    "28000": "check the user and sslmode in the URL, and allow this node in pg_hba.conf",
+    "28P01": "correct the user and the password in the URL",
+    "3D000": "create it with CREATE DATABASE, or correct the URL",
+    "3F000": "create the schema, or name another one with --table",
+    "42501": "grant the user INSERT and SELECT on the table, or CREATE on the schema if the table is missing",
+    "42P10": f"the table needs PRIMARY KEY ({KEY}); {_OTHER_TABLE}",
+    "53100": "free some space on the database server's disk",
+}
+"""The remedy for each SQLSTATE error that only an operator can fix."""
+_TEMPORARY: Final = ("08", "25P03", "40", "53", "55P03", "57", "58")
+"""The SQLSTATE prefixes of lost connections, timeouts, deadlocks, lack of resources and shutdowns."""
+
+
+class Postgresql:
+    """Inserts each batch of events in one transaction. The constructor raises ValueError for a wrong URL."""
+
+    _connection: asyncpg.Connection[asyncpg.Record] | None = None
+    _table_id = ""
+
+    def __init__(self, url: str) -> None:
+        options = url_options(url, ("table", "sslmode", "sslrootcert"))
+        self._server = server_of(url, "output")
+        self._database = unquote(urlsplit(url).path[1:]) or self._server.user
+        if not self._server.user or not "".join((self._database, *self._server[3:])).isprintable():
+            raise ValueError("write postgresql://USER:PASSWORD@HOST/DATABASE, without control characters")
+        self._ca_file = options.get("sslrootcert")
+        self._ssl_mode = options.get("sslmode", "verify-full" if self._ca_file else "prefer")
+        if self._ssl_mode not in SSL_MODES:
+            raise ValueError(f"sslmode must be one of {', '.join(SSL_MODES)}")
+        if self._ca_file and not self._ssl_mode.startswith("verify"):
+            raise ValueError("sslrootcert needs sslmode=verify-full or sslmode=verify-ca")
+        self._table = Table(options.get("table", DEFAULT_TABLE))
+
+    async def connect(self) -> str:
+        """Connect, create the table if it is missing, and return the table's id.
+
+        Also checks the table's columns and primary key, and the user's privileges.
+        """
+        try:
+            await asyncio.to_thread(import_module, "asyncpg")
+        except ImportError:
+            raise WrongSetup("this node lacks the library asyncpg: pip install 'shoal[postgresql]'") from None
+        tls = await asyncio.to_thread(self._tls_context)
+        try:
+            with _translated_errors():
+                self._connection = connection = await self._open(tls)
+                await connection.execute(f"{_BEGIN}; {_LOCK_CREATION}")
+                # asyncpg's default codec would store the earliest and the latest possible datetime as -infinity and
+                # infinity.
+                await connection.set_type_codec(
+                    "timestamptz", schema="pg_catalog", format="tuple", encoder=_since_2000, decoder=tuple
+                )
+                found = {row[0]: row[1] for row in await connection.fetch(FIND_COLUMNS, self._table.name)}
+                if not found:
+                    await connection.execute(self._table.create)
+                elif missing := missing_columns(found):
+                    raise WrongSetup(
+                        f"the table {self._table.name} lacks the columns {', '.join(missing)}: {_OTHER_TABLE}"
+                    )
+                await connection.execute(self._table.insert, *[[]] * len(COLUMNS))
+                self._table_id = await connection.fetchval(FIND_ID, self._table.name)
+                await connection.execute("COMMIT")
+        except Refused as error:  # No event has been sent yet, so the database setup must be at fault.
+            raise WrongSetup(f"{error}; check the database and the table") from None
+        return self._table_id
+
+    def _tls_context(self) -> ssl.SSLContext | None:
+        """Return the TLS context for `sslmode`. This reads certificate files, so call it in a thread.
+
+        Without a prepared context, asyncpg would read those files on the event loop.
+        """
+        if self._ssl_mode == "disable":
+            return None
+        if self._ssl_mode == "verify-full" and not self._ca_file:
+            return verifying_context()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = self._ssl_mode == "verify-full"
+        if self._ca_file:
+            try:
+                context.load_verify_locations(self._ca_file)
+            except OSError:
+                raise WrongSetup("sslrootcert must name a readable PEM file on every node") from None
+        # `verify-ca` does not check the host name. With public CAs, it would accept an attacker's certificate for any
+        # other name.
+        elif self._ssl_mode == "verify-ca":
+            raise WrongSetup("sslmode=verify-ca needs sslrootcert: add it, or use sslmode=verify-full")
+        else:
+            context.verify_mode = ssl.CERT_NONE
+        return context
+
+    async def _open(self, tls: ssl.SSLContext | None) -> asyncpg.Connection[asyncpg.Record]:
+        import asyncpg
+
+        try:
+            return await asyncpg.connect(
+                host=self._server.host,
+                port=self._server.port,
+                user=self._server.user,
+                password=self._server.password,
+                database=self._database,
+                ssl=tls or False,
+                statement_cache_size=0,  # Named statements fail behind PgBouncer.
+                server_settings={"application_name": "shoal"},
+            )
+        except ConnectionError as error:
+            if "rejected SSL upgrade" not in str(error):  # asyncpg has no class for this error.
+                raise
+        if self._ssl_mode != "prefer":
+            raise WrongSetup("the server offers no TLS: set ssl = on in postgresql.conf, or check the port")
+        return await self._open(None)
+
+    async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
+        """Insert the events that the table lacks, and return when they are committed."""
+        connection = self._connection
+        if connection is None:
+            raise Outage("not connected to PostgreSQL")
+        rows, refused = await asyncio.to_thread(to_rows, events)
+        try:
+            with _translated_errors():
+                await self._insert(connection, rows)
+        except Refused:
+            # Keep the connection usable after a refused insert. Other errors need no rollback, because the connection
+            # is then closed.
+            with _translated_errors():
+                await connection.execute("ROLLBACK")
+            raise
+        return refused
+
+    async def _insert(self, connection: asyncpg.Connection[asyncpg.Record], rows: list[Row]) -> None:
+        import asyncpg
+
+        table = self._table
+        await connection.execute(_BEGIN)
+        try:
+            await connection.copy_records_to_table(
+                table.bare_name, schema_name=table.schema, columns=list(COLUMNS), records=rows
+            )
+        except (asyncpg.UniqueViolationError, asyncpg.FeatureNotSupportedError):
+            # Fall back to INSERT. COPY is twice as fast, but it cannot skip duplicate rows and does not support
+            # row-level security.
+            await connection.execute(f"ROLLBACK; {_BEGIN}")
+            await connection.execute(table.insert, *([row[n] for row in rows] for n in range(len(COLUMNS))))
+        # Another output, or a test of this one, may have recreated a dropped table since this connection was opened.
+        if await connection.fetchval(FIND_ID, table.name) != self._table_id:
+            raise Outage(f"the table {table.name} was replaced, and will be filled again")
+        await connection.execute("COMMIT")
+
+    async def close(self) -> None:
+        """End the connection without waiting for the server."""
+        if self._connection is not None:
+            self._connection.terminate()
+
+
+def _since_2000(epoch_us: int) -> tuple[int]:
+    return (epoch_us - 946_684_800_000_000,)
+
+
+@contextmanager
+def _translated_errors() -> Iterator[None]:
+    import asyncpg
+
+    try:
+        yield
+    except asyncpg.PostgresError as error:
+        raise failure_of(error.as_dict() | {"sqlstate": error.sqlstate, "message": error.args[0]}) from None
+    except (asyncpg.InterfaceError, asyncpg.InternalClientError):
+        raise Outage("the connection to PostgreSQL was lost; if this repeats, check the port") from None
+
+
+def failure_of(error: Mapping[str, Any]) -> Outage | Refused | WrongSetup:
+    """Return the exception that corresponds to the fields of a PostgreSQL error.
+
+    `Refused` makes the output park events, so it is returned only if their content is known to be the cause.
+    """
+    state, message = error["sqlstate"], f"PostgreSQL: {escape_controls(error['message'])}"
+    if remedy := _REMEDIES.get(state):
+        return WrongSetup(f"{message}; {remedy}")
+    if state == "42P01" and not error.get("internal_query"):
+        return Outage(f"{message}; the output will recreate the table, which is then filled again")
+    if state == "08P01":  # PgBouncer uses this code for most errors, including a failed login.
+        return Outage(f"{message}; if this repeats, check the user, the password and the database")
+    if state.startswith(_TEMPORARY):
+        return Outage(message)
+    # In SQLSTATE class 23 (integrity violations), blame the event only if the error names a constraint or one of our
+    # columns. Other errors in that class, such as a missing partition, would fail every event.
+    violates_constraint = error.get("constraint_name") or error.get("column_name") in COLUMNS
+    if state.startswith(("22", "54")) or (state.startswith("23") and violates_constraint):
+        return Refused(message)
+    return WrongSetup(f"{message}; {_OTHER_TABLE}")

@@ -1,0 +1,112 @@
+"""The routes of inputs and outputs. The leader handles them all, because only the leader runs connectors."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from aiohttp import web
+
+from shoal.errors import NotFound
+from shoal.features.alarms.notify.targets import hide_secrets
+from shoal.features.alarms.views import TargetResult
+from shoal.features.connectors.definitions import (
+    DEFINITIONS,
+    InputDefinition,
+    Kind,
+    OutputDefinition,
+    check_level,
+)
+from shoal.features.connectors.store_connectors import StoreConnectors
+from shoal.features.connectors.views import Input, InputList, Output, OutputList
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Body, Response, RouteTable
+
+
+class InputBody(InputDefinition, frozen=True):
+    """An input connector's definition.
+
+    `name` and `status` are accepted but ignored, so that a client can send back what it received from a GET.
+    """
+
+    name: str = ""
+    status: dict[str, Any] = {}  # noqa: RUF012 - msgspec copies the default
+
+
+class OutputBody(OutputDefinition, frozen=True):
+    """The definition of an output connector.
+
+    `name` and `status` are ignored, so that a client can send the body of a GET response back in a PUT.
+    """
+
+    name: str = ""
+    status: dict[str, Any] = {}  # noqa: RUF012 - msgspec copies the default
+
+
+async def _connectors(call: Call) -> StoreConnectors:
+    if call.context.connectors is None:
+        raise NotFound("this server has no inputs or outputs: only shoald runs them")
+    await call.store.read_barrier(None)  # a partitioned leader must not report stale state
+    return await call.context.connectors.of(call.store_name)
+
+
+def _explain_refusal(call: Call, _body: bytes) -> None:
+    """If the cluster's feature level is too low for connectors, raise an error that says to update.
+
+    This runs after the leader has refused a forwarded request. A leader on an older release reports only an unknown
+    path.
+    """
+    check_level(call.context.node.feature_level.status().confirmed)
+
+
+ROUTES: Final = RouteTable(
+    problems=(NotFound,), all_streams=True, by_leader=True, explain_refusal=_explain_refusal
+)
+
+
+def _add_routes(kind: Kind, body: type, view: type, views: type) -> None:
+    one, shown = f"/{kind}s/{{name}}", Response(f"The {kind}", view)
+
+    @ROUTES.add("GET", f"/{kind}s", "read", f"List {kind}s", Response(f"The {kind}s", views))
+    async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
+        """Respond with the definition and the current state of each connector."""
+        connectors = await _connectors(call)
+        return call.respond_with_data(views(await connectors.views(kind)))
+
+    @ROUTES.add("PUT", one, "admin", f"Create or replace an {kind}", shown, Body(body))
+    async def put(call: Call, query: NoQuery) -> web.StreamResponse:
+        """Save the definition and start the connector, even if the remote system is unreachable now."""
+        given: object = await call.decoded(body)
+        fields = {name: getattr(given, name) for name in DEFINITIONS[kind].__struct_fields__}
+        connectors = await _connectors(call)
+        return call.respond(await connectors.set(kind, call.ids["name"], DEFINITIONS[kind](**fields)))
+
+    @ROUTES.add("GET", one, "read", f"Get an {kind}", shown)
+    async def show(call: Call, query: NoQuery) -> web.StreamResponse:
+        """Respond with the connector's definition and its current state."""
+        connectors = await _connectors(call)
+        return call.respond_with_data(await connectors.get(kind, call.ids["name"]).view())
+
+    @ROUTES.add("DELETE", one, "admin", f"Delete an {kind}", Response("It is deleted"))
+    async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
+        """Delete the connector's definition and its saved progress. Events that were already transferred remain."""
+        connectors = await _connectors(call)
+        await connectors.remove(kind, call.ids["name"])
+        return web.Response(status=204)
+
+    @ROUTES.add(
+        "POST",
+        f"{one}/test",
+        "admin",
+        f"Test the connection of an {kind}",
+        Response("The result", TargetResult),
+    )
+    async def test(call: Call, query: NoQuery) -> web.StreamResponse:
+        """Connect to the connector's remote system and log in, without transferring anything."""
+        await call.refuse_body("a test request")
+        running = (await _connectors(call)).get(kind, call.ids["name"])
+        return call.respond(TargetResult(hide_secrets(running.definition.url), await running.test()))
+
+
+_add_routes("input", InputBody, Input, InputList)
+_add_routes("output", OutputBody, Output, OutputList)

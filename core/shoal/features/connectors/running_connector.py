@@ -1,0 +1,134 @@
+"""Runs one input or output on the leader, and restarts it after an error."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import traceback
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import count
+from typing import Final
+
+from msgspec.structs import asdict, replace
+
+from shoal.base.backoff import backoff
+from shoal.errors import ShoalError, Unavailable
+from shoal.features.alarms.notify.sending import reason_for
+from shoal.features.alarms.notify.targets import hide_secrets, lacks_secrets
+from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError
+from shoal.features.connectors.definitions import Definition, InputDefinition
+from shoal.features.connectors.views import Counts, Input, Output, Refusal, Status
+
+REMOTE_TIMEOUT_S: Final = 10.0
+"""How long testing or removing a connector waits for the remote system."""
+STATUS_S: Final = 2.0
+RETRY_FIRST_S: Final = 1.0
+RETRY_MAX_S: Final = 30.0
+NOT_RESTORED: Final = "backups omit the credentials: set it again with the full URL"
+
+_log = logging.getLogger("shoal.connectors")
+
+
+def create(definition: Definition, context: ConnectorContext) -> Connector:
+    """Import the connector's code and create the connector. Raises InvalidRequest.
+
+    The import is slow, so call this function in a thread.
+    """
+    if isinstance(definition, InputDefinition):
+        from shoal.features.connectors.mqtt.input import MqttInput
+
+        return MqttInput(definition, context)
+    from shoal.features.connectors.outputs import engine
+
+    return engine.Output(definition, context)
+
+
+class RunningConnector:
+    """A connector with its task. Its definition is fixed: changing the definition creates a new instance."""
+
+    def __init__(self, definition: Definition, context: ConnectorContext) -> None:
+        self.definition = definition
+        self.activity = context.activity
+        self._context = context
+        self._created: Connector | None = None
+        self._creating = asyncio.Lock()
+        self._counts = Counts()
+        self._task: asyncio.Task[None] | None = None
+
+    async def connector(self) -> Connector:
+        """The connector, which is created at the first call. Raises InvalidRequest."""
+        async with self._creating:
+            if self._created is None:
+                self._created = await asyncio.to_thread(create, self.definition, self._context)
+            return self._created
+
+    def start(self) -> None:
+        """Start the connector, or report a failure if it was restored from a backup without its credentials."""
+        if lacks_secrets(self.definition.url):
+            self.activity.failed(NOT_RESTORED)
+        else:
+            self._task = asyncio.create_task(self._run_repeatedly())
+
+    async def stop(self) -> None:
+        """Stop transferring, and wait until the task has ended."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+    async def test(self) -> str | None:
+        """Try to connect to the remote system. Return the reason for a failure, or None on success."""
+        if lacks_secrets(self.definition.url):
+            return NOT_RESTORED
+        return await self._call_remote(lambda connector: connector.test())
+
+    async def remove(self) -> None:
+        """Let a stopped connector clean up on the remote system. Remote errors are only logged. Raises Unavailable."""
+        if (reason := await self._call_remote(lambda connector: connector.remove())) is not None:
+            _log.warning("%s could not clean up on the remote system: %s", self.activity.label, reason)
+
+    async def status(self) -> Status:
+        """The connector's state. While the store cannot be read, the counts are the last known ones."""
+        # `_run_repeatedly` reports these errors, so ignore them here.
+        with suppress(ShoalError, TimeoutError, ImportError):
+            async with asyncio.timeout(STATUS_S):
+                self._counts = await (await self.connector()).status()
+        safe = self.activity.safe
+        refusals = [Refusal(each.subject, safe(each.reason)) for each in self._counts.refusals]
+        return self.activity.status(replace(self._counts, refusals=refusals))
+
+    async def view(self) -> Input | Output:
+        """Return the connector's definition and status for API responses, with the URL's secrets hidden."""
+        fields = asdict(self.definition) | {"url": hide_secrets(self.definition.url)}
+        view = Input if isinstance(self.definition, InputDefinition) else Output
+        return view(name=self._context.name, status=await self.status(), **fields)
+
+    async def _run_repeatedly(self) -> None:
+        for attempt in count(1):
+            try:
+                await (await self.connector()).run()
+            except Exception as error:  # noqa: BLE001 - reported; one connector must not stop the others
+                self.activity.failed(self._explain(error))
+            await asyncio.sleep(backoff(attempt, RETRY_FIRST_S, RETRY_MAX_S))
+
+    async def _call_remote(self, action: Callable[[Connector], Awaitable[None]]) -> str | None:
+        try:
+            async with asyncio.timeout(REMOTE_TIMEOUT_S):
+                await action(await self.connector())
+        except Unavailable:  # a problem of this node, not of the remote system, so the client should retry
+            raise
+        except Exception as error:  # noqa: BLE001 - `_explain` reports it without leaking secrets
+            return self._explain(error)
+        return None
+
+    def _explain(self, error: Exception) -> str:
+        while isinstance(error, ExceptionGroup):
+            error = error.exceptions[0]
+        if isinstance(error, ConnectorError | ShoalError):
+            return self.activity.safe(str(error))
+        reason = reason_for(error)
+        if not isinstance(error, OSError) and reason != self.activity.error:
+            # Log only the frames, because the message could contain a secret.
+            frames = "".join(traceback.format_tb(error.__traceback__))
+            _log.error("%s raised %s:\n%s", self.activity.label, type(error).__name__, frames)
+        return reason

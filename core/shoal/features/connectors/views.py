@@ -1,0 +1,79 @@
+"""The data about inputs and outputs that clients receive. It contains no secrets."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from shoal.features.connectors.definitions import InputDefinition, OutputDefinition
+
+
+class Refusal(msgspec.Struct, frozen=True):
+    """A message that an input could not store, or an event that an output parked.
+
+    `subject` is the message's topic or the event's id.
+    """
+
+    subject: str
+    reason: str
+
+
+class Counts(msgspec.Struct, frozen=True, kw_only=True):
+    """Counts of the events or messages that a connector has not transferred.
+
+    For an output, `lag` counts the events still to be sent, and `parked` counts the events that the remote system
+    refused. `lost` counts the events that were removed before they were sent.
+
+    For an input, `skipped` counts the messages that were left out on purpose, and `lost` counts the messages that could
+    not be stored.
+
+    `refusals` gives the reasons for the most recently parked or lost items.
+    """
+
+    lag: int | None = None
+    skipped: int = 0
+    parked: int = 0
+    lost: int = 0
+    refusals: list[Refusal] = []
+
+
+class Status(Counts, frozen=True, kw_only=True):
+    """The state of a connector. Times are in RFC 3339 format.
+
+    `transferred`, the rate and the times are reset when the leader changes. `last_error` is kept after the connector
+    recovers, so check `state` to see whether the connector is still failing.
+    """
+
+    state: Literal["starting", "running", "failing"]
+    transferred: int
+    rate_per_s: float
+    last_success_at: str | None
+    last_error: str | None
+    last_error_at: str | None
+
+
+class Input(InputDefinition, frozen=True, kw_only=True, forbid_unknown_fields=False):
+    """An input with its state. The credentials in `url` are shown as `***`."""
+
+    name: str
+    status: Status
+
+
+class Output(OutputDefinition, frozen=True, kw_only=True, forbid_unknown_fields=False):
+    """An output connector's definition and status. The credentials in `url` are shown as `***`."""
+
+    name: str
+    status: Status
+
+
+class InputList(msgspec.Struct, frozen=True):
+    """All inputs, sorted by name."""
+
+    inputs: list[Input]
+
+
+class OutputList(msgspec.Struct, frozen=True):
+    """All outputs, sorted by name."""
+
+    outputs: list[Output]

@@ -1,0 +1,202 @@
+"""Authenticates and handles the requests of devices, and tracks in memory when each device was last seen."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from functools import partial
+from typing import Final, Literal, NamedTuple, Protocol
+
+import msgspec
+
+from shoal.base.clock import Clock
+from shoal.base.ids import EventIds
+from shoal.base.text import escape_controls
+from shoal.config import DEFAULT_STORE
+from shoal.errors import ShoalError, TooBusy, Unauthorized
+from shoal.features.devices import wire
+from shoal.features.devices.events import Source
+from shoal.features.devices.log_progress import Mark, contradicts
+from shoal.features.devices.receiving import load_marks, receive
+from shoal.features.devices.registry import Device, Registry, signing_key
+from shoal.features.devices.releases import Releases
+from shoal.features.devices.views import DeviceLog, RegisteredDevice
+from shoal.model.time.shared_time import is_plausible
+from shoal.store.local import LocalStore
+from shoal.types import timestamp
+
+Action = Literal["hello", "events", "file"]
+
+_ERROR_CHARACTERS: Final = 200
+
+_log = logging.getLogger("shoal.devices")
+
+
+class FleetNode(Protocol):
+    """The interface of a node that `Fleet` uses."""
+
+    @property
+    def clock(self) -> Clock: ...
+    def store(self, name: str) -> LocalStore:
+        """Return the store `name`. Raises NotFound."""
+
+
+class _Outcome(NamedTuple):
+    mark: Mark
+    extra: bytes
+    contradicted: bool = False
+
+
+class _Contact(msgspec.Struct):
+    """Details of a device's latest request. They are kept in memory only, so that idle devices do not wear the card."""
+
+    in_flight: bool = False
+    version: int | None = None
+    seen_us: int | None = None
+    address: str | None = None
+    error: str | None = None
+    report: wire.Report = wire.Report()
+    clock: int | None = None
+    """The id of the device clock that `report` refers to."""
+
+
+def _problem_in(report: wire.Report) -> str | None:
+    """Describe the problems that a device reports, and how to fix them. Returns None if there are none."""
+    problems = []
+    if report.flash_error:
+        lost = f", and {report.dropped} events were lost" if report.dropped else ""
+        problems.append(
+            f"the device's flash was full or failed ({report.flash_error[:_ERROR_CHARACTERS]}){lost}: "
+            "remove files that its program has written, or check the settings of its log"
+        )
+    if report.error:
+        problems.append(
+            f"the device's previous attempt to deliver failed: {report.error[:_ERROR_CHARACTERS]}"
+        )
+    return escape_controls("; ".join(problems)) or None
+
+
+class Fleet:
+    """Manages the microcontrollers that send their events to the store `main`."""
+
+    def __init__(self, node: FleetNode, ids: EventIds) -> None:
+        self._store = partial(node.store, DEFAULT_STORE)
+        self._clock = node.clock
+        self._ids = ids
+        self._contacts: defaultdict[str, _Contact] = defaultdict(_Contact)
+        self.registry = Registry(self._store)
+        self.releases = Releases(self._store)
+
+    async def respond(
+        self, name: str, log: str, action: Action, body: bytes, address: str | None
+    ) -> tuple[bytes, bool]:
+        """Handle a device's request. Raises Unauthorized, InvalidRequest, NotFound, Unavailable.
+
+        Returns the signed response, and whether the device's records conflict with the ones already stored.
+        """
+        signed = wire.split_mac(body, f"/d/v1/{name}/{log}/{action}")
+        device, key = await self._authenticate(name, signed, address)
+        contact = self._contacts[name]
+        if contact.in_flight:
+            raise TooBusy("another request of this device is in progress: try again")
+        contact.in_flight, contact.seen_us, contact.address = True, self._clock.wall().epoch_us, address
+        try:
+            request = wire.decode_request(body)
+            contact.version = request.version
+            if action == "hello":
+                self._record_report(name, request)
+            report = contact.report if contact.clock == request.clock else wire.Report()
+            source = Source(name, device.streams, log, request, self._known_time_ms(), report)
+            mark, extra, contradicted = await self._execute(action, source, device, key)
+        except ShoalError as error:
+            contact.error = error.detail
+            raise
+        finally:
+            contact.in_flight = False
+        contact.error = None
+        return wire.encode_response(
+            key, signed.mac, mark.hwm, mark.crc, self._known_time_ms(), extra
+        ), contradicted
+
+    def _record_report(self, name: str, hello: wire.Request) -> None:
+        """Save the status report from a device's `hello` request.
+
+        The device repeats an error in every report, so the error is logged only when it first appears.
+        """
+        contact, report = self._contacts[name], wire.decode_report(hello.rest)
+        before = contact.report
+        if (report.flash_error and not before.flash_error) or (report.error and not before.error):
+            _log.warning("microcontroller %s: %s", name, _problem_in(report))
+        contact.report, contact.clock = report, hello.clock
+
+    async def _authenticate(
+        self, name: str, signed: wire.Signed, address: str | None
+    ) -> tuple[Device, bytes]:
+        device = (await self.registry.all()).get(name)
+        key = signing_key(device, signed)
+        if device is not None:
+            if key is not None:
+                return device, key
+            why = (
+                "the node has no key for the device"
+                if device.keys is None
+                else "wrong MAC: the device does not use its registered key"
+            )
+            self._contacts[name].error = f"a request from {address} was refused: {why}"
+        raise Unauthorized("the device is not registered with this key (`shoal mp provision` registers one)")
+
+    async def _execute(self, action: Action, source: Source, device: Device, key: bytes) -> _Outcome:
+        if device.keys is not None and key != device.keys.key:
+            await self.registry.end_rotation(source.device, device.keys)
+        if action == "file":
+            version, offset, name = wire.decode_file_request(source.request.rest)
+            content = await self.releases.file(device.target, version, name)
+            return _Outcome(Mark(source.log), content[offset : offset + wire.FILE_PART_BYTES])
+        changes = await self._pending_changes(device, key, source.request.version)
+        if action == "hello":
+            return _Outcome((await load_marks(self._store(), source.device)).value.of(source.log), changes)
+        batch = wire.decode_batch(source.request.rest)
+        mark = await receive(self._store(), source, batch, self._ids, self._clock.wall().epoch_us // 1000)
+        return _Outcome(mark, changes, contradicts(batch, mark))
+
+    async def _pending_changes(self, device: Device, key: bytes, running: int) -> bytes:
+        """Return the release offer and key rotation that are pending for a device, as JSON (empty if there are none).
+
+        `key` is the key that the device signed with, and `running` is its application version.
+        """
+        changes: dict[str, int | str] = {}
+        if (offered := await self.releases.version(device.target)) > running:
+            changes["offer"] = offered
+        if device.keys is not None and device.keys.salt and key == device.keys.key:
+            changes["rotate"] = device.keys.salt.hex()
+        return msgspec.json.encode(changes) if changes else b""
+
+    def _known_time_ms(self) -> int:
+        """Return the wall-clock time, or 0 if this node's clock is too unreliable for devices to follow."""
+        reading = self._clock.wall()
+        return (
+            reading.epoch_us // 1000 if reading.quality != "unknown" and is_plausible(reading.epoch_us) else 0
+        )
+
+    async def revoke(self, name: str) -> None:
+        """Remove a device, and forget its last request. Raises NotFound, Unavailable."""
+        await self.registry.revoke(name)
+        self._contacts.pop(name, None)
+
+    async def view(self, name: str, device: Device) -> RegisteredDevice:
+        """Return the description of a device that is shown to administrators. Raises Unavailable."""
+        marks, contact = await load_marks(self._store(), name), self._contacts[name]
+        registered = await self.registry.load()
+        error = contact.error or _problem_in(contact.report)
+        return RegisteredDevice(
+            name=name,
+            target=device.target,
+            streams=device.streams,
+            has_key=device.keys is not None,
+            rotating=device.keys is not None and bool(device.keys.salt),
+            version=contact.version,
+            last_seen=None if contact.seen_us is None else timestamp(contact.seen_us),
+            address=contact.address,
+            last_error=registered.problem if name in registered.damaged else error,
+            logs=[DeviceLog(mark.log, mark.hwm) for mark in marks.value.logs],
+        )

@@ -1,0 +1,52 @@
+"""Serves the files of the web page. They contain no data, so they need no token."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+from aiohttp import web
+
+from shoal.errors import NotFound
+from shoal.http.protocol.context import Context
+from shoal.http.protocol.problems import MethodNotAllowed
+
+FILES: Final = Path(__file__).parent / "static"
+PAGE_PATH: Final = re.compile(r"/|/page/(charts/|views/)?[a-z-]{1,40}\.(js|css|svg)")
+
+_MEDIA: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+_HEADERS: Final = {
+    "Cache-Control": "no-cache",  # browsers revalidate, and so get the new files after an update
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    ),
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+}
+
+
+async def page_file(context: Context, request: web.BaseRequest, path: str) -> web.Response:
+    """Respond with the file for a path that matches PAGE_PATH. Raises Forbidden, MethodNotAllowed, NotFound."""
+    is_open = await context.authenticator.allows_anyone()
+    if is_open:
+        # The origin is not checked, so that other sites can link to the page.
+        context.browsers.check_host(request)
+    if request.method not in {"GET", "HEAD"}:
+        raise MethodNotAllowed(["GET", "HEAD"])
+    file = FILES / ("index.html" if path == "/" else path.removeprefix("/page/"))
+    try:
+        content = await asyncio.to_thread(file.read_bytes)
+    except FileNotFoundError as error:
+        raise NotFound(f"the web page has no file {path}") from error
+    if path == "/" and not is_open:
+        content = content.replace(b"<body>", b"<body data-needs-token>")
+    etag = sha256(content).hexdigest()[:16]
+    headers = _HEADERS | {"ETag": f'"{etag}"'}
+    if any(known.value == etag for known in request.if_none_match or ()):
+        return web.Response(status=304, headers=headers)
+    return web.Response(body=content, content_type=_MEDIA[file.suffix], charset="utf-8", headers=headers)

@@ -1,0 +1,215 @@
+"""An MQTT client, used by connectors and to publish alarm notifications. It prefers MQTT 5 to 3.1.1."""
+
+from __future__ import annotations
+
+import secrets
+import socket
+from collections.abc import Callable
+from contextlib import closing
+from math import ceil
+from typing import Final, Literal, NamedTuple, cast
+
+import msgspec
+from paho.mqtt.client import Client, ConnectFlags
+from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode, MQTTProtocolVersion
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
+from paho.mqtt.reasoncodes import ReasonCode
+
+from shoal.features.alarms.notify.targets import Server, Topic
+from shoal.features.alarms.views import Notification
+from shoal.outbound.attempt import Attempt, NotDelivered, Outcome, ResponseTimeout, verifying_context
+
+RECEIVE_MAXIMUM: Final = 1_000
+"""How many unacknowledged messages the MQTT broker may send to this client.
+
+A high limit lets many messages be stored with one disk sync. The default of most brokers is too low for that.
+"""
+
+_NEVER_EXPIRES: Final = 0xFFFF_FFFF
+_UNSUPPORTED_VERSION: Final = 0x84
+_TOO_LARGE: Final = 0x95
+MESSAGE_REFUSALS: Final = ("Packet too large", "Payload format invalid")
+CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and check the broker's size limit"
+
+
+class ConnectionEnded(NotDelivered):
+    """The broker refused or closed the connection. `reason` is the MQTT reason code, if the broker sent one."""
+
+    def __init__(self, message: str, reason: ReasonCode | None = None) -> None:
+        super().__init__(message if reason is None else f"{message}: {str(reason).lower()}")
+        self.reason = reason
+
+
+class Session(NamedTuple):
+    """An MQTT session.
+
+    If `persistent` is true, connecting resumes the broker's saved session instead of discarding it.
+    """
+
+    client_id: str
+    persistent: bool
+
+
+def new_client_id() -> str:
+    """Return a random MQTT client id of 23 letters and digits. A broker may refuse longer ids."""
+    return f"shoal{secrets.token_hex(9)}"
+
+
+class Connection(Client):
+    """An MQTT client whose reads obey the time and size limits of the given `Attempt`.
+
+    The paho library alone would accept packets of up to 256 MB.
+    """
+
+    def __init__(self, version: MQTTProtocolVersion, attempt: Attempt, session: Session) -> None:
+        super().__init__(
+            CallbackAPIVersion.VERSION2,
+            session.client_id,
+            clean_session=None if version == MQTTProtocolVersion.MQTTv5 else not session.persistent,
+            protocol=version,
+            reconnect_on_failure=False,
+            manual_ack=True,
+        )
+        self.max_inflight_messages = 0  # No limit here: callers enforce the broker's limit themselves.
+        self.session_present = False
+        self.broker_limits: Properties | None = None
+        self.outgoing: bytearray | None = None
+        self._incoming = bytearray()
+        self._attempt = attempt
+        self._disconnect_reasons: list[ReasonCode] = []
+        self.on_disconnect = lambda _client, _data, flags, reason, _properties: (
+            self._disconnect_reasons.extend(
+                [reason] if flags.is_disconnect_packet_from_server and reason.is_failure else []
+            )
+        )
+
+    def read_until(self, done: Callable[[], bool], hint: str) -> None:
+        """Read packets until `done()` returns true. Raises NotDelivered if the connection ends first.
+
+        `hint` is added to the error message if the broker gave no reason.
+        """
+        while not done():
+            try:
+                connected = self.loop_read() == MQTTErrorCode.MQTT_ERR_SUCCESS
+            except (LookupError, ValueError):  # paho 2.1 raises these for a packet that it cannot decode
+                connected = False
+            if self._disconnect_reasons and not done():
+                raise ConnectionEnded("the broker closed the connection", self._disconnect_reasons[0])
+            if not connected and not done():
+                raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
+
+    def close(self) -> None:
+        """Disconnect without waiting for the broker."""
+        if (connection := self.socket()) is not None:
+            self.disconnect()
+            connection.close()
+
+    def handle(self, packet: bytes, hint: str) -> None:
+        """Process one complete MQTT packet that the caller has read.
+
+        Raises NotDelivered if the connection ends. `hint` is added to the error message if the broker gave no reason. A
+        caller that does its own socket I/O must first set `outgoing`, which collects the bytes that paho wants to send.
+        """
+        self._incoming[:] = packet
+        self.read_until(lambda: not self._incoming, hint)
+        if self._disconnect_reasons:
+            raise ConnectionEnded("the broker closed the connection", self._disconnect_reasons[0])
+        if self.socket() is None:
+            raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
+
+    def _handle_pubackcomp(self, cmd: Literal["PUBACK", "PUBCOMP"]) -> MQTTErrorCode:
+        # Mosquitto rejects an oversized message with a PUBACK reason code that paho cannot parse, so handle it here.
+        body = self._in_packet["packet"]
+        if body[2:3] != bytes([_TOO_LARGE]):
+            return super()._handle_pubackcomp(cmd)
+        reason = ReasonCode(PacketTypes.DISCONNECT, identifier=_TOO_LARGE)
+        return self._do_on_publish(int.from_bytes(body[:2]), reason, Properties(PacketTypes.PUBACK))  # type: ignore[no-untyped-call]
+
+    def _sock_recv(self, bufsize: int) -> bytes:
+        if self.outgoing is None:
+            return self._attempt.receive(cast("socket.socket", self.socket()), bufsize)
+        if not self._incoming:
+            raise BlockingIOError
+        received = bytes(self._incoming[:bufsize])
+        del self._incoming[:bufsize]
+        return received
+
+    def _sock_send(self, buf: bytes | bytearray) -> int:
+        if self.outgoing is None:
+            return super()._sock_send(buf)
+        self.outgoing += buf
+        return len(buf)
+
+
+def connect(server: Server, attempt: Attempt, session: Session | None = None) -> Connection:
+    """Connect to the broker and return the connection, which the caller must close. Blocks.
+
+    Raises NotDelivered, OSError.
+    """
+    # The default id is random, because a broker disconnects a client when another client connects with the same id.
+    session = session or Session(new_client_id(), persistent=False)
+    timeout_s = attempt.left_s()
+    try:
+        return _connect(server, MQTTProtocolVersion.MQTTv5, attempt, session)
+    except ConnectionEnded as error:  # many brokers without MQTT 5 close the connection without a reason code
+        if error.reason is not None and error.reason.value != _UNSUPPORTED_VERSION:
+            raise
+    except ResponseTimeout:  # some brokers without MQTT 5 ignore the CONNECT packet that they cannot parse
+        pass
+    attempt.allow(timeout_s)
+    return _connect(server, MQTTProtocolVersion.MQTTv311, attempt, session)
+
+
+def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt, session: Session) -> Connection:
+    reasons: list[ReasonCode] = []
+    connection = Connection(version, attempt, session)
+    connection.connect_timeout = attempt.left_s()
+
+    def on_connect(
+        _client: Client, _data: object, flags: ConnectFlags, reason: ReasonCode, limits: Properties | None
+    ) -> None:
+        connection.session_present, connection.broker_limits = flags.session_present, limits
+        reasons.append(reason)
+
+    connection.on_connect = on_connect
+    if server.user:
+        connection.username_pw_set(server.user, server.password or None)
+    if server.tls:
+        connection.tls_set_context(verifying_context())
+    # In paho 2.1, the keepalive is also the timeout of the TLS handshake.
+    keepalive_s = ceil(attempt.left_s())
+    if session.persistent and version == MQTTProtocolVersion.MQTTv5:
+        properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]
+        properties.SessionExpiryInterval, properties.ReceiveMaximum = _NEVER_EXPIRES, RECEIVE_MAXIMUM
+        connection.connect(server.host, server.port, keepalive_s, clean_start=False, properties=properties)
+    else:
+        connection.connect(server.host, server.port, keepalive_s)
+    try:
+        connection.read_until(lambda: bool(reasons), "check the scheme and the port")
+    except BaseException:
+        connection.close()
+        raise
+    if reasons[0].is_failure:
+        connection.close()
+        raise ConnectionEnded("the broker refused the connection", reasons[0])
+    return connection
+
+
+def publish(target: Topic, notification: Notification, attempt: Attempt) -> Outcome:
+    """Publish a notification at QoS 1, and wait for the broker's acknowledgement. Raises NotDelivered, OSError."""
+    reasons: list[ReasonCode] = []
+    with closing(connect(target.server, attempt)) as connection:
+        connection.on_publish = lambda _client, _data, _id, reason, _properties: reasons.append(reason)
+        connection.publish(target.name, msgspec.json.encode(notification), qos=1)
+        try:
+            connection.read_until(lambda: bool(reasons), CLOSED_ON_PUBLISH)
+        except ConnectionEnded as error:
+            if error.reason is None:
+                raise
+            reasons.append(error.reason)
+    if not reasons[0].is_failure:
+        return Outcome("delivered")
+    name = str(reasons[0])
+    problem = f"the broker refused the message for this topic: {name.lower()}"
+    return Outcome("refused" if name in MESSAGE_REFUSALS else "failed", problem)
