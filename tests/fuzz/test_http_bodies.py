@@ -18,7 +18,7 @@ from shoal.config import Config
 from shoal.http import Connections, Service
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.testing.clock import FakeClock
-from shoal.testing.memory_node import MemoryNode
+from tests.support.fakes.memory_node import MemoryNode
 from tests.support.fakes.served_subscriptions import ScriptedSubscriptions, stored
 from tests.support.simulation.seeds import in_soak
 

@@ -106,7 +106,7 @@ def test_errors_are_set_on_futures_only_through_the_shared_helper() -> None:
 
     Otherwise asyncio would log it if the waiting task had been cancelled.
     """
-    own = {"core/shoal/base/futures.py", "core/shoal/testing/sim_loop.py"}
+    own = {"core/shoal/base/futures.py"}
     found = {where(path) for path in python_files(SOURCES) if ".set_exception(" in path.read_text("utf-8")}
     assert found == own
 

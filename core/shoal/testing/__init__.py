@@ -1,4 +1,4 @@
-"""Fakes, fault injection, simulation and consistency checkers, used by the tests, `shoal lab` and the benchmark.
+"""Fakes, fault injection and consistency checkers, for users' tests, `shoal lab` and the benchmark.
 
 A node never imports this package. Helpers that only shoal's own tests need belong in `tests/support`.
 """

@@ -17,7 +17,7 @@ from shoal.http.protocol import auth
 from shoal.http.protocol.auth import EVERYTHING, Authenticator
 from shoal.security.tokens import ROLES, Role, Token, TokenFile, make_token
 from shoal.testing.clock import FakeClock
-from shoal.testing.memory_node import MemoryNode
+from tests.support.fakes.memory_node import MemoryNode
 from tests.support.fixtures.http_node import HttpNode, Reply, configured, running_node
 from tests.support.fixtures.tokens import add, bearer, revoke
 

@@ -19,9 +19,9 @@ from shoal.security.certificates import make_ca
 from shoal.security.identity import issue
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
-from shoal.testing.memory_node import MemoryFeatureLevel, MemoryNode
 from shoal_host.admin import cluster_client
 from shoal_host.group import main
+from tests.support.fakes.memory_node import MemoryFeatureLevel, MemoryNode
 from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
 from tests.support.fixtures.http_node import configured, running_node
 

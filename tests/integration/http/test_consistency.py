@@ -20,7 +20,7 @@ from shoal.http.protocol.params import ReadQuery
 from shoal.http.service import ROUTES, Service
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
-from shoal.testing.memory_node import MemoryNode
+from tests.support.fakes.memory_node import MemoryNode
 from tests.support.fixtures.http_node import HttpNode, configured, running_node
 
 READS = sorted(

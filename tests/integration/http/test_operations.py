@@ -16,8 +16,8 @@ from shoal.errors import StorageError
 from shoal.http import Connections, Service
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
-from shoal.testing.memory_node import MemoryNode
 from shoal_host.local.cluster_layout import free_ports, issue_identities
+from tests.support.fakes.memory_node import MemoryNode
 from tests.support.fixtures.http_node import HttpNode, configured, running_node
 from tests.support.fixtures.tokens import add, bearer
 

@@ -19,8 +19,8 @@ from shoal.http.formats import sse
 from shoal.model.encoding.cbor import decode_cbor
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
-from shoal.testing.memory_node import MemoryNode
 from shoal.types import Limits
+from tests.support.fakes.memory_node import MemoryNode
 from tests.support.fixtures.http_node import HttpNode, Reply, configured, running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

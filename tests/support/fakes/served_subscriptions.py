@@ -18,7 +18,6 @@ from shoal.security.tokens import TokenFile
 from shoal.store.api import SubscriptionCheck
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.testing.clock import FakeClock
-from shoal.testing.memory_node import MemoryNode
 from shoal.types import (
     Delivered,
     ParkedEvent,
@@ -27,6 +26,7 @@ from shoal.types import (
     SubscriptionOptions,
     SubscriptionStats,
 )
+from tests.support.fakes.memory_node import MemoryNode
 from tests.support.fixtures.http_node import HttpNode, configured
 
 STATS = SubscriptionStats("s", 3, 9, 6, 2, 1, 4, 17, 5, ["default"], 3)

@@ -30,9 +30,6 @@ from shoal.store.common.ports import Proposed
 from shoal.testing.history import History, HistoryEvent
 from shoal.testing.history_checks import check
 from shoal.testing.power_cut import scratch_root
-from shoal.testing.sim_loop import SimLoop, Stuck, current_process, virtual_time
-from shoal.testing.sim_network import SimNetwork, ordered_links
-from shoal.testing.sim_node import SimNode
 from shoal.types import EventFilter
 from tests.support.fixtures.nodes import small
 from tests.support.simulation.node_sim_clients import (
@@ -46,6 +43,9 @@ from tests.support.simulation.node_sim_clients import (
 from tests.support.simulation.node_sim_faults import Faults
 from tests.support.simulation.node_sim_members import Boards, MemberChecks, Operator, small_batches
 from tests.support.simulation.node_sim_mutants import applied
+from tests.support.simulation.sim_loop import SimLoop, Stuck, current_process, virtual_time
+from tests.support.simulation.sim_network import SimNetwork, ordered_links
+from tests.support.simulation.sim_node import SimNode
 
 RECOVERY_S = 20.0
 """How soon everything must work again after all faults are healed."""

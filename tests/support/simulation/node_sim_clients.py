@@ -22,10 +22,10 @@ from shoal.errors import (
 )
 from shoal.node.node import Node
 from shoal.testing.history import HistoryEvent, Operation, placed
-from shoal.testing.sim_loop import SimLoop, SimProcess
-from shoal.testing.sim_network import SimNetwork
-from shoal.testing.sim_node import SimNode
 from shoal.types import ANY_VERSION, NO_STREAM, Consistency, Delivered, Event, EventFilter, NewEvent
+from tests.support.simulation.sim_loop import SimLoop, SimProcess
+from tests.support.simulation.sim_network import SimNetwork
+from tests.support.simulation.sim_node import SimNode
 
 STREAMS = ("a", "b", "c", "d")
 DELETED = "d"

@@ -11,9 +11,9 @@ from contextlib import suppress
 from shoal.errors import ShoalError
 from shoal.raft.errors import ChangeRefused
 from shoal.testing.faulty_files import DiskFaults
-from shoal.testing.sim_loop import SimLoop
-from shoal.testing.sim_network import SimNetwork
-from shoal.testing.sim_node import SimNode
+from tests.support.simulation.sim_loop import SimLoop
+from tests.support.simulation.sim_network import SimNetwork
+from tests.support.simulation.sim_node import SimNode
 
 YEAR_US = 31_557_600_000_000
 

@@ -27,8 +27,8 @@ from shoal.raft.membership import is_retired, voters
 from shoal.security.certificates import key_hash_of, make_ca
 from shoal.security.identity import KEY_FILE, issue
 from shoal.storage.journal.segment import Identity
-from shoal.testing.sim_node import SimNode
 from tests.support.simulation.node_sim_clients import ClientNetwork
+from tests.support.simulation.sim_node import SimNode
 
 GRACE_TICKS = 2
 """How many seconds a member may take to close the connection of a node that has just lost its rights."""

@@ -16,8 +16,8 @@ from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
-from shoal.testing.sim_loop import SimLoop, SimProcess
 from shoal.types import SubscriptionOptions
+from tests.support.simulation.sim_loop import SimLoop, SimProcess
 
 
 class Leaderless:

@@ -36,10 +36,10 @@ from shoal.testing.clock import START_US
 from shoal.testing.faulty_files import DiskFaults, FaultyFiles
 from shoal.testing.power_cut import PowerCutDisk
 from shoal.testing.power_cut_images import build_image
-from shoal.testing.sim_loop import SimLoop, SimProcess
-from shoal.testing.sim_network import PORT, Endpoint, SimNetwork
-from shoal.testing.sim_worker import SimWorker
 from shoal.testing.write_log import WriteLog
+from tests.support.simulation.sim_loop import SimLoop, SimProcess
+from tests.support.simulation.sim_network import PORT, Endpoint, SimNetwork
+from tests.support.simulation.sim_worker import SimWorker
 
 CUT_WITHIN = ("journal", "writer")
 """The worker threads whose jobs a simulated power cut may interrupt midway.

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shoal.storage.disk.workers import Done, Job
-from shoal.testing.sim_loop import SimLoop, SimProcess
+from tests.support.simulation.sim_loop import SimLoop, SimProcess
 
 JOB_S_MAX: Final = 0.0003
 """The maximum time that a job takes, in addition to its disk time."""

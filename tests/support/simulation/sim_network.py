@@ -20,7 +20,7 @@ from unittest import mock
 
 from shoal.peers.link import Link
 from shoal.security.identity import PEERS
-from shoal.testing.sim_loop import SimLoop, SimProcess, current_process
+from tests.support.simulation.sim_loop import SimLoop, SimProcess, current_process
 
 PORT: Final = 4590
 BYTES_S: Final = 10e6
@@ -46,7 +46,7 @@ class _Handshake:
     def selected_alpn_protocol(self) -> str:
         return PEERS
 
-    def getpeercert(self, *, binary_form: bool) -> bytes:  # noqa: ARG002 - the signature of SSLObject
+    def getpeercert(self, *, binary_form: bool) -> bytes:
         return self.certificate
 
 
