@@ -12,9 +12,9 @@ from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import NotFound
-from shoal.features.alarms.views import TargetResult
 from shoal.features.connectors.definitions import Definition, Kind, check_level
 from shoal.features.connectors.views import Input, InputList, Output, OutputList
+from shoal.outbound.views import TargetResult
 
 V = TypeVar("V", Input, Output)
 

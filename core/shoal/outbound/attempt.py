@@ -1,8 +1,9 @@
-"""Shared code for sending a notification over any protocol: limits, threading, results and TLS."""
+"""One exchange with another system, over any protocol: its limits, its thread, its errors and TLS."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import ssl
 import threading
@@ -11,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from shoal.system.tls import client_context
 
@@ -19,32 +20,21 @@ TIMEOUT_S: Final = 10.0
 RESPONSE_BYTES: Final = 64 * 1024
 TIMED_OUT: Final = "the server did not respond in time"
 
+_OWN_AUTHORITY: Final = "to trust your own authority, start shoald with SSL_CERT_FILE set to its certificate"
+# The keys are OpenSSL verification codes: 9 not yet valid, 10 expired, 62 host name mismatch, 64 IP mismatch.
+_CERTIFICATE_HINTS: Final = {
+    **dict.fromkeys((9, 10), "check the board's date"),
+    **dict.fromkeys((62, 64), "use the host name that is in the certificate"),
+}
+
 T = TypeVar("T")
 
 
-class Outcome(NamedTuple):
-    """The result of one attempt to deliver a notification.
-
-    - `delivered`: no further attempt is needed. `error` may name recipients that the server refuses permanently.
-    - `partial`: the recipients in `reached` received the mail, and the server deferred others.
-    - `refused`: the target rejects this notification, but may accept other notifications.
-    - `failed`: the target currently accepts nothing. It may have asked for a pause of `retry_after_s`.
-
-    `error` is logged and shown to users. It never quotes the URL or the server's response, since both may contain a
-    secret.
-    """
-
-    status: Literal["delivered", "partial", "refused", "failed"]
-    error: str | None = None
-    retry_after_s: float = 0.0
-    reached: frozenset[str] = frozenset()
+class ExchangeFailed(Exception):
+    """Ends an exchange with a server. The message is shown to users, so it quotes neither the URL nor a response."""
 
 
-class NotDelivered(Exception):
-    """Ends a delivery attempt with the status `failed`. The exception's message becomes `Outcome.error`."""
-
-
-class ResponseTimeout(NotDelivered):
+class ResponseTimeout(ExchangeFailed):
     """Raised if a server accepts the connection but does not respond in time."""
 
 
@@ -101,9 +91,9 @@ class Attempt:
         return left_s
 
     def receive(self, connection: socket.socket, size: int) -> bytes:
-        """Receive up to `size` bytes before the deadline. Raises NotDelivered, OSError."""
+        """Receive up to `size` bytes before the deadline. Raises ExchangeFailed, OSError."""
         if not self._left_bytes:
-            raise NotDelivered("the server's response is too long")
+            raise ExchangeFailed("the server's response is too long")
         try:
             connection.settimeout(self.left_s())
             received = connection.recv(min(size, self._left_bytes))
@@ -111,6 +101,31 @@ class Attempt:
             raise ResponseTimeout(TIMED_OUT) from None
         self._left_bytes -= len(received)
         return received
+
+
+def reason_for(error: Exception) -> str:
+    """Describe a failed exchange for the user. Library error messages are avoided, as they may quote the URL."""
+    match error:
+        case ExchangeFailed():
+            reason = str(error)
+        case TimeoutError():
+            reason = TIMED_OUT
+        case ssl.SSLCertVerificationError():
+            reason = f"the server's certificate is not trusted: {error.verify_message}"
+            reason = f"{reason.rstrip('.')}; {_CERTIFICATE_HINTS.get(error.verify_code, _OWN_AUTHORITY)}"
+        case ssl.SSLError():
+            reason = "TLS failed: check the scheme and the port"
+        case socket.gaierror(errno=socket.EAI_AGAIN):
+            reason = "no name server responded: check the board's network"
+        case socket.gaierror():
+            reason = "the host name was not found"
+        case ConnectionResetError():
+            reason = "the server closed the connection: check the scheme and the port"
+        case OSError(errno=int(number)):
+            reason = os.strerror(number).lower()
+        case _:
+            reason = f"the exchange with the server failed ({type(error).__name__})"
+    return reason
 
 
 class _ClosingSocket(ssl.SSLSocket):

@@ -1,24 +1,21 @@
-"""An MQTT client, used by connectors and to publish alarm notifications. It prefers MQTT 5 to 3.1.1."""
+"""An MQTT client that limits what it reads. It prefers MQTT 5 to 3.1.1."""
 
 from __future__ import annotations
 
 import secrets
 import socket
 from collections.abc import Callable
-from contextlib import closing
 from math import ceil
 from typing import Final, Literal, NamedTuple, cast
 
-import msgspec
 from paho.mqtt.client import Client, ConnectFlags
 from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode, MQTTProtocolVersion
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
-from shoal.features.alarms.notify.targets import Server, Topic
-from shoal.features.alarms.views import Notification
-from shoal.outbound.attempt import Attempt, NotDelivered, Outcome, ResponseTimeout, verifying_context
+from shoal.outbound.attempt import Attempt, ExchangeFailed, ResponseTimeout, verifying_context
+from shoal.outbound.urls import Server
 
 RECEIVE_MAXIMUM: Final = 1_000
 """How many unacknowledged messages the MQTT broker may send to this client.
@@ -33,7 +30,7 @@ MESSAGE_REFUSALS: Final = ("Packet too large", "Payload format invalid")
 CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and check the broker's size limit"
 
 
-class ConnectionEnded(NotDelivered):
+class ConnectionEnded(ExchangeFailed):
     """The broker refused or closed the connection. `reason` is the MQTT reason code, if the broker sent one."""
 
     def __init__(self, message: str, reason: ReasonCode | None = None) -> None:
@@ -85,7 +82,7 @@ class Connection(Client):
         )
 
     def read_until(self, done: Callable[[], bool], hint: str) -> None:
-        """Read packets until `done()` returns true. Raises NotDelivered if the connection ends first.
+        """Read packets until `done()` returns true. Raises ExchangeFailed if the connection ends first.
 
         `hint` is added to the error message if the broker gave no reason.
         """
@@ -108,8 +105,8 @@ class Connection(Client):
     def handle(self, packet: bytes, hint: str) -> None:
         """Process one complete MQTT packet that the caller has read.
 
-        Raises NotDelivered if the connection ends. `hint` is added to the error message if the broker gave no reason. A
-        caller that does its own socket I/O must first set `outgoing`, which collects the bytes that paho wants to send.
+        Raises ExchangeFailed if the connection ends. `hint` is added to the error message if the broker gave no reason.
+        A caller that does its own I/O must first set `outgoing`, which collects the bytes that paho wants to send.
         """
         self._incoming[:] = packet
         self.read_until(lambda: not self._incoming, hint)
@@ -145,7 +142,7 @@ class Connection(Client):
 def connect(server: Server, attempt: Attempt, session: Session | None = None) -> Connection:
     """Connect to the broker and return the connection, which the caller must close. Blocks.
 
-    Raises NotDelivered, OSError.
+    Raises ExchangeFailed, OSError.
     """
     # The default id is random, because a broker disconnects a client when another client connects with the same id.
     session = session or Session(new_client_id(), persistent=False)
@@ -194,22 +191,3 @@ def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt, ses
         connection.close()
         raise ConnectionEnded("the broker refused the connection", reasons[0])
     return connection
-
-
-def publish(target: Topic, notification: Notification, attempt: Attempt) -> Outcome:
-    """Publish a notification at QoS 1, and wait for the broker's acknowledgement. Raises NotDelivered, OSError."""
-    reasons: list[ReasonCode] = []
-    with closing(connect(target.server, attempt)) as connection:
-        connection.on_publish = lambda _client, _data, _id, reason, _properties: reasons.append(reason)
-        connection.publish(target.name, msgspec.json.encode(notification), qos=1)
-        try:
-            connection.read_until(lambda: bool(reasons), CLOSED_ON_PUBLISH)
-        except ConnectionEnded as error:
-            if error.reason is None:
-                raise
-            reasons.append(error.reason)
-    if not reasons[0].is_failure:
-        return Outcome("delivered")
-    name = str(reasons[0])
-    problem = f"the broker refused the message for this topic: {name.lower()}"
-    return Outcome("refused" if name in MESSAGE_REFUSALS else "failed", problem)

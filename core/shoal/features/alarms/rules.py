@@ -10,10 +10,11 @@ import msgspec
 from msgspec import Meta
 
 from shoal.errors import InvalidRequest
-from shoal.features.alarms.notify.targets import hide_secrets, lacks_secrets, parse_target
+from shoal.features.alarms.notify.targets import parse_target
 from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
 from shoal.model.reads.series import field_path, number_in
+from shoal.outbound.urls import hide_secrets, lacks_secrets
 from shoal.types import MAX_VERSION, Limits
 
 MAX_TYPES: Final = 16

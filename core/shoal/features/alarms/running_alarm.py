@@ -15,7 +15,6 @@ from shoal.errors import NotFound, ShoalError
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
 from shoal.features.alarms.event_probes import SilenceProbe, ValueProbe
 from shoal.features.alarms.notify.outbox import Outbox, Source
-from shoal.features.alarms.notify.targets import hide_secrets
 from shoal.features.alarms.probes import AwayProbe, DiskProbe, LagProbe, Probe, Sources
 from shoal.features.alarms.rules import (
     AlarmRule,
@@ -26,8 +25,10 @@ from shoal.features.alarms.rules import (
     ValueCondition,
     describe,
 )
-from shoal.features.alarms.state import MAX_WAITING, AlarmState, Notice, Status, marked_id
+from shoal.features.alarms.state import MAX_WAITING, AlarmState, Notice, Status
 from shoal.features.alarms.views import Alarm, AlarmTest, Firing, More, Notification
+from shoal.outbound.marked_ids import marked_id
+from shoal.outbound.urls import hide_secrets
 from shoal.types import timestamp
 
 FIRST_CHECK_S: Final = 2.0

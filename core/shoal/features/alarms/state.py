@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from hashlib import blake2b
 from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import replace
 
-from shoal.features.alarms.notify.targets import hide_secrets
 from shoal.features.alarms.rules import AlarmRule
+from shoal.outbound.urls import hide_secrets
 
 MAX_WAITING: Final = 200
 """The maximum number of undelivered notifications per alarm. Beyond that, the oldest are dropped."""
@@ -28,15 +27,6 @@ class Notice(msgspec.Struct, frozen=True):
     subject: str
     message: str
     time: str
-
-
-def marked_id(uuid: str, store: str, history: str) -> str:
-    """Return `uuid` with its last 12 digits replaced by a hash of its other digits, `store` and `history`.
-
-    The result is used as a notification id. If the notification comes back through an MQTT input, the store recognises
-    it as its own. Marking an id a second time does not change it.
-    """
-    return uuid[:24] + blake2b(f"{uuid[:24]} {store} {history}".encode(), digest_size=6).hexdigest()
 
 
 class Incident(msgspec.Struct, frozen=True):

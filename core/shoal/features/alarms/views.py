@@ -6,6 +6,7 @@ import msgspec
 
 from shoal.features.alarms.rules import AlarmCondition
 from shoal.features.alarms.state import Notice, PastIncident
+from shoal.outbound.views import TargetResult
 
 
 class Firing(msgspec.Struct, frozen=True):
@@ -54,13 +55,6 @@ class AlarmList(msgspec.Struct, frozen=True):
     """All alarms, sorted by name."""
 
     alarms: list[Alarm]
-
-
-class TargetResult(msgspec.Struct, frozen=True):
-    """The result for one target. `target` is its URL with secrets hidden, and `error` is null on success."""
-
-    target: str
-    error: str | None
 
 
 class AlarmTest(msgspec.Struct, frozen=True):

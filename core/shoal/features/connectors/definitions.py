@@ -10,8 +10,8 @@ import msgspec
 from msgspec import Meta
 
 from shoal.errors import InvalidRequest
-from shoal.features.alarms.notify.targets import ESCAPE, Server, hide_secrets, lacks_secrets, parse_server
 from shoal.model.machine.feature_levels import CONNECTORS
+from shoal.outbound.urls import ESCAPE, Server, hide_secrets, lacks_secrets, parse_server
 
 Kind = Literal["input", "output"]
 

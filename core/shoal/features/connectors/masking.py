@@ -12,7 +12,7 @@ from base64 import b64encode
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from shoal.features.alarms.notify.targets import HIDDEN
+from shoal.outbound.urls import HIDDEN
 
 _LAYERS: Final = 3
 _ESCAPE: Final = re.compile(

@@ -7,8 +7,6 @@ from typing import Any, Final
 from aiohttp import web
 
 from shoal.errors import NotFound
-from shoal.features.alarms.notify.targets import hide_secrets
-from shoal.features.alarms.views import TargetResult
 from shoal.features.connectors.definitions import (
     DEFINITIONS,
     InputDefinition,
@@ -21,6 +19,8 @@ from shoal.features.connectors.views import Input, InputList, Output, OutputList
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
+from shoal.outbound.urls import hide_secrets
+from shoal.outbound.views import TargetResult
 
 
 class InputBody(InputDefinition, frozen=True):

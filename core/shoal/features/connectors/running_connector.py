@@ -14,11 +14,11 @@ from msgspec.structs import asdict, replace
 
 from shoal.base.backoff import backoff
 from shoal.errors import ShoalError, Unavailable
-from shoal.features.alarms.notify.sending import reason_for
-from shoal.features.alarms.notify.targets import hide_secrets, lacks_secrets
 from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import Definition, InputDefinition
 from shoal.features.connectors.views import Counts, Input, Output, Refusal, Status
+from shoal.outbound.attempt import reason_for
+from shoal.outbound.urls import hide_secrets, lacks_secrets
 
 REMOTE_TIMEOUT_S: Final = 10.0
 """How long testing or removing a connector waits for the remote system."""

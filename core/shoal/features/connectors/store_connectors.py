@@ -13,8 +13,6 @@ from msgspec.structs import replace
 
 from shoal.base.clock import Clock
 from shoal.errors import InvalidRequest, NotFound
-from shoal.features.alarms.notify.targets import hide_secrets
-from shoal.features.alarms.runner import LeaderNode, LeaderRunner
 from shoal.features.connectors.connector import Activity, ConnectorContext
 from shoal.features.connectors.definitions import (
     DEFINITIONS,
@@ -27,7 +25,9 @@ from shoal.features.connectors.definitions import (
     with_secrets,
 )
 from shoal.features.connectors.views import Input, Output
+from shoal.leader_work.runner import LeaderNode, LeaderRunner
 from shoal.model.machine.feature_levels import CONNECTORS
+from shoal.outbound.urls import hide_secrets
 from shoal.store.documents import CollectionWriter, Item, PrivateCollection
 from shoal.store.local import LocalStore
 

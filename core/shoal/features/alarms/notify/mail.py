@@ -14,16 +14,11 @@ from email.policy import SMTP
 from typing import Any, Final
 
 from shoal.base.address import is_loopback
-from shoal.features.alarms.notify.targets import Mailbox, Server
+from shoal.features.alarms.notify.outcome import Outcome
+from shoal.features.alarms.notify.targets import Mailbox
 from shoal.features.alarms.views import Notification
-from shoal.outbound.attempt import (
-    TIMED_OUT,
-    Attempt,
-    NotDelivered,
-    Outcome,
-    ResponseTimeout,
-    verifying_context,
-)
+from shoal.outbound.attempt import TIMED_OUT, Attempt, ExchangeFailed, ResponseTimeout, verifying_context
+from shoal.outbound.urls import Server
 
 # `RESPONSE_S` and `CONFIRMATION_S` are the timeouts of RFC 5321, 4.5.3.2. They are long because a client that times out
 # too early retries, and so may send the mail twice.
@@ -80,7 +75,7 @@ class _LimitedSmtp(smtplib.SMTP):
         self._attempt.allow(self.response_s)
         try:
             return super().getreply()
-        except NotDelivered:
+        except ExchangeFailed:
             self.close()  # if this call came from the constructor, the caller has no object to close
             raise
 
@@ -99,20 +94,20 @@ def greeting_name(host_name: str, address: str) -> str:
 def send_mail(
     target: Mailbox, notification: Notification, reached: frozenset[str], attempt: Attempt
 ) -> Outcome:
-    """Send to the recipients that are not in `reached`. Raises NotDelivered, OSError."""
+    """Send to the recipients that are not in `reached`. Raises ExchangeFailed, OSError."""
     try:
         with closing(_connect(target.server, attempt)) as smtp:
             _log_in(smtp, target.server)
             outcome = _transfer(smtp, target, _compose(target, notification).as_bytes(), reached)
             smtp.response_s = QUIT_S
             # The mail is already sent, so an error during QUIT must not cause a retry.
-            with suppress(OSError, NotDelivered):
+            with suppress(OSError, ExchangeFailed):
                 smtp.quit()
             return outcome
     except smtplib.SMTPServerDisconnected:
-        raise NotDelivered("the server closed the connection: check the scheme and the port") from None
+        raise ExchangeFailed("the server closed the connection: check the scheme and the port") from None
     except smtplib.SMTPResponseException as error:
-        raise NotDelivered(_refusal("the session", error.smtp_code, error.smtp_error)) from None
+        raise ExchangeFailed(_refusal("the session", error.smtp_code, error.smtp_error)) from None
 
 
 def _connect(server: Server, attempt: Attempt) -> _LimitedSmtp:
@@ -122,7 +117,7 @@ def _connect(server: Server, attempt: Attempt) -> _LimitedSmtp:
         return _LimitedSmtp(server, attempt)
     except ResponseTimeout:
         if server.port == smtplib.SMTP_SSL_PORT:
-            raise NotDelivered(f"{TIMED_OUT}: port {server.port} needs smtps://") from None
+            raise ExchangeFailed(f"{TIMED_OUT}: port {server.port} needs smtps://") from None
         raise
 
 
@@ -133,19 +128,21 @@ def _log_in(smtp: smtplib.SMTP, server: Server) -> None:
             smtp.starttls(context=_starttls_context(server))
             smtp.ehlo_or_helo_if_needed()
         elif server.user and not is_loopback(server.host):
-            raise NotDelivered("the server offers no STARTTLS, so the password was not sent: try smtps://")
+            raise ExchangeFailed("the server offers no STARTTLS, so the password was not sent: try smtps://")
     if not server.user:
         return
     if not smtp.has_extn("auth"):
-        raise NotDelivered("the server offers no login: remove the user and password, or try port 587")
+        raise ExchangeFailed("the server offers no login: remove the user and password, or try port 587")
     if not {"PLAIN", "LOGIN", "CRAM-MD5"} & {*smtp.esmtp_features["auth"].split()}:
-        raise NotDelivered("the server offers no login with a password (PLAIN, LOGIN or CRAM-MD5)")
+        raise ExchangeFailed("the server offers no login with a password (PLAIN, LOGIN or CRAM-MD5)")
     try:
         smtp.login(server.user, server.password)
     except smtplib.SMTPAuthenticationError as error:
         if error.smtp_code // 100 == 4:
-            raise NotDelivered(f"the server cannot check the login at present ({error.smtp_code})") from None
-        raise NotDelivered("the server refused the user or the password") from None
+            raise ExchangeFailed(
+                f"the server cannot check the login at present ({error.smtp_code})"
+            ) from None
+        raise ExchangeFailed("the server refused the user or the password") from None
 
 
 def _starttls_context(server: Server) -> ssl.SSLContext:
@@ -177,7 +174,7 @@ def _transfer(smtp: _LimitedSmtp, target: Mailbox, mail: bytes, reached: frozens
         try:
             code, text = smtp.data(mail)
         except ResponseTimeout:
-            raise NotDelivered(
+            raise ExchangeFailed(
                 "the server did not confirm the mail in time, but may still deliver it"
             ) from None
         if code // 100 != 2:

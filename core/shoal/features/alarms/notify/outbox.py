@@ -11,11 +11,12 @@ from typing import Final, NamedTuple
 
 from shoal.base.backoff import backoff
 from shoal.errors import Unavailable
+from shoal.features.alarms.notify.outcome import Outcome
 from shoal.features.alarms.notify.sending import NOT_RESTORED, deliver, send
-from shoal.features.alarms.notify.targets import hide_secrets, lacks_secrets
 from shoal.features.alarms.state import AlarmState, Notice
-from shoal.features.alarms.views import AlarmTest, Notification, TargetResult
-from shoal.outbound.attempt import Outcome
+from shoal.features.alarms.views import AlarmTest, Notification
+from shoal.outbound.urls import hide_secrets, lacks_secrets
+from shoal.outbound.views import TargetResult
 
 RETRY_FIRST_S: Final = 1.0
 RETRY_MAX_S: Final = 300.0

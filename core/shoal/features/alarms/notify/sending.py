@@ -3,24 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
-import ssl
-from typing import Final
 
-from shoal.features.alarms.notify.targets import Mailbox, Topic, Webhook, lacks_secrets, parse_target
+from shoal.features.alarms.notify.outcome import Outcome
+from shoal.features.alarms.notify.targets import Mailbox, Topic, Webhook, parse_target
 from shoal.features.alarms.views import Notification
 from shoal.outbound import attempt
-from shoal.outbound.attempt import TIMED_OUT, Attempt, NotDelivered, Outcome, verifying_context
+from shoal.outbound.attempt import Attempt, reason_for, verifying_context
+from shoal.outbound.urls import lacks_secrets
 
 NOT_RESTORED = "backups omit a target's secrets: set the alarm again with the full URL"
-
-_OWN_AUTHORITY: Final = "to trust your own authority, start shoald with SSL_CERT_FILE set to its certificate"
-# The keys are OpenSSL verification codes: 9 not yet valid, 10 expired, 62 host name mismatch, 64 IP mismatch.
-_CERTIFICATE_HINTS: Final = {
-    **dict.fromkeys((9, 10), "check the board's date"),
-    **dict.fromkeys((62, 64), "use the host name that is in the certificate"),
-}
 
 
 async def send(url: str, notification: Notification) -> str | None:
@@ -50,35 +41,10 @@ def _send_blocking(url: str, notification: Notification, reached: frozenset[str]
             tls = verifying_context() if url.lower().startswith("https:") else None
             return asyncio.run(post(target, notification, limits, tls))
         case Topic():
-            from shoal.outbound.mqtt import publish
+            from shoal.features.alarms.notify.mqtt import publish
 
             return publish(target, notification, limits)
         case Mailbox():
             from shoal.features.alarms.notify.mail import send_mail
 
             return send_mail(target, notification, reached, limits)
-
-
-def reason_for(error: Exception) -> str:
-    """Describe a delivery error for the user. Library error messages are avoided, as they may quote the URL."""
-    match error:
-        case NotDelivered():
-            reason = str(error)
-        case TimeoutError():
-            reason = TIMED_OUT
-        case ssl.SSLCertVerificationError():
-            reason = f"the server's certificate is not trusted: {error.verify_message}"
-            reason = f"{reason.rstrip('.')}; {_CERTIFICATE_HINTS.get(error.verify_code, _OWN_AUTHORITY)}"
-        case ssl.SSLError():
-            reason = "TLS failed: check the scheme and the port"
-        case socket.gaierror(errno=socket.EAI_AGAIN):
-            reason = "no name server responded: check the board's network"
-        case socket.gaierror():
-            reason = "the host name was not found"
-        case ConnectionResetError():
-            reason = "the server closed the connection: check the scheme and the port"
-        case OSError(errno=int(number)):
-            reason = os.strerror(number).lower()
-        case _:
-            reason = f"the exchange with the server failed ({type(error).__name__})"
-    return reason

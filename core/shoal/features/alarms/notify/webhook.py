@@ -14,9 +14,10 @@ import aiohttp
 import msgspec
 
 from shoal.features.alarms.notify.chat_services import Post, compose
+from shoal.features.alarms.notify.outcome import Outcome
 from shoal.features.alarms.notify.targets import Webhook
 from shoal.features.alarms.views import Notification
-from shoal.outbound.attempt import Attempt, NotDelivered, Outcome
+from shoal.outbound.attempt import Attempt, ExchangeFailed
 from shoal.types import JSON
 
 RETRY_AFTER_MAX_S: Final = 3600.0
@@ -36,7 +37,7 @@ _HINTS: Final = {
 async def post(
     target: Webhook, notification: Notification, attempt: Attempt, tls: ssl.SSLContext | None
 ) -> Outcome:
-    """Post the notification once. `tls` may be None for plain HTTP. Raises NotDelivered, OSError."""
+    """Post the notification once. `tls` may be None for plain HTTP. Raises ExchangeFailed, OSError."""
     request = compose(target.url, notification)
     headers = {
         "Content-Type": JSON,
@@ -59,13 +60,15 @@ async def post(
     except aiohttp.ClientConnectorError as error:
         raise error.os_error from None
     except aiohttp.ServerDisconnectedError:
-        raise NotDelivered("the server closed the connection: check the scheme and the port") from None
+        raise ExchangeFailed("the server closed the connection: check the scheme and the port") from None
     except UnicodeEncodeError:
-        raise NotDelivered(
+        raise ExchangeFailed(
             "the user and password of a webhook must contain only Latin-1 characters"
         ) from None
     except aiohttp.ClientResponseError:
-        raise NotDelivered("the server's response is not valid HTTP: check the scheme and the port") from None
+        raise ExchangeFailed(
+            "the server's response is not valid HTTP: check the scheme and the port"
+        ) from None
 
 
 def _outcome(request: Post, status: int, headers: Mapping[str, str]) -> Outcome:

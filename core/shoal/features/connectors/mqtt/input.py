@@ -13,7 +13,6 @@ from paho.mqtt.reasoncodes import ReasonCode
 from shoal.base.backoff import backoff
 from shoal.base.futures import cancel_and_wait
 from shoal.errors import InvalidRequest
-from shoal.features.alarms.notify.sending import reason_for
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import InputDefinition, server_of
 from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
@@ -22,7 +21,7 @@ from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.recorder import Recorder
 from shoal.features.connectors.mqtt.topics import without_overlaps
 from shoal.features.connectors.views import Counts, Refusal
-from shoal.outbound.attempt import NotDelivered
+from shoal.outbound.attempt import ExchangeFailed, reason_for
 from shoal.outbound.mqtt import RECEIVE_MAXIMUM, ConnectionEnded, Session
 
 BATCH_BYTES: Final = 1 << 20
@@ -64,7 +63,7 @@ class MqttInput:
                 with closing(await open_link(self._server, session, self._mapping.max_bytes)) as link:
                     connected_ms = self._context.clock.monotonic_ms()
                     await self._transfer(link, [each for each in saved.filters if each not in self._filters])
-            except (NotDelivered, OSError) as error:
+            except (ExchangeFailed, OSError) as error:
                 stable = (
                     connected_ms is not None
                     and self._context.clock.monotonic_ms() - connected_ms >= STABLE_MS
@@ -87,7 +86,7 @@ class MqttInput:
     async def _transfer(self, link: Link, former_filters: list[str]) -> None:
         """Receive MQTT messages and store them concurrently, until the connection fails.
 
-        Raises NotDelivered, OSError.
+        Raises ExchangeFailed, OSError.
         """
         await self._recorder.connected(resumed=link.client.session_present)
         # Reading continues while a batch is being stored. When the queue is full, further messages wait at the broker.
@@ -214,5 +213,5 @@ def _describe(denied: dict[str, str]) -> str:
 def _as_connector_error() -> Iterator[None]:
     try:
         yield
-    except NotDelivered as error:
+    except ExchangeFailed as error:
         raise ConnectorError(f"{error}{remedy_for(error)}") from None

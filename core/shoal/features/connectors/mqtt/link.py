@@ -11,10 +11,10 @@ from typing import Final, cast
 from paho.mqtt.enums import MQTTProtocolVersion
 
 from shoal.base.futures import resolve
-from shoal.features.alarms.notify.targets import Server
 from shoal.features.connectors.mqtt.packets import Message, PacketReader
-from shoal.outbound.attempt import TIMED_OUT, Attempt, NotDelivered, ResponseTimeout
+from shoal.outbound.attempt import TIMED_OUT, Attempt, ExchangeFailed, ResponseTimeout
 from shoal.outbound.mqtt import Connection, ConnectionEnded, Session, connect
+from shoal.outbound.urls import Server
 
 SILENCE_S = 30.0
 """A broker that responds to nothing for this long, not even to pings, counts as unreachable."""
@@ -34,7 +34,7 @@ class Link:
         self._socket.setblocking(False)  # noqa: FBT003
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._reader = PacketReader(max_payload_bytes, has_properties=self.is_version_5)
-        self._ended: NotDelivered | None = None
+        self._ended: ExchangeFailed | None = None
         self._loop = asyncio.get_running_loop()
         client.on_socket_close = self._stop_writing
         self._ping()
@@ -46,7 +46,7 @@ class Link:
     async def receive(self, hint: str) -> list[Message]:
         """Wait for data from the MQTT broker, and return the published messages in it.
 
-        Other packets, such as acknowledgements, are passed to `self.client`. Raises NotDelivered and OSError. If the
+        Other packets, such as acknowledgements, are passed to `self.client`. Raises ExchangeFailed and OSError. If the
         broker disconnects without giving a reason, the error message includes `hint`.
         """
         if self._ended is not None:
@@ -71,7 +71,7 @@ class Link:
                     messages.append(packet)
                 else:
                     self.client.handle(packet, hint)
-        except NotDelivered as error:
+        except ExchangeFailed as error:
             if not messages:
                 raise
             # Raise the error on the next call, so that the messages already received are not lost.
@@ -124,7 +124,7 @@ class Link:
 
 
 async def open_link(server: Server, session: Session | None = None, max_payload_bytes: int = 0) -> Link:
-    """Connect to a broker. The caller must close the link. Raises NotDelivered, OSError."""
+    """Connect to a broker. The caller must close the link. Raises ExchangeFailed, OSError."""
     attempt = Attempt()
     client = await attempt.run_in_thread(lambda: connect(server, attempt, session), discard=Connection.close)
     return Link(client, max_payload_bytes)

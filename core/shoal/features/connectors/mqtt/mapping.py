@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 import msgspec
 
 from shoal.errors import InvalidRequest
-from shoal.features.alarms.state import marked_id
 from shoal.features.connectors.definitions import InputDefinition
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.payloads import data_of, parse_zone, time_of
@@ -18,6 +17,7 @@ from shoal.features.connectors.mqtt.topics import PLACEHOLDER, check_filter, che
 from shoal.model.encoding.names import check_event_type, check_writable_stream_id
 from shoal.model.machine.commands import TimedEvent
 from shoal.model.reads.series import field_path, value_at
+from shoal.outbound.marked_ids import marked_id
 from shoal.types import Limits
 
 _PLACEHOLDERS: Final = ("name", "topic", *"123456789")

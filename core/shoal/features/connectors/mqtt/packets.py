@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from shoal.outbound.attempt import NotDelivered
+from shoal.outbound.attempt import ExchangeFailed
 
 _PUBLISH: Final = 3
 _HEADER_BYTES: Final = 1 << 17
@@ -37,7 +37,7 @@ class PacketReader:
         self._discard = 0
 
     def feed(self, received: bytes) -> list[Message | bytes]:
-        """Buffer `received`, and return all packets that are now complete. Raises NotDelivered.
+        """Buffer `received`, and return all packets that are now complete. Raises ExchangeFailed.
 
         A PUBLISH packet is returned as a `Message`, and any other packet as bytes.
         """
@@ -53,7 +53,7 @@ class PacketReader:
             if buffer[at] >> 4 == _PUBLISH:
                 packets.append(self._message(buffer[at], bytes(buffer[start:end]), length))
             elif length > self._limit:
-                raise NotDelivered(_MALFORMED)
+                raise ExchangeFailed(_MALFORMED)
             else:
                 packets.append(bytes(buffer[at:end]))
             at = start + length
@@ -70,7 +70,7 @@ class PacketReader:
         if self._has_properties:
             at = sum(_variable_integer(body, at) or (length, 1))
         if at > length:
-            raise NotDelivered(_MALFORMED)
+            raise ExchangeFailed(_MALFORMED)
         return Message(topic, body[at:], length - at, packet_id, bool(flags & 0b1000), bool(flags & 1))
 
 
@@ -83,4 +83,4 @@ def _variable_integer(data: bytes | bytearray, start: int) -> tuple[int, int] | 
         value |= (data[start + index] & 0x7F) << 7 * index
         if not data[start + index] & 0x80:
             return value, start + index + 1
-    raise NotDelivered(_MALFORMED)
+    raise ExchangeFailed(_MALFORMED)

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from shoal.base.backoff import backoff
 from shoal.errors import InvalidRequest, StreamNotFound
-from shoal.features.alarms.notify.sending import reason_for
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import PORTS, OutputDefinition
 from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Target, WrongSetup
@@ -26,6 +25,7 @@ from shoal.features.connectors.views import Counts, Refusal
 from shoal.model.encoding.names import check_text, check_writable_stream_id
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
+from shoal.outbound.attempt import reason_for
 from shoal.store.streams.retention_holds import LOSSES, lost_events
 from shoal.store.subscriptions.output_progress import OutputFeed
 from shoal.types import Event

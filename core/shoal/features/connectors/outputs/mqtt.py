@@ -12,15 +12,15 @@ from urllib.parse import quote, unquote, urlsplit
 import msgspec
 from paho.mqtt.reasoncodes import ReasonCode
 
-from shoal.features.alarms.notify.targets import parse_server
 from shoal.features.connectors.definitions import PORTS
 from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
 from shoal.features.connectors.mqtt.mapping import origin_of
 from shoal.features.connectors.mqtt.topics import PLACEHOLDER, check_template
 from shoal.features.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
 from shoal.model import event_json
-from shoal.outbound.attempt import NotDelivered
+from shoal.outbound.attempt import ExchangeFailed
 from shoal.outbound.mqtt import CLOSED_ON_PUBLISH, MESSAGE_REFUSALS, ConnectionEnded
+from shoal.outbound.urls import parse_server
 from shoal.types import JSON, Event
 
 _WINDOW: Final = 20
@@ -127,7 +127,7 @@ def _refusal(reason: ReasonCode, topic: str) -> str:
 def _as_target_error() -> Iterator[None]:
     try:
         yield
-    except NotDelivered as error:
+    except ExchangeFailed as error:
         if isinstance(error, ConnectionEnded) and str(error.reason) in MESSAGE_REFUSALS:
             raise Refused(str(error)) from None
         remedy = remedy_for(error)

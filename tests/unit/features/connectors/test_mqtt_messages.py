@@ -18,7 +18,7 @@ from shoal.features.connectors.mqtt.redeliveries import Redeliveries
 from shoal.features.connectors.mqtt.topics import pattern_of, without_overlaps
 from shoal.model.encoding.strict_json import check_json
 from shoal.model.time.timestamps import parse_timestamp
-from shoal.outbound.attempt import NotDelivered
+from shoal.outbound.attempt import ExchangeFailed
 from shoal.types import Limits, timestamp
 
 NOW_US = parse_timestamp("2026-10-25T01:31:00Z", "now")
@@ -179,7 +179,7 @@ def test_arbitrary_bytes_never_give_more_than_they_contain():
     chance = random.Random(4)
     for _ in range(2000):
         received = bytes(chance.choices(b"\0\1\2\4\x30\x32\x80\xff", k=12))
-        with suppress(NotDelivered):
+        with suppress(ExchangeFailed):
             packets = PacketReader(10, has_properties=True).feed(received)
             assert all(each.size == len(each.payload) < 12 for each in packets if isinstance(each, Message))
 

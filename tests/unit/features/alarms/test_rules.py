@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import InvalidRequest
-from shoal.features.alarms.notify.targets import hide_secrets, lacks_secrets, parse_target
+from shoal.features.alarms.notify.targets import parse_target
 from shoal.features.alarms.rules import (
     AlarmRule,
     AwayCondition,
@@ -16,6 +16,7 @@ from shoal.features.alarms.rules import (
     ValueCondition,
     check_rule,
 )
+from shoal.outbound.urls import hide_secrets, lacks_secrets
 from shoal.types import Limits
 
 

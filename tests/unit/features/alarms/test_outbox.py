@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from shoal.features.alarms.notify import outbox
+from shoal.features.alarms.notify.outcome import Outcome
 from shoal.features.alarms.rules import AlarmRule, AwayCondition
 from shoal.features.alarms.state import AlarmState, Notice
 from shoal.features.alarms.views import Notification
-from shoal.outbound.attempt import Outcome
 
 DELIVERED, FAILED, REFUSED = Outcome("delivered"), Outcome("failed", "down"), Outcome("refused", "400")
 

@@ -1,0 +1,1 @@
+"""Background work that runs on the leader only, and moves when the leader changes."""
