@@ -82,7 +82,7 @@ class MemoryNode:
 
     async def verify(self) -> Verification:
         """Count the stores, streams and events. No problems are reported, because there is no disk to check."""
-        memories = [store._memory for store in self.stores.values()]  # noqa: SLF001 - the fakes share their internals
+        memories = [store._memory for store in self.stores.values()]
         return Verification(
             stores=len(memories),
             streams=sum(len(memory.heads) for memory in memories),

@@ -189,7 +189,7 @@ class SimLoop(asyncio.BaseEventLoop):
         if process is not None and process.stopped:
             process.held.append(handle)
             return
-        handle._run()  # noqa: SLF001 - asyncio has no public way to run a Handle
+        handle._run()
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """Do nothing. A cancelled timer stays in the queue and is skipped."""
@@ -209,7 +209,7 @@ class SimLoop(asyncio.BaseEventLoop):
 
 
 def _process_of(handle: asyncio.Handle) -> SimProcess | None:
-    context: Context = handle._context  # type: ignore[attr-defined] # noqa: SLF001 - no public accessor
+    context: Context = handle._context  # type: ignore[attr-defined]
     return context.get(_process)
 
 
