@@ -1,4 +1,4 @@
-"""Serves the routes of `shoal.features.board_agent.routes`. Requests are authorised before they arrive here."""
+"""Serves the routes of `shoal.features.board_agent.definitions`. Requests are authorised before they arrive here."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ import msgspec
 from aiohttp import web
 
 from shoal.errors import DiskFull, InvalidRequest, NotFound, ShoalError, StorageError, TooBusy, Unavailable
-from shoal.features.board_agent.agent_proxy import PREFIX
-from shoal.features.board_agent.routes import ROUTES
+from shoal.features.board_agent.definitions import PREFIX, ROUTES
 from shoal.firmware.device import (
     CHUNK_BYTES,
     SERVICE_PATTERN,

@@ -16,6 +16,7 @@ from yarl import URL
 
 from shoal.config import Config
 from shoal.http import Connections, Service
+from shoal.server.features import FEATURES
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.testing.clock import FakeClock
 from tests.support.fakes.memory_node import MemoryNode
@@ -87,7 +88,7 @@ class Client:
         node, scripted = MemoryNode(FakeClock()), ScriptedSubscriptions()
         scripted.stored["s"] = stored()
         node.store("main").subscriptions = cast("LocalSubscriptions", scripted)
-        service = Service(node, Config(), NoTokens(), now_ms=lambda: 0)
+        service = Service(node, Config(), NoTokens(), now_ms=lambda: 0, features=FEATURES)
         connections = Connections(service.handle, limit=9, header_timeout_s=9)
         self.server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
         self.url = "http://127.0.0.1:%d" % self.server.sockets[0].getsockname()[1]

@@ -11,9 +11,9 @@ import click
 import pytest
 
 from shoal.config import CONFIGURATION
-from shoal.http.service import ROUTES
 from shoal.observe.metrics import METRICS
 from shoal_host.group import COMMANDS, main
+from tests.support.routes import ROUTES
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted((ROOT / "docs/design").glob("*.md"))

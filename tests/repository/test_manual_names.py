@@ -17,11 +17,11 @@ from shoal.accel.native import PURE_VARIABLE
 from shoal.config import CONFIGURATION
 from shoal.features.connectors.influx import api as influxdb
 from shoal.http.openapi import document
-from shoal.http.service import ROUTES
 from shoal.observe.metrics import METRICS
 from shoal.types import Limits, SubscriptionOptions
 from shoal_host.bench.__main__ import bench
 from shoal_host.group import main
+from tests.support.routes import ROUTES
 from tools.manual import DOCS
 
 PAGES = (DOCS.parent / "README.md", *sorted(DOCS.glob("*.md")))

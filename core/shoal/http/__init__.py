@@ -1,7 +1,7 @@
 """The HTTP server, built on aiohttp.
 
 `service` dispatches requests to the handlers in `routes`, which build on `formats` and `protocol`. The other modules
-serve the web page and the OpenAPI document, and forward requests to the leader and to the board's agent.
+generate the OpenAPI document, forward requests to the leader, and define the interface of a `feature`.
 """
 
 from typing import TYPE_CHECKING

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from inspect import cleandoc
 from typing import Any, Final
 
@@ -11,8 +11,6 @@ import msgspec
 
 import shoal
 from shoal import errors
-from shoal.features.devices.wire import LOG_PATTERN, NAME_PATTERN
-from shoal.firmware.device import CHUNK_BYTES, RANGE_PATTERN, SERVICE_PATTERN, SHA256_PATTERN
 from shoal.http.protocol.context import DEFAULT_PAGE, HISTORY
 from shoal.http.protocol.params import WITHOUT_DEFAULT
 from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
@@ -55,10 +53,6 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
             "restored or recovered, because positions may then refer to other events."
         ),
         {"type": "string"},
-    ),
-    "Content-Range": (
-        f"Required. The byte range of the file that this chunk contains: at most {CHUNK_BYTES} bytes.",
-        {"type": "string", "pattern": RANGE_PATTERN},
     ),
     "ETag": ("The version of the stream, in quotes.", {"type": "string"}),
     "Location": ("The path of the new resource, or of the first event of an append.", {"type": "string"}),
@@ -159,7 +153,7 @@ def _operation(route: Route[Any], path: str, schemas: _Schemas, limits: Limits) 
         "operationId": _operation_id(route.method, path),
         "summary": route.summary,
         "parameters": [
-            *_path_parameters(path, limits),
+            *_path_parameters(route, path, limits),
             *_query_parameters(route.query, limits),
             *(_header_parameter(route, name) for name in (*route.headers, *_history_of(route))),
         ],
@@ -192,22 +186,17 @@ def _body_schema(media: str, schema: dict[str, Any]) -> dict[str, Any]:
     return schema if media == JSON else {}
 
 
-def _path_parameters(path: str, limits: Limits) -> list[dict[str, Any]]:
+def _path_parameters(route: Route[Any], path: str, limits: Limits) -> list[dict[str, Any]]:
     segment = {"type": "string", "minLength": 1, "not": {"enum": [".", ".."]}}
-    schemas: dict[str, dict[str, Any]] = {
+    schemas: dict[str, Mapping[str, Any]] = {
         "store": {"type": "string", "pattern": "^[A-Za-z0-9_][A-Za-z0-9_.\\-]{0,63}$"},
         "stream_id": {**segment, "maxLength": limits.stream_id_bytes},
         "event_id": {"type": "string", "minLength": 1, "maxLength": limits.event_id_bytes},
         "id": {"type": "string", "minLength": 1},
         "version": {"type": "integer", "minimum": 0, "maximum": MAX_VERSION},
-        "service": {"type": "string", "pattern": SERVICE_PATTERN},
-        "sha256": {"type": "string", "pattern": SHA256_PATTERN},
-        "device": {"type": "string", "pattern": NAME_PATTERN},
-        "target": {"type": "string", "pattern": NAME_PATTERN},
-        "log": {"type": "string", "pattern": LOG_PATTERN},
-        "file": {"type": "string", "minLength": 1},
         "correction": {"type": "string", "pattern": "^[A-Za-z0-9_-]{1,64}$"},
         "name": {**segment, "maxLength": limits.subscription_name_bytes},
+        **route.id_schemas,
     }
     return [
         {"name": name, "in": "path", "required": True, "schema": schemas[name]} for name in _ID.findall(path)
@@ -246,7 +235,7 @@ def _query_parameter(name: str, schema: dict[str, Any], limits: Limits) -> dict[
 
 def _header_parameter(route: Route[Any], name: str) -> dict[str, Any]:
     validates = name == NONE_MATCH and route.method in READS
-    description, schema = _CACHED_ETAGS if validates else _HEADERS[name]
+    description, schema = _CACHED_ETAGS if validates else route.header_schemas.get(name) or _HEADERS[name]
     return {"name": name, "in": "header", "description": description, "schema": schema}
 
 

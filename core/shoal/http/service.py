@@ -6,8 +6,7 @@ import asyncio
 import functools
 import logging
 import re
-from collections.abc import Awaitable, Callable, Mapping
-from itertools import chain
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -17,15 +16,8 @@ from aiohttp.http import RawRequestMessage
 from shoal.base.address import is_loopback, split_address
 from shoal.config import DEFAULT_STORE, Config, valid_store_name
 from shoal.errors import ConfigError, DatabaseCorrupt, InvalidRequest, ShoalError
-from shoal.features.alarms import routes as alarms
-from shoal.features.board_agent import routes as board_agent
-from shoal.features.connectors import routes as connectors
-from shoal.features.connectors.influx import api as influxdb
-from shoal.features.devices import mip
-from shoal.features.devices import routes as microcontrollers
-from shoal.features.page import dashboard_routes as dashboard
-from shoal.features.page.files import PAGE_PATH, page_file
 from shoal.http import openapi
+from shoal.http.feature import Feature, OtherPaths, Section
 from shoal.http.protocol import negotiation, params, preconditions, problems
 from shoal.http.protocol.auth import ACCESS, EVERYTHING, Access, Authenticator, Tokens, decode_access
 from shoal.http.protocol.browser_guard import RequestHead
@@ -58,36 +50,6 @@ from shoal.store.common.read_memory import charged_to
 from shoal.store.local import LocalStore
 from shoal.types import JSON, MAX_VERSION
 
-ROUTES: Final[tuple[Route[Any], ...]] = tuple(
-    chain(
-        streams.ROUTES,
-        append.ROUTES,
-        append_each.ROUTES,
-        copies.ROUTES,
-        events.ROUTES,
-        causation.ROUTES,
-        export.ROUTES,
-        series_and_related.ROUTES,
-        dashboard.ROUTES,
-        snapshots.ROUTES,
-        scavenging.ROUTES,
-        retention.ROUTES,
-        alarms.ROUTES,
-        connectors.ROUTES,
-        subscriptions.ROUTES,
-        stores.ROUTES,
-        cluster.ROUTES,
-        cluster_time.ROUTES,
-        time_corrections.ROUTES,
-        backup.ROUTES,
-        board_agent.ROUTES,
-        microcontrollers.ROUTES,
-        mip.ROUTES,
-        diagnostics.ROUTES,
-        operations.ROUTES,
-    )
-)
-
 _READING: Final = frozenset({operations.health, operations.metrics, operations.openapi, operations.verify})
 """Read-only handlers that have no `ReadQuery` parameter.
 
@@ -107,10 +69,42 @@ _USUAL_HEADERS: Final = frozenset(
 )
 """The headers allowed on the fast path for appends. `append_directly` handles or can safely ignore each one."""
 
-_Authorized = tuple[Route[Any], Mapping[str, str], Access]
+_Authorized = tuple[Route[Call], Mapping[str, str], Access]
 """A request's route, the ids in its path, and the streams that it may use."""
 
 _log = logging.getLogger(__name__)
+
+
+def routes_with(features: Sequence[type[Feature]]) -> tuple[Route[Call], ...]:
+    """Return the routes of the core and of these features, in the order of the OpenAPI document."""
+
+    def added_to(section: Section) -> list[Route[Call]]:
+        return [route for feature in features if feature.section == section for route in feature.routes]
+
+    return (
+        *streams.ROUTES,
+        *append.ROUTES,
+        *append_each.ROUTES,
+        *copies.ROUTES,
+        *events.ROUTES,
+        *causation.ROUTES,
+        *export.ROUTES,
+        *series_and_related.ROUTES,
+        *added_to("reading"),
+        *snapshots.ROUTES,
+        *scavenging.ROUTES,
+        *retention.ROUTES,
+        *added_to("managing"),
+        *subscriptions.ROUTES,
+        *stores.ROUTES,
+        *cluster.ROUTES,
+        *cluster_time.ROUTES,
+        *time_corrections.ROUTES,
+        *backup.ROUTES,
+        *added_to("operating"),
+        *diagnostics.ROUTES,
+        *operations.ROUTES,
+    )
 
 
 class Service:
@@ -124,38 +118,42 @@ class Service:
         *,
         now_ms: Callable[[], int],
         cluster: ServedCluster | None = None,
+        features: Sequence[type[Feature]] = (),
     ) -> None:
         host, _ = split_address(config.listen)
         authenticator = Authenticator(tokens, needs_tokens=not is_loopback(host))
         self.context = Context(node, cluster or SingleNode(node), config, authenticator, now_ms)
-        self.context.openapi = functools.cache(lambda: openapi.document(ROUTES, config.limits))
-        self._router = Router(ROUTES)
-        self._influx = influxdb.InfluxApi(self.context, now_ms)
+        self.features = self.context.reporters = [feature(self.context) for feature in features]
+        routes = routes_with(features)
+        self.context.openapi = functools.cache(lambda: openapi.document(routes, config.limits))
+        self._router = Router(routes)
+        self._other_paths = [paths for each in self.features if (paths := each.other_paths()) is not None]
         # If CORS origins are configured, turn off the fast path (-1), because only `handle` adds the CORS headers.
         self._direct_bytes = -1 if config.http.allowed_origins else min(FREE_BYTES, config.limits.body_bytes)
         self._releasing: set[asyncio.Task[None]] = set()
-        self._route_cache: dict[tuple[str, str], tuple[Route[Any], Mapping[str, str]]] = {}
+        self._route_cache: dict[tuple[str, str], tuple[Route[Call], Mapping[str, str]]] = {}
 
     def handle_forwarded(self, request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
         """Return the response to a request that another member has forwarded."""
         return self.handle(request, forwarded=True)
 
     async def handle(self, request: web.BaseRequest, *, forwarded: bool = False) -> web.StreamResponse:
-        """Return the response to a request. Errors are problem documents, except on InfluxDB's paths."""
+        """Return the response to a request. Errors are problem documents, unless `OtherPaths` has its own format."""
         path = ""
         call: Call | None = None
         share: Share | None = None
+        other: OtherPaths | None = None
         browsers = self.context.browsers
         try:
             if (allowed := browsers.preflight(request)) is not None:
                 browsers.share(request, allowed)
                 return allowed
             path, _, query = request_target(request.raw_path).partition("?")
-            if self.context.config.http.page and PAGE_PATH.fullmatch(path):
-                response: web.StreamResponse = await page_file(self.context, request, path)
-            elif path in influxdb.METHODS and not forwarded:
+            # Members forward only routes, because the access that they pass on applies only to routes.
+            other = None if forwarded else self._other_paths_for(path)
+            if other is not None:
                 share = Share(self.context.budget)
-                response = await self._influx.handle(request, path, query, share)
+                response: web.StreamResponse = await other.handle(request, path, query, share)
             else:
                 call = Call(
                     self.context,
@@ -165,7 +163,7 @@ class Service:
                 share = call.share
                 response = await self._respond(call, query, forwarded=forwarded)
         except ShoalError as error:
-            response = _problem(request, path, error)
+            response = _problem(request, path, error, other)
             _free_frames(error)
         except (ConnectionError, asyncio.CancelledError) as error:
             _free_frames(error)
@@ -174,6 +172,12 @@ class Service:
             if share is not None and share.size:
                 self._release(share, wrote=request.content.total_bytes > 0)
         return self._complete(request, call, response)
+
+    def _other_paths_for(self, path: str) -> OtherPaths | None:
+        for paths in self._other_paths:
+            if paths.matches(path):
+                return paths
+        return None
 
     def _release(self, share: Share, *, wrote: bool) -> None:
         """Release a request's share. The events of a large write stay in memory until the database has them."""
@@ -333,7 +337,9 @@ def _parse(struct: type[msgspec.Struct], raw_query: str) -> Any:
     return (_parse_cached if len(raw_query) <= _CACHED_CHARS else params.parse)(struct, raw_query)
 
 
-def _problem(request: web.BaseRequest, path: str, error: ShoalError) -> web.StreamResponse:
+def _problem(
+    request: web.BaseRequest, path: str, error: ShoalError, other: OtherPaths | None = None
+) -> web.StreamResponse:
     """Return the HTTP response for an error.
 
     If part of a response has already been sent, raises ConnectionResetError instead.
@@ -345,8 +351,8 @@ def _problem(request: web.BaseRequest, path: str, error: ShoalError) -> web.Stre
         _log.warning("the response to %s %s is truncated: %s", request.method, path, error)
     if request.writer.output_size > 0:
         raise ConnectionResetError("the response is truncated") from error
-    if path in influxdb.METHODS:
-        return influxdb.error_response(path, error)
+    if other is not None and (response := other.error_response(path, error)) is not None:
+        return response
     return problems.respond(error, preconditions.status_of(request, error))
 
 

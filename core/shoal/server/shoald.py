@@ -11,11 +11,9 @@ import asyncio
 import errno
 import logging
 import ssl
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -25,14 +23,10 @@ from shoal.base.address import is_loopback, join_address, split_address
 from shoal.base.clock import Clock, SystemClock
 from shoal.config import Config
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
-from shoal.features.alarms.runner import AlarmRunner
-from shoal.features.connectors.store_connectors import ConnectorRunner
-from shoal.features.devices.discovery_responder import Responder
-from shoal.features.devices.fleet import Fleet
 from shoal.http import Connections, Service
-from shoal.http.board_health import Health, read_health
+from shoal.http.feature import LeaderWork
 from shoal.http.protocol.charged_backups import ChargedBackups
-from shoal.http.protocol.context import Diagnostics, ServedCluster
+from shoal.http.protocol.context import Diagnostics
 from shoal.http.tls import ServedCertificate
 from shoal.node.backups import Backups
 from shoal.node.node import Dependencies, Node
@@ -42,6 +36,7 @@ from shoal.observe.wear import WARM_UP_S
 from shoal.security.served_files import ServedFiles
 from shoal.security.token_record import mark_standalone
 from shoal.security.tokens import TokenFile
+from shoal.server.features import FEATURES
 from shoal.server.log_lines import configure_logging
 from shoal.server.service_manager import current_service_manager
 from shoal.server.signals import Daemon
@@ -55,7 +50,7 @@ from shoal.system.safe_output import STDOUT, LogFiles, print_ready
 
 if TYPE_CHECKING:
     from shoal.cluster.cluster_node import ClusterNode
-    from shoal.http.leader_proxy import LeaderProxy, Sessions
+    from shoal.http.leader_proxy import Sessions
     from shoal.jetstream.service import JetStreamNode
     from shoal.observe.otel import Export
     from shoal.security.key_watch import KeyWatch
@@ -70,8 +65,6 @@ OTHER_FILES: Final = 256
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
-GetFromMember = Callable[[str, str], Awaitable[bytes | None]]
-"""Sends a GET request for a path to a member. Returns the body, or None if the member does not respond."""
 
 _log = logging.getLogger(__name__)
 
@@ -91,6 +84,23 @@ class _Mode(NamedTuple):
     why_tokens_unavailable: Callable[[], ShoalError | None] = lambda: None
     problems: Callable[[], Sequence[str]] = tuple
     may_lack_tokens: Callable[[], bool] = lambda: False
+
+
+class _Host(NamedTuple):
+    """Runs the background work of features. Implements `shoal.http.feature.Host`."""
+
+    node: Node
+    supervisor: Supervisor
+    stack: AsyncExitStack
+
+    def start_task(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
+        self.supervisor.start(name, run)
+
+    def start_leader_work(self, name: str, work: LeaderWork) -> None:
+        self.node.leadership.on_change.append(work.wake)
+        self.supervisor.start(name, work.run)
+        # The supervisor closes too late, because the work may use the leader proxy.
+        self.stack.push_async_callback(work.close)
 
 
 class Shoald:
@@ -146,9 +156,10 @@ class Shoald:
         await self._restore_time()
         for note in (*self._node.notes, *notes_of(config.limits)):
             _log.warning("%s", note)
-        self._service = Service(self._node, config, tokens, now_ms=clock.epoch_ms, cluster=self._cluster)
+        self._service = Service(
+            self._node, config, tokens, now_ms=clock.epoch_ms, cluster=self._cluster, features=FEATURES
+        )
         self._service.context.backups = ChargedBackups(Backups(self._node), self._service.context)
-        fleet = self._service.context.fleet = Fleet(self._node, self._service.context.ids)
         self._attach_telemetry()
         self._attach_diagnostics()
         self._supervisor = await stack.enter_async_context(Supervisor(clock=clock))
@@ -163,15 +174,18 @@ class Shoald:
             limit=config.http.max_connections,
             header_timeout_s=config.http.header_timeout_ms / 1000,
         )
-        proxy = None if self._cluster is None or mode is None else self._attach_cluster(self._cluster, mode)
-        self._start_leader_tasks(proxy)
+        if self._cluster is not None and mode is not None:
+            self._attach_cluster(self._cluster, mode)
+        host = _Host(self._node, self._supervisor, stack)
+        for feature in self._service.features:
+            feature.start(host)
         stack.push_async_callback(self._drain, listeners)
         scheme = "http" if tls is None else "https"
         for listener in listeners:
             await listener.start_serving()
             self.urls += [f"{scheme}://{join_address(*sock.getsockname()[:2])}" for sock in listener.sockets]
-        if config.discovery.device_port:
-            self._start_device_discovery(fleet)
+        for feature in self._service.features:
+            feature.listening(host, self.urls)
         if mode is not None:
             await mode.join()
         self._diagnostics.log.add(clock.wall().epoch_us, "info", self.ready_line())
@@ -267,7 +281,7 @@ class Shoald:
         warm_up = asyncio.get_running_loop().call_later(WARM_UP_S, diagnostics.wear.end_warm_up)
         self._stack.callback(warm_up.cancel)
 
-    def _attach_cluster(self, cluster: ClusterNode | JetStreamNode, mode: _Mode) -> LeaderProxy:
+    def _attach_cluster(self, cluster: ClusterNode | JetStreamNode, mode: _Mode) -> None:
         """Connect the HTTP API to the cluster, and set up request forwarding to and from the other members.
 
         At shutdown, requests from this node's own clients are drained first, and then those from other members.
@@ -277,7 +291,7 @@ class Shoald:
         context = self._service.context
         context.authenticator.why_unavailable, context.problems = mode.why_tokens_unavailable, mode.problems
         context.authenticator.may_lack_tokens = mode.may_lack_tokens
-        proxy = context.leader_proxy = LeaderProxy(cluster, mode.sessions)
+        context.leader_proxy = LeaderProxy(cluster, mode.sessions)
         self._stack.push_async_callback(mode.sessions.close)
         forwarded = Connections(
             self._service.handle_forwarded,
@@ -287,26 +301,6 @@ class Shoald:
         )
         self._stack.push_async_callback(forwarded.drain, DRAIN_S)
         cluster.peer_http = forwarded
-        return proxy
-
-    def _start_leader_tasks(self, proxy: LeaderProxy | None) -> None:
-        """Run the alarms and the connectors whenever this node is the leader."""
-        context = self._service.context
-        members = ClusterMembers(
-            context.cluster, self._config.data_dir, None if proxy is None else proxy.get_from_member
-        )
-        context.alarms, context.connectors = AlarmRunner(self._node, members), ConnectorRunner(self._node)
-        for name, runner in (("alarms", context.alarms), ("connectors", context.connectors)):
-            self._node.leadership.on_change.append(runner.wake)
-            self._supervisor.start(name, runner.run)
-            # close the runner before the leader proxy that it uses
-            self._stack.push_async_callback(runner.close)
-
-    def _start_device_discovery(self, fleet: Fleet) -> None:
-        """Answer the discovery requests with which devices (microcontrollers) search the network for a node."""
-        responder = Responder(fleet.registry, self._config, self.urls)
-        fleet.registry.on_change = responder.wake
-        self._supervisor.start("device discovery", responder.run)
 
     async def _join_cluster(self, cluster: ClusterNode, clock: Clock) -> None:
         """Connect to the other members, and start discovery."""
@@ -489,26 +483,3 @@ def _detach_if_attached(detach: Callable[[], None]) -> None:
     """Detach a telemetry handler. Ignore the error if the handler was already detached because it failed."""
     with suppress(ShoalError):
         detach()
-
-
-class ClusterMembers:
-    """Provides the members' liveness and disk usage to the alarms. `get_from_member` is None on a standalone node."""
-
-    def __init__(self, cluster: ServedCluster, data_dir: Path, get_from_member: GetFromMember | None) -> None:
-        self._cluster = cluster
-        self._data_dir = data_dir
-        self._get_from_member = get_from_member
-
-    def responding(self) -> dict[str, bool]:
-        view = self._cluster.view()
-        lost = dict.fromkeys(view.get("lost", ()), False)
-        return lost | {member["id"]: member["alive"] for member in view["members"]}
-
-    async def disk_percent(self, node_id: str) -> float | None:
-        if self._get_from_member is None or node_id == self._cluster.view()["node_id"]:
-            health = await asyncio.to_thread(read_health, self._data_dir, time.time())
-        elif (response := await self._get_from_member(node_id, "/v1/health")) is not None:
-            health = msgspec.json.decode(response, type=Health)
-        else:
-            return None
-        return health.disk.used_percent()

@@ -16,10 +16,10 @@ from shoal import NO_STREAM, NewEvent, connect
 from shoal.errors import Forbidden
 from shoal.http.protocol.auth import Access
 from shoal.http.routes.store import subscriptions
-from shoal.http.service import ROUTES
 from shoal.security.tokens import Role, TokenFile
 from shoal.types import CaughtUp, EventFilter, Query, QueryItem
 from tests.support.fixtures.http_node import HttpNode, Reply, running_node
+from tests.support.routes import ROUTES
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

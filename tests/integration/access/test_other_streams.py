@@ -23,7 +23,6 @@ from shoal.features.connectors.influx import api as influxdb
 from shoal.features.page.dashboard import ChartQuery, DashboardChart, save_charts
 from shoal.http.protocol.routing import Route
 from shoal.http.routes.store.scavenging import HIDDEN
-from shoal.http.service import ROUTES
 from shoal.security.tokens import TokenFile
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
@@ -31,6 +30,7 @@ from shoal.storage.queries import queries, related, series_candidates
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.http_node import HttpNode, Reply, configured
 from tests.support.fixtures.nodes import commit
+from tests.support.routes import ROUTES
 from tests.support.simulation.seeds import FIRST_SEED
 
 pytestmark = pytest.mark.asyncio

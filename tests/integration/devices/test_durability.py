@@ -8,6 +8,7 @@ import aiohttp
 import pytest
 
 from shoal.errors import DiskFull, TooBusy
+from shoal.features.devices.fleet import Fleet
 from shoal.features.devices.receiving import load_marks
 from shoal.model.machine.commands import TimedEvent, TimedWrite
 from shoal.server.shoald import Shoald
@@ -121,7 +122,7 @@ async def test_a_full_disk_refuses_batches_but_not_a_revocation(shoald, pump):
 
 
 async def test_a_device_has_one_request_in_progress(shoald, pump):
-    fleet, (_, body) = shoald._service.context.fleet, pump.signed("events", batch([payload(1)]))
+    fleet, (_, body) = shoald._service.context.parts.get(Fleet), pump.signed("events", batch([payload(1)]))
     both = [fleet.respond("pump", pump.log, "events", body, None) for _ in range(2)]
     _, second = await asyncio.gather(*both, return_exceptions=True)
     assert "in progress" in str(second)

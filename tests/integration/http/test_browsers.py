@@ -8,9 +8,9 @@ import pytest
 
 from shoal.errors import ConfigError
 from shoal.http.protocol.routing import Route
-from shoal.http.service import ROUTES
 from tests.support.fixtures.http_node import HttpNode, configured, running_node
 from tests.support.fixtures.tokens import add, bearer
+from tests.support.routes import ROUTES
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -17,11 +17,13 @@ import pytest
 from shoal.errors import NoLeader
 from shoal.http.protocol.connections import Connections
 from shoal.http.protocol.params import ReadQuery
-from shoal.http.service import ROUTES, Service
+from shoal.http.service import Service
 from shoal.security.tokens import TokenFile
+from shoal.server.features import FEATURES
 from shoal.testing.clock import FakeClock
 from tests.support.fakes.memory_node import MemoryNode
 from tests.support.fixtures.http_node import HttpNode, configured, running_node
+from tests.support.routes import ROUTES
 
 READS = sorted(
     {
@@ -93,7 +95,7 @@ async def recorded_node(data_dir: Path) -> AsyncIterator[Recorded]:
 
     store.read_barrier, store.aggregate = read_barrier, fold
     store.streams, store.snapshots = Recorder(store.streams, seen), Recorder(store.snapshots, seen)
-    service = Service(node, configured(data_dir), TokenFile(data_dir), now_ms=lambda: 0)
+    service = Service(node, configured(data_dir), TokenFile(data_dir), now_ms=lambda: 0, features=FEATURES)
     connections = Connections(service.handle, limit=9, header_timeout_s=9)
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
     with closing(server):

@@ -14,8 +14,8 @@ import pytest
 import pytest_asyncio
 
 from shoal.http.protocol.context import HISTORY
-from shoal.http.service import ROUTES
 from tests.support.fakes.served_subscriptions import Served, subscription_node
+from tests.support.routes import ROUTES
 
 STORE_ROUTES = [route for route in ROUTES if route.of_store]
 REQUIRED = {

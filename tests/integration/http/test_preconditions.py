@@ -10,9 +10,9 @@ import pytest_asyncio
 
 from shoal.http.protocol.context import HISTORY
 from shoal.http.protocol.preconditions import MATCH, NONE_MATCH
-from shoal.http.service import ROUTES
 from tests.support.fakes.served_subscriptions import Served, subscription_node
 from tests.support.fixtures.http_node import HttpNode
+from tests.support.routes import ROUTES
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

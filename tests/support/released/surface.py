@@ -22,9 +22,13 @@ import click
 from shoal.__main__ import parser
 from shoal.config import CONFIGURATION
 from shoal.http.openapi import document
-from shoal.http.service import ROUTES
 from shoal.types import Limits
 from shoal_host.group import main as commands
+
+try:
+    from tests.support.routes import ROUTES
+except ImportError:  # the releases before 0.4.0 have no list of features
+    from shoal.http.service import ROUTES
 
 MODULES = (
     *("shoal", "shoal.aggregator", "shoal.errors", "shoal.gateway", "shoal.store.api", "shoal.sync"),

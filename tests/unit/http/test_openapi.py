@@ -10,8 +10,8 @@ import pytest
 
 from shoal.http import openapi
 from shoal.http.protocol import problems
-from shoal.http.service import ROUTES
 from shoal.types import MAX_VERSION, Limits
+from tests.support.routes import ROUTES
 
 DOCUMENT: dict[str, Any] = json.loads(openapi.document(ROUTES, Limits()))
 OPERATIONS = [

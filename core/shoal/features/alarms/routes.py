@@ -8,6 +8,7 @@ from aiohttp import web
 
 from shoal.errors import NotFound
 from shoal.features.alarms.rules import AlarmRule, check_level_2
+from shoal.features.alarms.runner import AlarmRunner
 from shoal.features.alarms.store_alarms import StoreAlarms
 from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest
 from shoal.http.protocol.bodies import decode
@@ -85,8 +86,8 @@ async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def _alarms(call: Call) -> StoreAlarms:
-    if call.context.alarms is None:
+    if (runner := call.context.parts.get(AlarmRunner)) is None:
         raise NotFound("this server has no alarms: only shoald evaluates them")
     # A partitioned leader must not report stale state, such as that no alarm is firing.
     await call.store.read_barrier(None)
-    return await call.context.alarms.of(call.store_name)
+    return await runner.of(call.store_name)

@@ -12,9 +12,9 @@ from aiohttp import web
 from yarl import URL
 
 from shoal.errors import Unavailable
+from shoal.features.board_agent.definitions import PREFIX
 from shoal.firmware.device import DeviceStatus
 
-PREFIX: Final = "/v1/device"
 _HEALTH_S: Final = 1
 
 

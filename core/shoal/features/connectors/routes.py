@@ -14,7 +14,7 @@ from shoal.features.connectors.definitions import (
     OutputDefinition,
     check_level,
 )
-from shoal.features.connectors.store_connectors import StoreConnectors
+from shoal.features.connectors.store_connectors import ConnectorRunner, StoreConnectors
 from shoal.features.connectors.views import Input, InputList, Output, OutputList
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
@@ -44,10 +44,10 @@ class OutputBody(OutputDefinition, frozen=True):
 
 
 async def _connectors(call: Call) -> StoreConnectors:
-    if call.context.connectors is None:
+    if (runner := call.context.parts.get(ConnectorRunner)) is None:
         raise NotFound("this server has no inputs or outputs: only shoald runs them")
     await call.store.read_barrier(None)  # a partitioned leader must not report stale state
-    return await call.context.connectors.of(call.store_name)
+    return await runner.of(call.store_name)
 
 
 def _explain_refusal(call: Call, _body: bytes) -> None:

@@ -21,7 +21,9 @@ from shoal.types import JSON
 _PACKAGE: Final = "shoal_mp"
 
 
-ROUTES: Final = RouteTable(of_store=False, problems=(NotFound,))
+ROUTES: Final = RouteTable(
+    of_store=False, problems=(NotFound,), id_schemas={"file": {"type": "string", "minLength": 1}}
+)
 
 
 @ROUTES.add(

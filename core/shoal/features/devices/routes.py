@@ -30,8 +30,15 @@ _ROTATION: Final = Response("The rotation is in progress", KeyRotation)
 _OFFERED: Final = Response("The release", OfferedRelease)
 _GONE: Final = Response("It is removed")
 _FILES: Final = Body(SignedRelease, max_bytes=2 * FILES_BYTES)
+_IDS: Final = {
+    "device": {"type": "string", "pattern": wire.NAME_PATTERN},
+    "target": {"type": "string", "pattern": wire.NAME_PATTERN},
+    "log": {"type": "string", "pattern": wire.LOG_PATTERN},
+}
 
-ROUTES: Final = RouteTable(problems=(NotFound, DiskFull), of_store=False, all_streams=True, by_leader=True)
+ROUTES: Final = RouteTable(
+    problems=(NotFound, DiskFull), of_store=False, all_streams=True, by_leader=True, id_schemas=_IDS
+)
 
 
 async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResponse:
@@ -142,9 +149,9 @@ def _check_name(name: str, pointer: str) -> None:
 
 
 def _fleet(call: Call) -> Fleet:
-    if call.context.fleet is None:
+    if (fleet := call.context.parts.get(Fleet)) is None:
         raise NotFound("this server does not support microcontrollers: only shoald does")
-    return call.context.fleet
+    return fleet
 
 
 async def _current_fleet(call: Call) -> Fleet:
@@ -152,7 +159,7 @@ async def _current_fleet(call: Call) -> Fleet:
     return _fleet(call)
 
 
-def _device_route(action: Action, summary: str, responses: dict[int, str]) -> Route[NoQuery]:
+def _device_route(action: Action, summary: str, responses: dict[int, str]) -> Route[Call]:
     return Route(
         "POST",
         f"/d/v1/{{device}}/{{log}}/{action}",
@@ -165,6 +172,7 @@ def _device_route(action: Action, summary: str, responses: dict[int, str]) -> Ro
         problems=(Unauthorized, NotFound),
         of_store=False,
         by_leader=True,
+        id_schemas=_IDS,
     )
 
 

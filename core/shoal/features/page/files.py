@@ -10,12 +10,13 @@ from typing import Final
 
 from aiohttp import web
 
-from shoal.errors import NotFound
+from shoal.errors import NotFound, ShoalError
+from shoal.http.protocol.budget import Share
 from shoal.http.protocol.context import Context
 from shoal.http.protocol.problems import MethodNotAllowed
 
 FILES: Final = Path(__file__).parent / "static"
-PAGE_PATH: Final = re.compile(r"/|/page/(charts/|views/)?[a-z-]{1,40}\.(js|css|svg)")
+_PATH: Final = re.compile(r"/|/page/(charts/|views/)?[a-z-]{1,40}\.(js|css|svg)")
 
 _MEDIA: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 _HEADERS: Final = {
@@ -30,23 +31,36 @@ _HEADERS: Final = {
 }
 
 
-async def page_file(context: Context, request: web.BaseRequest, path: str) -> web.Response:
-    """Respond with the file for a path that matches PAGE_PATH. Raises Forbidden, MethodNotAllowed, NotFound."""
-    is_open = await context.authenticator.allows_anyone()
-    if is_open:
-        # The origin is not checked, so that other sites can link to the page.
-        context.browsers.check_host(request)
-    if request.method not in {"GET", "HEAD"}:
-        raise MethodNotAllowed(["GET", "HEAD"])
-    file = FILES / ("index.html" if path == "/" else path.removeprefix("/page/"))
-    try:
-        content = await asyncio.to_thread(file.read_bytes)
-    except FileNotFoundError as error:
-        raise NotFound(f"the web page has no file {path}") from error
-    if path == "/" and not is_open:
-        content = content.replace(b"<body>", b"<body data-needs-token>")
-    etag = sha256(content).hexdigest()[:16]
-    headers = _HEADERS | {"ETag": f'"{etag}"'}
-    if any(known.value == etag for known in request.if_none_match or ()):
-        return web.Response(status=304, headers=headers)
-    return web.Response(body=content, content_type=_MEDIA[file.suffix], charset="utf-8", headers=headers)
+class PageFiles:
+    """Serves the page at `/`, and its scripts and style sheets below `/page`."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    def matches(self, path: str) -> bool:
+        """Whether the path has the form of a file of the page."""
+        return _PATH.fullmatch(path) is not None
+
+    async def handle(self, request: web.BaseRequest, path: str, _query: str, _share: Share) -> web.Response:
+        """Respond with the file for a path that matches. Raises Forbidden, MethodNotAllowed, NotFound."""
+        is_open = await self._context.authenticator.allows_anyone()
+        if is_open:
+            # The origin is not checked, so that other sites can link to the page.
+            self._context.browsers.check_host(request)
+        if request.method not in {"GET", "HEAD"}:
+            raise MethodNotAllowed(["GET", "HEAD"])
+        file = FILES / ("index.html" if path == "/" else path.removeprefix("/page/"))
+        try:
+            content = await asyncio.to_thread(file.read_bytes)
+        except FileNotFoundError as error:
+            raise NotFound(f"the web page has no file {path}") from error
+        if path == "/" and not is_open:
+            content = content.replace(b"<body>", b"<body data-needs-token>")
+        etag = sha256(content).hexdigest()[:16]
+        headers = _HEADERS | {"ETag": f'"{etag}"'}
+        if any(known.value == etag for known in request.if_none_match or ()):
+            return web.Response(status=304, headers=headers)
+        return web.Response(body=content, content_type=_MEDIA[file.suffix], charset="utf-8", headers=headers)
+
+    def error_response(self, path: str, error: ShoalError) -> None:
+        """Leave errors to the server, which sends its usual problem document."""

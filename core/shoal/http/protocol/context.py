@@ -16,9 +16,6 @@ from aiohttp import hdrs, web
 from shoal.base.ids import EventIds
 from shoal.config import DEFAULT_STORE, Config
 from shoal.errors import InvalidRequest, Unavailable
-from shoal.features.alarms.runner import AlarmRunner
-from shoal.features.connectors.store_connectors import ConnectorRunner
-from shoal.features.devices.fleet import Fleet
 from shoal.http.protocol import pacing
 from shoal.http.protocol.auth import Access, Authenticator
 from shoal.http.protocol.bodies import BodyReader, decode
@@ -143,6 +140,16 @@ class LeaderForwarder(Protocol):
     """Forwards requests to the leader. See shoal.http.leader_proxy."""
 
     async def forward(self, call: Call) -> web.StreamResponse: ...
+    async def get_from_member(self, node_id: str, path: str) -> bytes | None:
+        """Send a GET request to a member. Returns the body, or None if the member does not respond."""
+
+
+class Reporter(Protocol):
+    """Adds to the node's metrics and health report. See shoal.http.feature."""
+
+    async def stats(self, access: Access, /) -> Mapping[str, float]: ...
+    async def board_problems(self) -> Sequence[str]: ...
+    def problems(self, access: Access, /) -> Sequence[str]: ...
 
 
 class BackupSource(Protocol):
@@ -220,6 +227,21 @@ class Diagnostics:
         return found
 
 
+class Parts:
+    """Objects that handlers share and that the core does not know, at most one of each class."""
+
+    def __init__(self) -> None:
+        self._by_class: dict[type, Any] = {}
+
+    def add(self, part: object) -> None:
+        """Make an object available under its class."""
+        self._by_class[type(part)] = part
+
+    def get(self, kind: type[T]) -> T | None:
+        """Return the object of this class, or None if none was added."""
+        return self._by_class.get(kind)
+
+
 class Context:
     """The state that all requests of an HTTP server share."""
 
@@ -238,7 +260,7 @@ class Context:
         self.authenticator = authenticator
         self.browsers = BrowserGuard(config.http.allowed_hosts, config.http.allowed_origins)
         self.ids = EventIds(now_ms=now_ms)
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         self.bodies = BodyReader(config.limits, config.http.body_timeout_ms / 1000)
         self.budget = MemoryBudget(config.limits)
         self.catching_up = asyncio.Semaphore(_CATCHING_UP)
@@ -253,9 +275,8 @@ class Context:
         """Forwards requests to the leader. None if the node is not in a cluster."""
         self.backups: BackupSource | None = None
         """The source of backups, or None if the node does not keep its stores in files."""
-        self.alarms: AlarmRunner | None = None
-        self.connectors: ConnectorRunner | None = None
-        self.fleet: Fleet | None = None
+        self.parts = Parts()
+        self.reporters: Sequence[Reporter] = ()
         self.peers: Callable[[], list[dict[str, Any]]] = list
         self.problems: Callable[[], Sequence[str]] = tuple
         """Returns the current problems with the storage of the replicated log, for `GET /v1/health`."""
@@ -266,7 +287,7 @@ class Context:
         """Return an event id generator. A worker thread gets its own, because `ids` is safe only on the event loop."""
         if not in_thread:
             return self.ids
-        now_ms = self._now_ms()
+        now_ms = self.now_ms()
         return EventIds(now_ms=lambda: now_ms)
 
     def stats(self) -> dict[str, float]:
@@ -305,7 +326,7 @@ class Call:
         self,
         context: Context,
         request: web.BaseRequest,
-        route: Route[Any],
+        route: Route[Call],
         ids: Mapping[str, str],
         access: Access,
     ) -> None:

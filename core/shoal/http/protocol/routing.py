@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar, Unpack, get_type_hints
+from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, get_type_hints
 
 import msgspec
 from aiohttp import web
@@ -18,10 +18,8 @@ from shoal.http.protocol.negotiation import PLAIN, SSE
 from shoal.http.protocol.problems import MethodNotAllowed
 from shoal.security.tokens import Role
 
-if TYPE_CHECKING:
-    from shoal.http.protocol.context import Call
-
-Q = TypeVar("Q", bound=msgspec.Struct)
+C = TypeVar("C")
+"""The type in which a server passes a request to its handlers."""
 H = TypeVar("H", bound=Callable[..., Awaitable[web.StreamResponse]])
 
 STORE_PATH: Final = "/v1/stores/{store}"
@@ -50,7 +48,7 @@ class Body:
 
 
 @dataclass(frozen=True, slots=True)
-class Route(Generic[Q]):
+class Route(Generic[C]):
     """The declaration of one HTTP method on one path.
 
     - `role`: the role that the token needs; None if no token is needed.
@@ -58,6 +56,8 @@ class Route(Generic[Q]):
     - `all_streams`: the route requires a token for all streams.
     - `by_leader`: only the leader handles the request; other nodes forward it.
     - `explain_refusal`: may raise a clearer error when a leader, perhaps of an older release, responds 400 or 404.
+    - `id_schemas`: for OpenAPI, the JSON Schema of each id in the path that the core's routes do not have.
+    - `header_schemas`: likewise, the description and the JSON Schema of such headers.
     - `offers`: the media types to negotiate, if any. This happens before the handler runs, so a 406 changes nothing.
     - `varies`: the response depends on the header `Accept`.
     - `names_store`: the path refers to a store, either by name or implicitly to `main`.
@@ -65,8 +65,8 @@ class Route(Generic[Q]):
 
     method: str
     path: str
-    handler: Callable[[Call, Q], Awaitable[web.StreamResponse]]
-    query: type[Q]
+    handler: Callable[[C, Any], Awaitable[web.StreamResponse]]
+    query: type[msgspec.Struct]
     role: Role | None
     summary: str
     responses: Mapping[int, Response]
@@ -76,7 +76,9 @@ class Route(Generic[Q]):
     of_store: bool = True
     all_streams: bool = False
     by_leader: bool = False
-    explain_refusal: Callable[[Call, bytes], None] | None = None
+    explain_refusal: Callable[[C, bytes], None] | None = None
+    id_schemas: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    header_schemas: Mapping[str, tuple[str, Mapping[str, Any]]] = field(default_factory=dict)
     offers: tuple[str, ...] = field(init=False)
     varies: bool = field(init=False)
     names_store: bool = field(init=False)
@@ -102,7 +104,8 @@ class RouteOptions(TypedDict, total=False):
     of_store: bool
     all_streams: bool
     by_leader: bool
-    explain_refusal: Callable[[Call, bytes], None]
+    explain_refusal: Callable[[Any, bytes], None]
+    id_schemas: Mapping[str, Mapping[str, Any]]
 
 
 class RouteTable(list[Route[Any]]):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import re
 from base64 import b64decode
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 from urllib.parse import parse_qsl
@@ -71,10 +71,14 @@ _log = logging.getLogger(__name__)
 class InfluxApi:
     """Handles the requests for the paths in `METHODS`."""
 
-    def __init__(self, context: Context, now_ms: Callable[[], int]) -> None:
+    def __init__(self, context: Context) -> None:
         self._context = context
-        self._now_ms = now_ms
+        self._now_ms = context.now_ms
         self._warned_ms: dict[str, int] = {}
+
+    def matches(self, path: str) -> bool:
+        """Whether this is one of InfluxDB's paths."""
+        return path in METHODS
 
     async def handle(self, request: web.BaseRequest, path: str, raw_query: str, share: Share) -> web.Response:
         """Return the response to a request. Raises ShoalError, which `error_response` turns into a response."""
@@ -99,6 +103,16 @@ class InfluxApi:
             return _json({"results": [{"statement_id": 0}]})
         await self._write(request, query, access, share)
         return web.Response(status=204, headers=_HEADERS)
+
+    def error_response(self, path: str, error: ShoalError) -> web.Response:
+        """Return the response to a request that failed, in the format of the InfluxDB version that has this path."""
+        status = problems.status_of(error)
+        response = problems.respond(error, status if status in _CODES else 503)
+        code, detail = _CODES.get(status, "unavailable"), problems.document(error)["detail"]
+        body = {"code": code, "message": detail} if path.startswith("/api/") else {"error": detail}
+        response.body, response.content_type = msgspec.json.encode(body), JSON
+        response.headers.update(_HEADERS)
+        return response
 
     async def _authorize(self, request: web.BaseRequest, query: Mapping[str, str]) -> Access:
         token = query.get("p") or _token_in(request.headers.get("Authorization", ""))
@@ -183,17 +197,6 @@ class InfluxApi:
                         points.refuse(offset, f"this point was deleted with the stream {stream_id!r}")
             else:
                 return
-
-
-def error_response(path: str, error: ShoalError) -> web.Response:
-    """Return the response to a request that failed, in the format of the InfluxDB version that has this path."""
-    status = problems.status_of(error)
-    response = problems.respond(error, status if status in _CODES else 503)
-    code, detail = _CODES.get(status, "unavailable"), problems.document(error)["detail"]
-    body = {"code": code, "message": detail} if path.startswith("/api/") else {"error": detail}
-    response.body, response.content_type = msgspec.json.encode(body), JSON
-    response.headers.update(_HEADERS)
-    return response
 
 
 def _json(body: Any, status: int = 200) -> web.Response:

@@ -6,6 +6,7 @@ import asyncio
 import platform
 import time
 from functools import partial
+from itertools import chain
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -15,8 +16,6 @@ from msgspec import Meta
 import shoal
 from shoal.accel.native import Implementation, implementations
 from shoal.errors import NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
-from shoal.features.board_agent.agent_proxy import board_problems
-from shoal.features.connectors.store_connectors import StoreConnectors
 from shoal.http.board_health import BoardClock, Health, NatsReplicas, read_health
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
@@ -138,23 +137,17 @@ async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with metrics for Prometheus. A token that is limited to some streams gets only node metrics."""
     context = call.context
     await context.node.count_lags()
-    of_connectors: dict[str, float] = {}
-    for connectors in _connectors(call):
-        of_connectors |= await connectors.stats()
+    reported: dict[str, float] = {}
+    for reporter in context.reporters:
+        reported |= await reporter.stats(call.access)
     render = partial(
         context.metrics.render,
-        {**context.stats(), **of_connectors},  # read on the event loop, so that the values are consistent
+        {**context.stats(), **reported},  # read on the event loop, so that the values are consistent
         open_metrics=call.media == negotiation.OPEN_METRICS,
         names=not call.access.patterns,
     )
     page, content_type = await asyncio.to_thread(render)
     return web.Response(body=page, headers={"Content-Type": content_type})
-
-
-def _connectors(call: Call) -> list[StoreConnectors]:
-    """Return the connectors that this node runs, or an empty list if the token is limited to some streams."""
-    runner = call.context.connectors
-    return [] if runner is None or call.access.patterns else runner.running()
 
 
 @ROUTES.add(
@@ -187,11 +180,12 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     found = await asyncio.to_thread(read_health, call.context.config.data_dir, time.time())
     view = call.context.cluster.view()
     conflict, nats = view.get("conflict", ""), msgspec.convert(view.get("nats"), NatsReplicas | None)
-    of_board, of_archives = await asyncio.gather(
-        board_problems(call.context.config.agent_socket), call.context.node.archive_problems()
+    reporters = call.context.reporters
+    of_archives, *of_board = await asyncio.gather(
+        call.context.node.archive_problems(), *(each.board_problems() for each in reporters)
     )
-    of_connectors = (text for each in _connectors(call) for text in each.problems())
-    problems = (*damage, *of_board, *call.context.problems(), *of_archives, *of_connectors)
+    reported = (text for each in reporters for text in each.problems(call.access))
+    problems = (*damage, *chain(*of_board), *call.context.problems(), *of_archives, *reported)
     level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
     if damage:
         level = "critical"

@@ -1,15 +1,15 @@
-"""Routes that manage the board. `shoald` checks access, then forwards each request to the board's agent."""
+"""Declares the routes that manage a board. The node forwards them, and the board's agent implements them."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, NoReturn
 
-from aiohttp import web
-
-from shoal.errors import AlreadyExists, NotFound
-from shoal.features.board_agent.agent_proxy import PREFIX, request_agent
+from shoal.errors import AlreadyExists, InternalError, NotFound
 from shoal.firmware.device import (
-    SLOWEST_RESPONSE_S,
+    CHUNK_BYTES,
+    RANGE_PATTERN,
+    SERVICE_PATTERN,
+    SHA256_PATTERN,
     DeviceStatus,
     Install,
     InstallBundle,
@@ -24,27 +24,25 @@ from shoal.firmware.device import (
 from shoal.firmware.update import UpdateStatus
 from shoal.http.protocol.negotiation import BINARY
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Body, Response, Route, request_target
+from shoal.http.protocol.routing import Body, Response, Route
 from shoal.types import JSON
 
-if TYPE_CHECKING:
-    from shoal.http.protocol.context import Call
+PREFIX: Final = "/v1/device"
 
-_READ_S: Final = 20
-
-
-async def forward_to_agent(call: Call, query: object) -> web.StreamResponse:
-    """Forward the request to the board agent over its socket, and return the agent's response."""
-    socket, method = call.context.config.agent_socket, call.route.method
-    if socket is None:
-        raise NotFound(
-            f"this node has no agent: {PREFIX} exists only on boards that run shoal's firmware image"
-        )
-    headers = {name: value for name in ("Content-Type", *call.route.headers) if (value := call.header(name))}
-    timeout_s = _READ_S if method == "GET" else SLOWEST_RESPONSE_S
-    return await request_agent(
-        socket, method, request_target(call.request.raw_path), headers, await call.body(), timeout_s
+_IDS: Final = {
+    "service": {"type": "string", "pattern": SERVICE_PATTERN},
+    "sha256": {"type": "string", "pattern": SHA256_PATTERN},
+}
+_HEADERS: Final = {
+    "Content-Range": (
+        f"Required. The byte range of the file that this chunk contains: at most {CHUNK_BYTES} bytes.",
+        {"type": "string", "pattern": RANGE_PATTERN},
     )
+}
+
+
+async def _only_declared(_call: object, _query: object) -> NoReturn:
+    raise InternalError("this route is only a declaration: the node and the agent supply their own handlers")
 
 
 def _route(
@@ -53,8 +51,8 @@ def _route(
     responses = {status: Response("Accepted" if status == 202 else "Success", body_type, (JSON,))}
     query = more.pop("query", NoQuery)
     more.setdefault("problems", (NotFound,))
-    more |= {"of_store": False, "all_streams": True}
-    return Route(method, PREFIX + path, forward_to_agent, query, "admin", summary, responses, **more)
+    more |= {"of_store": False, "all_streams": True, "id_schemas": _IDS, "header_schemas": _HEADERS}
+    return Route(method, PREFIX + path, _only_declared, query, "admin", summary, responses, **more)
 
 
 def _upload_routes(path: str, what: str) -> tuple[Route[Any], ...]:

@@ -1,0 +1,37 @@
+"""Adds inputs, outputs and InfluxDB's write API to the server."""
+
+from __future__ import annotations
+
+from shoal.features.connectors.influx.api import InfluxApi
+from shoal.features.connectors.routes import ROUTES
+from shoal.features.connectors.store_connectors import ConnectorRunner, StoreConnectors
+from shoal.http.feature import Feature, Host
+from shoal.http.protocol.auth import Access
+
+
+class Connectors(Feature):
+    """Runs the connectors of all stores while this node is the leader. Every node accepts line protocol."""
+
+    routes = ROUTES
+
+    def other_paths(self) -> InfluxApi:
+        return InfluxApi(self.context)
+
+    def start(self, host: Host) -> None:
+        runner = ConnectorRunner(host.node)
+        self.context.parts.add(runner)
+        host.start_leader_work("connectors", runner)
+
+    async def stats(self, access: Access) -> dict[str, float]:
+        values: dict[str, float] = {}
+        for connectors in self._visible(access):
+            values |= await connectors.stats()
+        return values
+
+    def problems(self, access: Access) -> list[str]:
+        return [text for connectors in self._visible(access) for text in connectors.problems()]
+
+    def _visible(self, access: Access) -> list[StoreConnectors]:
+        """Return the connectors that this node runs, or an empty list if the token is limited to some streams."""
+        runner = self.context.parts.get(ConnectorRunner)
+        return [] if runner is None or access.patterns else runner.running()

@@ -1,0 +1,90 @@
+"""The interface between the core and a feature, such as alarms. It is internal, and may change in any release.
+
+`shoal.server.features` lists the features. The core knows them only through this module.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import ClassVar, Literal, Protocol
+
+from aiohttp import web
+
+from shoal.errors import ShoalError
+from shoal.http.protocol.auth import Access
+from shoal.http.protocol.budget import Share
+from shoal.http.protocol.context import Call, Context
+from shoal.http.protocol.routing import Route
+from shoal.leader_work.runner import LeaderNode
+
+Section = Literal["reading", "managing", "operating"]
+"""The sections of the HTTP API that features add to: reading a store, managing a store, and operating a node."""
+
+
+class OtherPaths(Protocol):
+    """Paths that follow other conventions than shoal's API. Their handler must check methods and access itself."""
+
+    def matches(self, path: str) -> bool: ...
+    async def handle(
+        self, request: web.BaseRequest, path: str, raw_query: str, share: Share, /
+    ) -> web.Response:
+        """Respond to a request for a path that matches. Raises ShoalError."""
+
+    def error_response(self, path: str, error: ShoalError) -> web.Response | None:
+        """Return the response for an error, or None to send shoal's usual problem document."""
+
+
+class LeaderWork(Protocol):
+    """Background work that only the leader does. `wake` is called whenever the leader may have changed."""
+
+    def wake(self) -> None: ...
+    async def run(self) -> None: ...
+    async def close(self) -> None: ...
+
+
+class Host(Protocol):
+    """What the server offers to the background work of a feature."""
+
+    @property
+    def node(self) -> LeaderNode: ...
+    def start_task(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
+        """Run a task until the server stops, and restart it if it fails."""
+
+    def start_leader_work(self, name: str, work: LeaderWork) -> None:
+        """Like `start_task`. The work is closed after the last request of a client, in reverse order of starting."""
+
+
+class Feature:
+    """A part of the server that the event store does not need. A subclass overrides only what it has.
+
+    Each server creates one instance, and then calls `start` and `listening`.
+    """
+
+    routes: ClassVar[Sequence[Route[Call]]] = ()
+    section: ClassVar[Section] = "managing"
+    """The section of the OpenAPI document at whose end the routes stand."""
+
+    def __init__(self, context: Context) -> None:
+        self.context = context
+
+    def other_paths(self) -> OtherPaths | None:
+        """Return the handler of the paths that are not routes. It is called once."""
+        return None
+
+    def start(self, host: Host) -> None:
+        """Start background work. The node is open, and no request of a client has arrived yet."""
+
+    def listening(self, host: Host, urls: Sequence[str]) -> None:
+        """Start the background work that needs the URLs at which the server now listens."""
+
+    async def stats(self, _access: Access, /) -> Mapping[str, float]:
+        """Return the values of the metrics that a token may see, with keys of the form `name:label:label`."""
+        return {}
+
+    async def board_problems(self) -> Sequence[str]:
+        """Describe what is wrong with the machine. A health report lists this before the problems of the storage."""
+        return ()
+
+    def problems(self, _access: Access, /) -> Sequence[str]:
+        """Describe the feature's own problems that a token may see, and what to do about them."""
+        return ()
