@@ -123,7 +123,8 @@ class Service:
         host, _ = split_address(config.listen)
         authenticator = Authenticator(tokens, needs_tokens=not is_loopback(host))
         self.context = Context(node, cluster or SingleNode(node), config, authenticator, now_ms)
-        self.features = self.context.reporters = [feature(self.context) for feature in features]
+        self.features = [feature(self.context) for feature in features]
+        self.context.reporters = self.features
         routes = routes_with(features)
         self.context.openapi = functools.cache(lambda: openapi.document(routes, config.limits))
         self._router = Router(routes)
