@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from shoal.client import connect
     from shoal.embedded import open_store as open  # noqa: A004 - the name users expect
 
-__version__ = "0.1.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "ANY_VERSION",

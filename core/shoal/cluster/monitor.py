@@ -15,6 +15,7 @@ from shoal.cluster.identity_conflicts import DuplicateIdentities
 from shoal.cluster.members import CAUGHT_UP_ENTRIES, Membership
 from shoal.cluster.stale_members import StaleMemberDetector
 from shoal.errors import NoLeader, NoQuorum, Unavailable
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node.node import Node
 from shoal.peers.hello import NOT_A_MEMBER, NOT_KNOWN, OLD_KEY, OLD_RELEASE
 from shoal.peers.transport import PeerTransport
@@ -390,9 +391,10 @@ class ClusterMonitor:
 
     def _member_view(self, member: Member) -> dict[str, Any]:
         core = self._driver.core
+        is_own = member.node_id == self._members.own_id
+        levels = self._node.feature_level.others()
         match_index: int | None = None
         if core.role == "leader":
-            is_own = member.node_id == self._members.own_id
             match_index = core.log.last_index if is_own else core.followers().get(member.node_id, (0, 0))[0]
         return {
             "id": member.node_id,
@@ -402,6 +404,7 @@ class ClusterMonitor:
             "lag": None if match_index is None else max(0, core.log.commit - match_index),
             "alive": self._transport.responds(member.node_id),
             "addresses": list(member.addresses),
+            "latest_level": LATEST_LEVEL if is_own else levels.get(member.node_id, 0),
         }
 
 

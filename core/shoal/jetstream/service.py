@@ -469,6 +469,7 @@ class JetStreamNode:
                 "lag": max(0, info["commit_index"] - each.applied_index),
                 "alive": name == self._id or self.address_of(name) is not None,
                 "addresses": [],
+                "latest_level": each.latest_level,
             }
             for name, each in sorted((self.peers.listed() | {self._id: self._status()}).items())
         ]

@@ -11,6 +11,9 @@ from shoal_host.admin.cluster_client import NodeResponse, View, reported_views
 
 MAX_LAG_ENTRIES = 1_000
 """A member that lags by more entries than this is reported."""
+_EARLY_VERSION = "0.1.0"
+"""The version of all releases up to the feature level `_LAST_EARLY_LEVEL`. Their cluster status states no version."""
+_LAST_EARLY_LEVEL = 3
 _BOOTSTRAP_ADVICE = (
     "nodes find each other on one network through a shared secret (--secret-file), or through --seed with the "
     "peer address of another node"
@@ -265,8 +268,26 @@ def _non_members(view: View) -> Iterator[Finding]:
             )
 
 
+def release_of(view: View) -> tuple[str, int]:
+    """Return the version of the node that reported `view`, and the latest feature level that it supports.
+
+    The early releases state neither, so they are recognised by the field that each of them added to the status.
+    """
+    if "version" in view:
+        return view["version"], view["latest_level"]
+    return _EARLY_VERSION, 3 if "mode" in view else 2 if "conflict" in view else 1
+
+
+def _reported_release(member: dict[str, Any]) -> tuple[str, int | None]:
+    """Like `release_of`, from what another node knows of a member. One that is down may return with any release."""
+    level = member.get("latest_level") if member["alive"] else None
+    if not level:
+        return "unknown", None
+    return _EARLY_VERSION if level <= _LAST_EARLY_LEVEL else "unknown", level
+
+
 def member_rows(view: View, found: Sequence[View]) -> list[tuple[Any, ...]]:
-    """Return (id, role, url, alive, lag) for each member in the cluster status `view`.
+    """Return (id, role, url, alive, lag, version, latest level) for each member in the cluster status `view`.
 
     If `view` lacks a member's lag, the lag is computed from that member's own status in `found`.
     """
@@ -278,5 +299,6 @@ def member_rows(view: View, found: Sequence[View]) -> list[tuple[Any, ...]]:
         lag = member["lag"]
         if lag is None and responses is not None:
             lag = max(0, view["commit_index"] - responses["applied_index"])
-        rows.append((member["id"], member["role"], member["url"], alive, lag))
+        release = _reported_release(member) if responses is None else release_of(responses)
+        rows.append((member["id"], member["role"], member["url"], alive, lag, *release))
     return rows

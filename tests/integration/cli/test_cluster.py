@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+from shoal import __version__
 from shoal.errors import NoLeader, NotFound, OutcomeUnknown, Unavailable
 from shoal.http import Connections, Service
 from shoal.model.machine.feature_levels import LATEST_LEVEL
@@ -138,8 +139,8 @@ async def test_status_shows_members_quorum_and_findings(tmp_path: Path) -> None:
         one.has("n1", "n2", url=url)
         one.seen["quorum"] = {"size": 2, "alive": 2, "margin": 0}
         lines = (await shoal("cluster", "status", "--url", url)).stdout.splitlines()
-        assert lines[0].split("\t") == ["id", "role", "url", "alive", "lag"]
-        assert lines[1].split("\t") == ["n1", "leader", url, "yes", "0"]
+        assert lines[0].split("\t") == ["id", "role", "url", "alive", "lag", "version", "latest_level"]
+        assert lines[1].split("\t") == ["n1", "leader", url, "yes", "0", __version__, str(LATEST_LEVEL)]
         assert lines[3] == "cluster reef, leader n1, term 3; quorum: 2 needed, 2 alive, none may fail"
         assert lines[4].startswith("warning: no node may fail now")
         document = json.loads((await shoal("cluster", "status", "--url", url, "--json")).stdout)

@@ -173,7 +173,22 @@ def test_a_url_that_does_not_respond_is_a_finding() -> None:
 def test_a_lag_that_the_leader_does_not_report_is_taken_from_the_node_itself() -> None:
     members = [member("n1", "leader"), member("n2", lag=None)]
     rows = member_rows(view(members=members), [view(members=members), view("n2", applied_index=4)])
-    assert rows[1] == ("n2", "follower", "http://n2:4589", "yes", 5)
+    assert rows[1][:5] == ("n2", "follower", "http://n2:4589", "yes", 5)
+
+
+@pytest.mark.parametrize(
+    ("known", "release"),
+    [
+        ({"latest_level": 3}, ("0.1.0", 3)),
+        ({"latest_level": 4}, ("unknown", 4)),
+        ({"latest_level": 3, "alive": False}, ("unknown", None)),
+        ({"latest_level": 0}, ("unknown", None)),
+        ({}, ("unknown", None)),
+    ],
+)
+def test_the_release_of_a_member_that_does_not_respond_is_taken_from_the_leader(known, release) -> None:
+    leader = view(members=[member("n1", "leader"), member("n2") | known])
+    assert member_rows(leader, [leader])[1][5:] == release
 
 
 def test_a_copied_card_is_named_with_what_to_do() -> None:

@@ -18,12 +18,20 @@ from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal_host.admin.cluster_client import (
     RETRY_DELAY_S,
     ClusterClient,
+    NodeResponse,
     View,
     reported_views,
     views,
     with_cluster,
 )
-from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, member_rows, on_jetstream
+from shoal_host.admin.diagnosis import (
+    accepts_writes,
+    best_view,
+    diagnose,
+    member_rows,
+    on_jetstream,
+    release_of,
+)
 from shoal_host.arguments.options import NAME, Target, examples, target_options
 from shoal_host.commands.cluster.cluster_time import time
 from shoal_host.terminal.exits import UNAVAILABLE, exiting_with, one_line
@@ -34,7 +42,7 @@ T = TypeVar("T")
 
 ADOPTED_WAIT_S: Final = 300
 _ADDRESS: Final = re.compile(r".+:[0-9]{1,5}")
-_COLUMNS: Final = ("id", "role", "url", "alive", "lag")
+_COLUMNS: Final = ("id", "role", "url", "alive", "lag", "version", "latest_level")
 
 
 @click.group()
@@ -60,8 +68,11 @@ def status(*, target: Target, as_json: bool) -> None:
     The command queries the nodes at --url and all members that they know. The exit code is 0 if the cluster accepts
     writes, and 5 if it does not or if there are two leaders.
 
-    With --json it prints one document: {"ok", "cluster", "boards": [{"url", "view", "error"}], "findings": [{"level",
-    "what", "do"}]}; `cluster` is the leader's view.
+    Each member is shown with its version of shoal, and with the latest feature level that it supports. That level
+    tells the three releases apart that have the version 0.1.0.
+
+    With --json it prints one document: {"ok", "cluster", "boards": [{"url", "view", "error", "version",
+    "latest_level"}], "findings": [{"level", "what", "do"}]}; `cluster` is the leader's view.
     """
     responses = with_cluster(target, lambda client: client.query_members())
     found = views(responses)
@@ -69,7 +80,7 @@ def status(*, target: Target, as_json: bool) -> None:
     good = accepts_writes(findings)
     with exiting_with(0 if good else UNAVAILABLE):
         if as_json:
-            nodes = [{"url": a.url, "view": a.view, "error": a.error and a.error.code} for a in responses]
+            nodes = [_node_fields(each) for each in responses]
             fields = [finding.fields() for finding in findings]
             print_json({"ok": good, "cluster": view, "boards": nodes, "findings": fields})
         else:
@@ -77,6 +88,17 @@ def status(*, target: Target, as_json: bool) -> None:
             click.echo(one_line(_summary(view)))
             for finding in findings:
                 click.echo(one_line(f"{finding.level}: {finding.what}. To do: {finding.remedy}"))
+
+
+def _node_fields(response: NodeResponse) -> dict[str, Any]:
+    version, level = (None, None) if response.view is None else release_of(response.view)
+    return {
+        "url": response.url,
+        "view": response.view,
+        "error": response.error and response.error.code,
+        "version": version,
+        "latest_level": level,
+    }
 
 
 @cluster.command(

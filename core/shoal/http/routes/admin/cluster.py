@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+import shoal
 from shoal.errors import AlreadyExists, NoLeader, NotFound, OutcomeUnknown, ShoalError
 from shoal.http.board_health import NatsReplicas
 from shoal.http.protocol.context import Call
@@ -67,7 +68,8 @@ class ClusterMember(msgspec.Struct, frozen=True):
     """A member of the cluster. `alive` is true if the responding node received a message from it in the last 1.25 s.
 
     `match_index` is the member's last log entry, and `lag` is the number of committed entries that the member lacks.
-    Only the leader knows these two values.
+    Only the leader knows these two values. `latest_level` is the latest feature level that the member supported when
+    the responding node last heard from it, or 0 if that is unknown.
     """
 
     id: str
@@ -77,6 +79,7 @@ class ClusterMember(msgspec.Struct, frozen=True):
     lag: int | None
     alive: bool
     addresses: list[str]
+    latest_level: int = 0
 
 
 class Quorum(msgspec.Struct, frozen=True):
@@ -111,6 +114,7 @@ class Cluster(msgspec.Struct, frozen=True):
     - `mode`: `single`, `cluster` or `jetstream`. With `jetstream`, the members are the nodes that are running.
     - `nats`: with `jetstream`, the NATS servers that store the log, and how many more of them may fail.
     - `latest_level`: the latest feature level that the responding node supports.
+    - `version`: the version of shoal that the responding node runs.
     """
 
     cluster_id: str
@@ -132,6 +136,7 @@ class Cluster(msgspec.Struct, frozen=True):
     mode: str = ""
     nats: NatsReplicas | None = None
     latest_level: int = 0
+    version: str = ""
 
 
 _CHANGED: Final = Response("The cluster after the change", Cluster)
@@ -267,5 +272,5 @@ async def confirm(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 def _view(call: Call) -> web.StreamResponse:
-    view = call.context.cluster.view() | {"mode": call.context.config.mode, "latest_level": LATEST_LEVEL}
-    return call.respond(msgspec.convert(view, Cluster))
+    own = {"mode": call.context.config.mode, "latest_level": LATEST_LEVEL, "version": shoal.__version__}
+    return call.respond(msgspec.convert(call.context.cluster.view() | own, Cluster))
