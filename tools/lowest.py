@@ -12,16 +12,21 @@ from pathlib import Path
 from typing import Any, Final
 
 ROOT: Final = Path(__file__).parents[1]
-EXTRAS: Final = ("host", "otel", "speed")
+EXTRAS: Final = ("host", "otel", "speed", "jetstream")
 """The extras that users install."""
+
+
+def requirements(project: dict[str, Any]) -> list[str]:
+    """The requirements of the package and of `EXTRAS`."""
+    extras = project["optional-dependencies"]
+    return [*project["dependencies"], *(each for extra in EXTRAS for each in extras[extra])]
 
 
 def lowest(project: dict[str, Any]) -> dict[str, str]:
     """The lowest version of each dependency, by name. Raises ValueError for one that has no lower bound."""
-    extras = project["optional-dependencies"]
     found = {}
-    for requirement in (*project["dependencies"], *(each for extra in EXTRAS for each in extras[extra])):
-        bound = re.fullmatch(r"([\w.-]+)>=([\d.]+)(;.+)?", requirement)
+    for requirement in requirements(project):
+        bound = re.fullmatch(r"([\w.-]+)>=([\d.]+)(,<[\d.]+)?(;.+)?", requirement)
         if bound is None:
             raise ValueError(
                 f"write {requirement!r} in pyproject.toml with its lowest version, as name>=1.2.3"
