@@ -14,12 +14,13 @@ from typing import Final
 from aiohttp import web
 
 from shoal import config
+from shoal.aiohttp_private import Handler
 from shoal.base.address import join_address, split_address
 from shoal.errors import ConfigError, Forbidden, Unauthorized
 from shoal.firmware.status import REPAIR_PORT, SystemStatus
 from shoal.http.protocol import problems
 from shoal.http.protocol.auth import Authenticator
-from shoal.http.protocol.connections import Connections, Handler
+from shoal.http.protocol.connections import Connections
 from shoal.http.tls import load_certificate
 from shoal.security.served_files import ServedFiles
 from shoal.security.tokens import TokenFile

@@ -12,10 +12,11 @@ from io import BytesIO
 from math import inf
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 from shoal.base.processes import inherited_error, own
+from shoal.client.http_messages import HISTORY, HttpRequest, Response
 from shoal.client.problems import error_of
 from shoal.errors import ConfigError, Outcome, ShoalError, ShuttingDown, Timeout, Unreachable
 from shoal.system.text_files import read_text
@@ -30,27 +31,10 @@ if TYPE_CHECKING:
 
     from shoal.client.small_post import PostConnection, PostPool
 
-HISTORY = "Shoal-History"
 _SMALL_BYTES = 2**18
 _LARGE_BYTES = 2**20
 _OTHER_HOST = frozenset({62, 64})
 """OpenSSL's error codes for a host name mismatch and an IP address mismatch in a certificate."""
-
-
-class HttpRequest(NamedTuple):
-    """A request to a node. `path` is already percent-encoded.
-
-    `history` is the store's history id, or "". A restore or recovery changes this id, which lets the node reject event
-    positions that the client obtained before the change.
-    """
-
-    method: str
-    path: str
-    params: Mapping[str, str] = {}
-    body: bytes | None = None
-    content_type: str = JSON
-    history: str = ""
-    headers: Mapping[str, str] = {}
 
 
 class SendState:
@@ -70,14 +54,6 @@ class SendState:
         if self.post is not None:
             self.post.release()
             self.post = None
-
-
-class Response(NamedTuple):
-    """A successful response."""
-
-    status: int
-    headers: Mapping[str, str]
-    body: bytes
 
 
 class HttpExchange:

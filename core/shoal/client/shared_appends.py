@@ -12,7 +12,7 @@ from typing import Final
 
 from shoal.base import futures
 from shoal.client import wire
-from shoal.client.http_request import Response
+from shoal.client.http_messages import Response
 from shoal.client.node_selection import Endpoint
 from shoal.client.problems import error_of
 from shoal.client.retry import Effect

@@ -11,11 +11,10 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 import aiohttp
-from aiohttp.base_protocol import BaseProtocol
-from aiohttp.http import HttpProcessingError, HttpResponseParser, RawResponseMessage
 from yarl import URL
 
-from shoal.client.http_request import HISTORY, HttpRequest, Response
+from shoal.aiohttp_private import HttpProcessingError, RawResponseMessage, ResponseProtocol
+from shoal.client.http_messages import HISTORY, HttpRequest, Response
 
 if TYPE_CHECKING:
     import ssl
@@ -82,17 +81,13 @@ class PostPool:
         ).encode() + body
 
 
-class PostConnection(BaseProtocol):
+class PostConnection(ResponseProtocol):
     """A connection that carries one request at a time. After `send`, the sender must call `release` once."""
 
     def __init__(self, opened: Connection, idle: list[PostConnection]) -> None:
-        loop = asyncio.get_running_loop()
-        super().__init__(loop)
+        super().__init__()
         self.outcome: Response | Exception | None = None
         """The complete response or the failure, or None while the request is in flight."""
-        self._responses = HttpResponseParser(
-            self, loop, 2**18, payload_exception=aiohttp.ClientPayloadError, read_until_eof=True
-        )
         self._opened, self._handler, self._idle = opened, opened.protocol, idle
         self._response: tuple[RawResponseMessage, aiohttp.StreamReader] | None = None
         self._waiter: asyncio.Future[None] | None = None
@@ -104,7 +99,7 @@ class PostConnection(BaseProtocol):
 
     def send(self, request: bytes) -> bool:
         """Write the request. Return False, without writing, if the connection is closed or was idle for too long."""
-        if self.transport is None or self.transport.is_closing() or self._loop.time() >= self._due_at:
+        if self.transport is None or self.transport.is_closing() or self.loop.time() >= self._due_at:
             self._abort()
             return False
         self.outcome = self._response = None
@@ -113,7 +108,7 @@ class PostConnection(BaseProtocol):
 
     def wait(self, timeout_s: float | None) -> asyncio.Future[None]:
         """Return a future that completes once `outcome` is set or `timeout_s` has passed. Safe to call repeatedly."""
-        self._waiter = self._loop.create_future()
+        self._waiter = self.loop.create_future()
         if self.outcome is None:
             self._set_timer(inf if timeout_s is None else timeout_s)
         else:
@@ -139,7 +134,7 @@ class PostConnection(BaseProtocol):
             self._abort()
             return
         try:
-            messages, upgraded, _ = self._responses.feed_data(data)
+            messages, upgraded, _ = self.responses.feed_data(data)
         except HttpProcessingError as error:
             self._fail(aiohttp.ClientPayloadError(f"the response is not valid HTTP: {error.message!r}"))
             return
@@ -155,7 +150,7 @@ class PostConnection(BaseProtocol):
         self.transport = None
         if self.outcome is None and self._response is not None and exc is None:
             try:
-                self._responses.feed_eof()
+                self.responses.feed_eof()
             except HttpProcessingError:
                 exc = aiohttp.ClientPayloadError("the response is incomplete")
             else:
@@ -171,12 +166,6 @@ class PostConnection(BaseProtocol):
             # aiohttp's connection pool waits for this call when it shuts down.
             self._handler.connection_lost(None)
         self._opened.close()
-
-    def pause_reading(self) -> None:
-        """Ignore the parser's request to pause. Nothing consumes a partial body, so a pause would never end."""
-
-    def resume_reading(self, resume_parser: bool = True) -> None:  # noqa: FBT001, FBT002 - aiohttp's signature
-        """Do nothing, because reading is never paused."""
 
     def _finish_if_complete(self) -> None:
         if self._response is None:
@@ -206,17 +195,17 @@ class PostConnection(BaseProtocol):
 
     def _set_timer(self, delay_s: float) -> None:
         """Run `_on_timer` within `delay_s`. Timers are costly, so reuse the current one if it fires sooner."""
-        self._due_at = self._loop.time() + delay_s
+        self._due_at = self.loop.time() + delay_s
         if self._due_at < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = self._due_at
-            self._timer = self._loop.call_at(self._due_at, self._on_timer)
+            self._timer = self.loop.call_at(self._due_at, self._on_timer)
 
     def _on_timer(self) -> None:
         early, self._timer_at = self._timer_at < self._due_at, inf
         if early:
-            self._set_timer(self._due_at - self._loop.time())
+            self._set_timer(self._due_at - self.loop.time())
         elif self._waiter is None:
             self._abort()
         else:

@@ -12,7 +12,8 @@ import msgspec
 
 from shoal.base.clock import Clock
 from shoal.client import wire
-from shoal.client.http_request import HISTORY, HttpExchange, HttpRequest, Response, SendState
+from shoal.client.http_messages import HISTORY, HttpRequest, Response
+from shoal.client.http_request import HttpExchange, SendState
 from shoal.client.liveness import LivenessCheck
 from shoal.client.members import MemberDiscovery, all_tls
 from shoal.client.node_selection import Endpoint, NodePool

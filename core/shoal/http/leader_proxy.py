@@ -17,9 +17,9 @@ from weakref import WeakSet
 
 import aiohttp
 from aiohttp import web
-from aiohttp.http import StreamWriter
 from yarl import URL
 
+from shoal.aiohttp_private import write_without_waiting
 from shoal.errors import NoLeader, OutcomeUnknown, ShuttingDown
 from shoal.http.protocol import cancellation
 from shoal.http.protocol.auth import ACCESS, EVERYTHING, encode_access
@@ -235,7 +235,7 @@ class LeaderProxy:
         response = call.streaming_response(upstream.content_type, status=upstream.status, headers=headers)
         await response.prepare(request)
         async for piece in upstream.content.iter_chunked(_PIECE_BYTES):
-            await cast("StreamWriter", request.writer).write(piece, drain=False)
+            await write_without_waiting(request, piece)
             if connection.writing_paused:
                 await self._wait_for_client(call, connection)
         await response.write_eof()

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import msgspec
 from aiohttp import StreamReader, hdrs, web
-from aiohttp.http import RawRequestMessage
 
+from shoal.aiohttp_private import Handler, RawRequestMessage
 from shoal.base.address import is_loopback, split_address
 from shoal.config import DEFAULT_STORE, Config, valid_store_name
 from shoal.errors import ConfigError, DatabaseCorrupt, InvalidRequest, ShoalError
@@ -22,7 +22,7 @@ from shoal.http.protocol import negotiation, params, preconditions, problems
 from shoal.http.protocol.auth import ACCESS, EVERYTHING, Access, Authenticator, Tokens, decode_access
 from shoal.http.protocol.browser_guard import RequestHead
 from shoal.http.protocol.budget import FREE_BYTES, MODEST_BYTES, Share
-from shoal.http.protocol.connections import Connection, Handler
+from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.context import HISTORY, Call, Context, ServedCluster, ServedNode
 from shoal.http.protocol.pacing import LargeResponse, ResponseDropped
 from shoal.http.protocol.params import ReadQuery

@@ -6,25 +6,24 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
-import aiohttp
 from yarl import URL
 
+from shoal.aiohttp_private import CustomConnector
 from shoal.errors import NoLeader
 from shoal.http.leader_proxy import CONNECT_S, Responding, new_session
 from shoal.jetstream.peers import Peers
 
 
-class _TunnelConnector(aiohttp.BaseConnector):
+class _TunnelConnector(CustomConnector):
     """An aiohttp connector that tunnels through NATS. The URL's host is the address of the peer process."""
 
     def __init__(self, peers: Peers) -> None:
         super().__init__(limit=0)  # no connection limit, because long polls could use up the pool
         self._peers = peers
 
-    async def _create_connection(self, req: aiohttp.ClientRequest, *_: Any, **__: Any) -> Any:
+    async def attach(self, host: str, protocol: asyncio.Protocol) -> None:
         """Open a tunnel, and wait until the other node accepts it. A failure here means that no request was sent."""
-        protocol = self._factory()
-        tunnel = self._peers.open(req.host, "open http", protocol)
+        tunnel = self._peers.open(host, "open http", protocol)
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(CONNECT_S):
@@ -34,7 +33,6 @@ class _TunnelConnector(aiohttp.BaseConnector):
                 tunnel.abort()
         if tunnel.is_closing():
             raise NoLeader("the leader cannot be reached through NATS: try again")
-        return protocol
 
 
 class TunnelSessions:

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from shoal.client.http_request import HttpRequest
+from shoal.client.http_messages import HttpRequest
 from shoal.errors import DiskFull, ShoalError, StreamTombstoned, Unavailable
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import Firmware

@@ -13,7 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.client.http_request import HttpExchange, HttpRequest, tls_context_for
+from shoal.client.http_messages import HttpRequest
+from shoal.client.http_request import HttpExchange, tls_context_for
 from shoal.errors import InvalidRequest, Unreachable
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.delta import apply_delta, delta_target

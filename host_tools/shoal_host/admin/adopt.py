@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from shoal.base.decimals import exact_value
-from shoal.client.http_request import HttpRequest
+from shoal.client.http_messages import HttpRequest
 from shoal.config import Config, StoreConfig
 from shoal.errors import AlreadyExists, InvalidRequest, StreamNotFound, StreamTombstoned
 from shoal.model.lost import LOST_TYPE

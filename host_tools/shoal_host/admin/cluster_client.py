@@ -11,7 +11,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from shoal.client.http_request import HttpExchange, HttpRequest, Response
+from shoal.client.http_messages import HttpRequest, Response
+from shoal.client.http_request import HttpExchange
 from shoal.client.members import all_tls, is_node_url, is_usable_url
 from shoal.errors import ConfigError, InternalError, NoLeader, NotFound, ShoalError, Unavailable, Unreachable
 from shoal_host.admin.device_client import DeviceClient, open_exchange

@@ -14,7 +14,8 @@ import msgspec
 
 from shoal.base.address import join_address
 from shoal.base.backoff import backoff
-from shoal.client.http_request import HttpExchange, HttpRequest, tls_context_for
+from shoal.client.http_messages import HttpRequest
+from shoal.client.http_request import HttpExchange, tls_context_for
 from shoal.errors import BodyTooLarge, DiskFull, Unavailable, Unreachable
 from shoal.firmware.device import CHUNK_BYTES, SLOWEST_RESPONSE_S, DeviceStatus, LogText, Upload
 from shoal.firmware.status import REPAIR_PORT

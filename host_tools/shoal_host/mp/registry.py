@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from shoal.client.http_request import HttpRequest
+from shoal.client.http_messages import HttpRequest
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
 from shoal.features.devices.views import KeyRotation, RegisteredDevice, RegisteredDevices
 from shoal_host.admin.cluster_client import with_cluster

@@ -240,13 +240,25 @@ async def test_a_shutdown_waits_for_the_shortcut_and_announces_the_end_of_the_co
 
 async def test_an_idle_connection_is_closed_after_a_shortcut(monkeypatch: pytest.MonkeyPatch) -> None:
     async def at_once(*_request: object) -> bytes:
-        for connection in server.connections:  # Cancel the keep-alive timer, as if it had expired.
-            connection.keep_alive(True)
         return OK
 
-    monkeypatch.setattr(connections, "_KEEPALIVE_S", 0.02)
-    async with serving(at_once) as (server, client):
+    monkeypatch.setitem(connections._SETTINGS, "keepalive_timeout", 0.3)
+    async with serving(at_once) as (_, client):
         await client.ask(post("s"))
+        assert await client.reader.read() == b""
+
+
+@pytest.mark.slow
+async def test_a_connection_in_use_outlives_the_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def slow(*_request: object) -> bytes:
+        await asyncio.sleep(delays.pop())
+        return OK
+
+    delays = [0, 0.6, 0]
+    monkeypatch.setitem(connections._SETTINGS, "keepalive_timeout", 0.5)
+    async with serving(slow) as (_, client):
+        while delays:
+            assert b" 200 " in (await client.ask(post("s")))[0][0]
         assert await client.reader.read() == b""
 
 

@@ -12,7 +12,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from shoal.client import RetryPolicy, small_post
-from shoal.client.http_request import HttpExchange, HttpRequest, SendState
+from shoal.client.http_messages import HttpRequest
+from shoal.client.http_request import HttpExchange, SendState
 from shoal.errors import OutcomeUnknown, ShuttingDown, Timeout, TooBusy
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fakes.tcp_server import tcp_server

@@ -13,8 +13,8 @@ from functools import lru_cache
 from typing import Final
 
 from aiohttp import web
-from aiohttp.http import RawRequestMessage
 
+from shoal.aiohttp_private import RawRequestMessage
 from shoal.base.address import is_loopback
 from shoal.errors import Forbidden
 

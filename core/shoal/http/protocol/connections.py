@@ -17,15 +17,14 @@ import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeGuard, cast
+from typing import Any, Final, cast
 
-from aiohttp import HttpVersion11, StreamReader, web
-from aiohttp.http import RawRequestMessage, StreamWriter
+from aiohttp import StreamReader, web
 
 from shoal import errors
+from shoal.aiohttp_private import Handler, RawRequestMessage, RequestLoop
 from shoal.http.protocol import problems
 
-_KEEPALIVE_S: Final = 75.0
 _LINGER_S: Final = 1.0
 _STALL_S: Final = 30.0
 _SKIP_PAUSE_S: Final = 0.0005
@@ -40,7 +39,7 @@ _LIVE_UNSENT_BYTES: Final = 256 * 1024
 """Caps the kernel's send queue for a live response. Otherwise the queue could hold megabytes per stalled client."""
 _SETTINGS: Final[dict[str, Any]] = {
     "access_log": None,
-    "keepalive_timeout": _KEEPALIVE_S,
+    "keepalive_timeout": 75.0,
     "lingering_time": _LINGER_S,
     "max_line_size": 16 * 1024,
     "max_field_size": 8 * 1024,
@@ -48,11 +47,7 @@ _SETTINGS: Final[dict[str, Any]] = {
     "auto_decompress": False,
     "read_bufsize": 32 * 1024,  # a body that waits for memory buffers twice this, and one read of the socket
 }
-_STAYS_OPEN: Final = web.StreamResponse()
-"""Tells aiohttp that the connection stays open after a response that has already been sent."""
-_STAYS_OPEN._keep_alive = True  # noqa: SLF001 - there is no setter
 
-Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 Shortcut = Callable[[RawRequestMessage, StreamReader], Awaitable[bytes | Handler]]
 """Handles a complete request without aiohttp's objects for requests and responses, which are slow to build.
 
@@ -156,7 +151,7 @@ class Connections(web.Server):
         super().connection_lost(handler, exc)
 
 
-class Connection(web.RequestHandler):
+class Connection(RequestLoop):
     """A connection that times out if the client sends its headers too slowly, or stops reading the response.
 
     Data that arrives while no request is awaiting a response is treated as the start of the next request.
@@ -173,15 +168,12 @@ class Connection(web.RequestHandler):
         "_server",
         "_skipped",
         "_stall_timer",
-        "_time",
         "_writable",
     )
 
     def __init__(self, server: Connections) -> None:
-        loop = asyncio.get_running_loop()
-        super().__init__(server, loop=loop, **_SETTINGS)
+        super().__init__(server, **_SETTINGS)
         self._server = server
-        self._time = loop.time
         self._responses = 0
         self._live = False
         self._head_since = 0.0
@@ -196,7 +188,7 @@ class Connection(web.RequestHandler):
     @property
     def idle(self) -> bool:
         """Whether no request is in progress."""
-        return self._request_count == self._responses
+        return self.heads_received == self._responses
 
     def responded(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
         """Record that a request was handled.
@@ -225,7 +217,7 @@ class Connection(web.RequestHandler):
 
     def data_received(self, data: bytes) -> None:
         # A request is in progress, so this is its body or a pipelined request.
-        if self._request_count != self._responses:
+        if self.heads_received != self._responses:
             super().data_received(data)
             # aiohttp calls this method with no data while the body is being read, which must not read it again.
             if self._skipped is not None and data:
@@ -235,50 +227,19 @@ class Connection(web.RequestHandler):
             self.force_close()
             return
         super().data_received(data)
-        if self._request_count != self._responses:
+        if self.heads_received != self._responses:
             self._head_since = 0.0
             self._head_bytes = 0
             return
         self._head_bytes += len(data)
-        if not self._head_since:
+        if data and not self._head_since:
             self._await_head()
 
-    async def _handle_request(
-        self, request: web.BaseRequest, start_time: float | None, request_handler: Handler
-    ) -> tuple[web.StreamResponse, bool]:
-        """Handle `request`, and then handle the connection's later simple requests in the same task.
-
-        This is faster than aiohttp, which starts a task for each request. A request is left to aiohttp if it is
-        pipelined, invalid or an upgrade, or if its body is still arriving.
-        """
-        loop, messages, task, server = self._loop, self._messages, request.task, self._server
-        message, body = request._message, request.content  # noqa: SLF001 - the public name is deprecated
-        if not _is_complete(message, body):
-            return await super()._handle_request(request, start_time, request_handler)
-        while True:
-            if (handler := await server.try_shortcut(self, message, body)) is not None:
-                request = web.BaseRequest(message, body, self, StreamWriter(self, loop), task, loop)
-                response, reset = await super()._handle_request(request, start_time, handler)
-                if reset or not response.keep_alive:
-                    return response, reset
-            elif self.writing_paused:
-                await self.writable()
-            if messages or self._close or self._force_close:
-                return _STAYS_OPEN, False
-            self._next_keepalive_close_time = close_at = self._time() + _KEEPALIVE_S
-            if self._keepalive_handle is None:
-                self._keepalive_handle = loop.call_at(close_at, self._process_keepalive)
-            self._waiter = loop.create_future()
-            try:
-                await self._waiter
-            finally:
-                self._waiter = None
-            following, body = messages[0]
-            if len(messages) > 1 or self._parser is None or not _is_complete(following, body):
-                return _STAYS_OPEN, False
-            message = following
-            messages.clear()
-            self._parser.message_consumed()
+    async def try_shortcut(self, message: RawRequestMessage, body: StreamReader) -> Handler | None:
+        handler = await self._server.try_shortcut(self, message, body)
+        if handler is None and self.writing_paused:
+            await self.writable()
+        return handler
 
     def send(self, response: bytes, *, close: bool) -> None:
         """Send an encoded response, unless the client has disconnected."""
@@ -289,15 +250,6 @@ class Connection(web.RequestHandler):
             self.transport.write(response)
         if close:
             self.force_close()
-
-    def resume_reading(self, resume_parser: bool = True) -> None:  # noqa: FBT001, FBT002 - inherited signature
-        """Resume reading if it is paused.
-
-        aiohttp calls this method after every request body. The check avoids the slow base method when reading is not
-        paused.
-        """
-        if self._reading_paused:
-            super().resume_reading(resume_parser)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         for timer in (self._head_timer, self._stall_timer):
@@ -355,7 +307,7 @@ class Connection(web.RequestHandler):
         _drop_buffered(body)
         if self.transport is not None and not body.is_eof():
             self.transport.pause_reading()
-            self._loop.call_later(_SKIP_PAUSE_S * self._server.skipping, self._continue_skipping)
+            self.loop.call_later(_SKIP_PAUSE_S * self._server.skipping, self._continue_skipping)
 
     def _continue_skipping(self) -> None:
         if self.transport is not None and not self.transport.is_closing():
@@ -364,7 +316,7 @@ class Connection(web.RequestHandler):
     async def lost(self) -> None:
         """Wait until the client disconnects. Only the handler of the current request may call this method."""
         if self.transport is not None:
-            self._lost = self._loop.create_future()
+            self._lost = self.loop.create_future()
             await self._lost
 
     def pause_writing(self) -> None:
@@ -412,9 +364,9 @@ class Connection(web.RequestHandler):
         return response
 
     def _await_head(self) -> None:
-        self._head_since = self._time()
+        self._head_since = self.loop.time()
         if self._head_timer is None:
-            self._head_timer = self._loop.call_later(self._server.header_timeout_s, self._check_head)
+            self._head_timer = self.loop.call_later(self._server.header_timeout_s, self._check_head)
 
     def _check_head(self) -> None:
         """Close the connection if the request headers have not arrived in time.
@@ -424,9 +376,9 @@ class Connection(web.RequestHandler):
         self._head_timer = None
         if not self._head_since:
             return
-        left = self._head_since + self._server.header_timeout_s - self._time()
+        left = self._head_since + self._server.header_timeout_s - self.loop.time()
         if left > 0:
-            self._head_timer = self._loop.call_later(left, self._check_head)
+            self._head_timer = self.loop.call_later(left, self._check_head)
         else:
             self.force_close()
 
@@ -434,30 +386,20 @@ class Connection(web.RequestHandler):
         return 0 if self.transport is None else self.transport.get_write_buffer_size()
 
     def _watch_stall(self) -> None:
-        self._stall_timer = self._loop.call_later(self._server.stall_s, self._check_stall, self._unsent())
+        self._stall_timer = self.loop.call_later(self._server.stall_s, self._check_stall, self._unsent())
 
     def _check_stall(self, before: int) -> None:
         unsent = self._unsent()
         if self.transport is not None and unsent >= before:
             self.transport.abort()
         else:
-            self._stall_timer = self._loop.call_later(self._server.stall_s, self._check_stall, unsent)
+            self._stall_timer = self.loop.call_later(self._server.stall_s, self._check_stall, unsent)
 
 
 def _drop_buffered(body: StreamReader) -> None:
     """Empty a body's buffer. Each read lets the parser continue, which may fill the buffer again."""
     while body.exception() is None and body.read_nowait():
         pass
-
-
-def _is_complete(message: object, body: StreamReader) -> TypeGuard[RawRequestMessage]:
-    """Whether a valid HTTP/1.1 request has arrived completely, and its connection may carry further requests."""
-    return (
-        isinstance(message, RawRequestMessage)
-        and message.version == HttpVersion11
-        and not (message.should_close or message.upgrade)
-        and body.is_eof()
-    )
 
 
 def limit_unsent(transport: asyncio.Transport) -> None:

@@ -23,10 +23,15 @@ class Reply(web.StreamResponse):
     def __init__(self, status: int, body: bytes, headers: Mapping[str, str]) -> None:
         super().__init__(status=status, headers=headers)
         self._content = body
+        self._bypassed = False
+
+    @property
+    def keep_alive(self) -> bool | None:
+        return self._bypassed or super().keep_alive
 
     async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
         body, connection = self._content, request.protocol
-        if self._keep_alive is False or not request.keep_alive or request.version != HttpVersion11:
+        if self.keep_alive is False or not request.keep_alive or request.version != HttpVersion11:
             self.content_length = len(body)
             writer = await super().prepare(request)
             await self.write(body)
@@ -34,11 +39,15 @@ class Reply(web.StreamResponse):
         transport = connection.transport
         if transport is None or transport.is_closing():
             raise ConnectionResetError("the client disconnected before the response was sent")
-        transport.write(encode(self._status, self._headers, body))
-        self._keep_alive = self._eof_sent = True
+        transport.write(encode(self.status, self.headers, body))
+        self._bypassed = True
         if connection.writing_paused:
             await request.writer.drain()
         return None
+
+    async def write_eof(self, data: bytes = b"") -> None:
+        if not self._bypassed:
+            await super().write_eof(data)
 
 
 def encode(status: int, headers: Mapping[str, str], body: bytes) -> bytes:

@@ -13,8 +13,8 @@ from contextlib import suppress
 from typing import Final, cast
 
 from aiohttp import web
-from aiohttp.http import StreamWriter
 
+from shoal.aiohttp_private import write_without_waiting
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import LARGE_BYTES
@@ -110,4 +110,4 @@ class LiveWriter:
 
     async def _write(self, part: bytes) -> None:
         await self._response.prepare(self._request)
-        await cast("StreamWriter", self._request.writer).write(part, drain=False)
+        await write_without_waiting(self._request, part)

@@ -14,7 +14,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 import aiohttp
 import msgspec
 
-from shoal.client.http_request import HISTORY
+from shoal.client.http_messages import HISTORY
 from shoal.client.problems import error_of
 from shoal.errors import Forbidden, InvalidRequest, NotFound, OtherHistory, Unauthorized
 from shoal.features.connectors.definitions import server_of

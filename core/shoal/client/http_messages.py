@@ -1,0 +1,34 @@
+"""The requests that the client sends to a node, and the responses that it gets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from shoal.types import JSON
+
+HISTORY = "Shoal-History"
+
+
+class HttpRequest(NamedTuple):
+    """A request to a node. `path` is already percent-encoded.
+
+    `history` is the store's history id, or "". A restore or recovery changes this id, which lets the node reject event
+    positions that the client obtained before the change.
+    """
+
+    method: str
+    path: str
+    params: Mapping[str, str] = {}
+    body: bytes | None = None
+    content_type: str = JSON
+    history: str = ""
+    headers: Mapping[str, str] = {}
+
+
+class Response(NamedTuple):
+    """A successful response."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
