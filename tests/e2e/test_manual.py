@@ -23,6 +23,7 @@ import psutil
 import pytest
 
 import shoal
+from shoal.config import load
 from shoal_host.local.cluster_layout import free_ports
 from shoal_host.local.nats_servers import find_server
 from tests.damage.worn_store import make_store, zero_a_page
@@ -140,6 +141,20 @@ async def test_a_node_accepts_a_token_that_was_created_before_it_started(tmp_pat
         curl = ("curl", "-sS", f"http://{address}/v1/events")
         assert "unauthorized" in await output_of(*curl, cwd=tmp_path)
         assert '"events"' in await output_of(*curl, "-H", f"Authorization: Bearer {token}", cwd=tmp_path)
+
+
+@pytest.mark.slow
+async def test_a_store_with_its_own_settings_keeps_its_database_in_its_own_directory(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    async with running(f"{TITLED['stores'].text.strip()} --listen {address}", tmp_path) as printed:
+        await printed.readuntil(b"shoald ready")
+        async with shoal.connect(f"http://{address}", store="readings") as store:
+            await store.streams.append("kitchen", shoal.NO_STREAM, [shoal.NewEvent("measured", 19.5)])
+    files = await asyncio.to_thread(lambda: [*tmp_path.rglob("*-*.db")])
+    places = {(file.relative_to(tmp_path).parts[0], file.name.partition("-")[0]) for file in files}
+    assert places == {("card", "main"), ("disk", "readings")}
+    config = load({}, {}, (tmp_path / "shoal.toml").read_text())
+    assert [config.store(name).timeout_ms for name in ("main", "readings")] == [2000, 30000]
 
 
 @pytest.mark.slow

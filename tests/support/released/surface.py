@@ -14,6 +14,8 @@ import inspect
 import json
 import re
 from collections.abc import Iterator
+from contextlib import suppress
+from operator import attrgetter
 from types import ModuleType
 from typing import Any
 
@@ -35,7 +37,25 @@ MODULES = (
     *("shoal.telemetry", "shoal.types", "shoal.testing", "shoal.clock"),
     *("shoal.accel.aggregate", "shoal.accel.filter", "shoal.accel.hash"),
     *("shoal.accel.archive", "shoal.accel.crypto", "shoal.accel.graph"),
+    *("shoal.adapters.eventsourcing", "shoal.client"),
 )
+"""The modules that are public as a whole."""
+NAMES = {
+    "shoal.alarms.rules": "AlarmRule AwayCondition DiskCondition LagCondition SilentCondition ValueCondition",
+    "shoal.alarms.state": "PastIncident",
+    "shoal.alarms.views": "Alarm AlarmList AlarmTest Firing More TargetResult",
+    "shoal.config": "Config DiscoveryConfig HttpConfig NatsConfig StorageConfig",
+    "shoal.connectors.definitions": "InputDefinition OutputDefinition",
+    "shoal.connectors.views": "Input InputList Output OutputList Refusal Status",
+    "shoal.storage.dependencies": "Dependencies",
+    "shoal.store.common.causation_api": "Causation",
+    "shoal.store.common.causation_walk": "Chain Edge Graph TracedEvent",
+    "shoal.testing.clock": "FakeClock",
+    "shoal.testing.lossy": "LossyLink",
+    "shoal.testing.memory_store": "MemoryStore",
+    "shoal_mp.device": "Device.emit Device.flush Device.status Device.sync",
+}
+"""The public names of the modules that are otherwise internal."""
 MARKS = {
     inspect.Parameter.POSITIONAL_ONLY: "/",
     inspect.Parameter.POSITIONAL_OR_KEYWORD: "",
@@ -52,15 +72,26 @@ def offers() -> Offers:
 
 
 def _python() -> Iterator[tuple[str, Signature]]:
-    # Skip the modules that do not exist in this release.
-    for name in filter(importlib.util.find_spec, MODULES):
+    for name, value in public_objects():
+        yield name, _signature(value)
+        if inspect.isclass(value):
+            for member in sorted(_members(value)):
+                yield f"{name}.{member}", _signature(getattr(value, member))
+
+
+def public_objects() -> Iterator[tuple[str, Any]]:
+    """Yields each public Python name that this release has, with its value."""
+    for name in filter(_exists, (*MODULES, *NAMES)):
         module = importlib.import_module(name)
-        for public in getattr(module, "__all__", _own_names(module)):
-            value = getattr(module, public)
-            yield f"{name}.{public}", _signature(value)
-            if inspect.isclass(value):
-                for member in sorted(_members(value)):
-                    yield f"{name}.{public}.{member}", _signature(getattr(value, member))
+        listed = NAMES[name].split() if name in NAMES else getattr(module, "__all__", _own_names(module))
+        for public in listed:
+            with suppress(AttributeError):  # An earlier release lacks the names that were added later.
+                yield f"{name}.{public}", attrgetter(public)(module)
+
+
+def _exists(module: str) -> bool:
+    parent = module.rpartition(".")[0]
+    return (not parent or _exists(parent)) and importlib.util.find_spec(module) is not None
 
 
 def _own_names(module: ModuleType) -> list[str]:
