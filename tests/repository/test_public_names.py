@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from shoal.config import _STORE_ALIASES, _STORE_KEYS, CONFIGURATION, Config
+from shoal.config import _STORE_KEYS, Config
 from tests.support.released.surface import MODULES, NAMES, public_objects
 from tools.manual import DOCS
 
@@ -80,10 +80,10 @@ def test_everything_that_is_listed_exists() -> None:
 
 def test_the_manual_has_every_setting() -> None:
     of_node, _, of_store = (DOCS / "configuration.md").read_text().partition("## Settings of a single store")
-    settings = {key.alias for key in CONFIGURATION if key.alias}
+    settings = set()
     for name, value in msgspec.structs.asdict(Config()).items():
         is_table = isinstance(value, msgspec.Struct)
         settings |= {f"{name}.{inner}" for inner in value.__struct_fields__} if is_table else {name}
     assert [name for name in settings - {"stores"} if f"`{name}`" not in of_node] == []
     keys = " ".join(re.findall(r"^\| (`.*?) \|", of_store, re.MULTILINE))
-    assert set(re.findall(r"`(\w+)`", keys)) == {*_STORE_KEYS, *_STORE_ALIASES}
+    assert set(re.findall(r"`(\w+)`", keys)) == set(_STORE_KEYS)
