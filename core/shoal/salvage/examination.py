@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from shoal.model.encoding.names import PRIVATE_PREFIX
+from shoal.model.encoding.names import PRIVATE_PREFIX, WITH_CREDENTIALS
 from shoal.model.lost import LOST_STREAM
 from shoal.model.machine.commands import Append, AppendAndSave, SaveSnapshot
 from shoal.model.machine.feature_levels import CUTS
@@ -29,7 +29,7 @@ Step = Callable[[str, int], Callable[[], None]]
 
 WITHHELD: Final = "withheld"
 """A store's `meta` key. It says that placeholders may stand for deleted events, so no backup may replace them."""
-_WITH_SECRETS: Final = tuple(PRIVATE_PREFIX + name for name in ("alarms", "connectors", "devices/registry"))
+_WITH_SECRETS: Final = tuple(PRIVATE_PREFIX + name for name in WITH_CREDENTIALS)
 _PARTS: Final = {
     "snapshot": "Some snapshots, alarms, connectors or records of devices",
     "subscription": "Some subscriptions",

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.model.encoding.names import PRIVATE_PREFIX
+from shoal.model.encoding.names import COLLECTIONS, PRIVATE_PREFIX
 from shoal.model.lost import is_lost, placeholder
 from shoal.model.machine.deleted_ids import Deletion
 from shoal.model.machine.head import Head
@@ -26,7 +26,6 @@ from shoal.storage.tables.sizes_db import BLOCK
 
 BATCH_ROWS: Final = 2_000
 BATCH_BYTES: Final = 4 * 1024 * 1024
-COLLECTIONS: Final = ("alarms", "connectors")
 _EVENTS: Final = (
     "SELECT k.position, k.version, k.verified, s.name, s.version, s.visible_from, s.first, c.* FROM kept k "
     "CROSS JOIN stream s ON s.id = k.stream LEFT JOIN candidate c ON c.number = k.candidate ORDER BY k.position"

@@ -12,14 +12,14 @@ from typing import Final
 import apsw
 import msgspec
 
-from shoal.model.encoding.names import PRIVATE_PREFIX
+from shoal.model.encoding.names import COLLECTIONS, PRIVATE_PREFIX
 from shoal.model.machine.feature_levels import FIRST_LEVEL
 from shoal.salvage.backups import Backup, chain_of
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import Evidence
 from shoal.salvage.examination import Examination
 from shoal.salvage.losses import Losses, listed
-from shoal.salvage.rebuild import COLLECTIONS, Rebuilder
+from shoal.salvage.rebuild import Rebuilder
 from shoal.salvage.replay import Replayer
 from shoal.salvage.report import StoreReport
 from shoal.storage.dependencies import Dependencies

@@ -16,7 +16,7 @@ import msgspec
 from shoal.errors import NoLeader, OutcomeUnknown, TooBusy, WrongExpectedVersion
 from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.machine.commands import AppendAndSave, DeleteSnapshots, SaveSnapshot, TimedWrite
-from shoal.model.machine.feature_levels import DEVICES, require_level
+from shoal.model.machine.feature_levels import APPEND_AND_SAVE, require_level
 from shoal.model.machine.sizes import proposed_bytes
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.streams import EVENT_OVERHEAD
@@ -284,7 +284,7 @@ class RevisedDocuments:
         outdated, InvalidRequest at feature level 1, and the errors of an append.
         """
         context = self._context
-        require_level(context.leadership.feature_level, DEVICES, "this operation")
+        require_level(context.leadership.feature_level, APPEND_AND_SAVE, "this operation")
         document = SaveSnapshot(context.name, base.document_id, base.number + 1, content, metadata=secrets)
         command = AppendAndSave(context.name, [*writes], document=document, urgent=urgent)
         size = sum(proposed_bytes(event) + EVENT_OVERHEAD for write in writes for event in write.events)

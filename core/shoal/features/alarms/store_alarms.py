@@ -16,6 +16,7 @@ from shoal.features.alarms.fields import FieldCache
 from shoal.features.alarms.rules import AlarmRule, ValueCondition, at_level_2, check_level_2, check_rule
 from shoal.features.alarms.state import AlarmState, decode, encode
 from shoal.features.alarms.views import Alarm, AlarmList
+from shoal.model.encoding.names import ALARM_COLLECTION
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
 from shoal.store.documents import CollectionWriter, Item, PrivateCollection
 from shoal.store.local import LocalStore
@@ -34,7 +35,7 @@ class StoreAlarms:
         self, store: LocalStore, members: Members, clock: Clock, on_failure: Callable[[BaseException], None]
     ) -> None:
         self._store = store
-        self._collection = PrivateCollection(store.private_document, "alarms", SEPARATE_ALARMS)
+        self._collection = PrivateCollection(store.private_document, ALARM_COLLECTION, SEPARATE_ALARMS)
         self._fields = FieldCache()
         self._members = members
         self._clock = clock

@@ -26,6 +26,7 @@ from shoal.features.connectors.definitions import (
 )
 from shoal.features.connectors.views import Input, Output
 from shoal.leader_work.runner import LeaderNode, LeaderRunner
+from shoal.model.encoding.names import CONNECTOR_COLLECTION
 from shoal.model.machine.feature_levels import CONNECTORS
 from shoal.outbound.urls import hide_secrets
 from shoal.store.documents import CollectionWriter, Item, PrivateCollection
@@ -56,7 +57,7 @@ class StoreConnectors:
         self._store = store
         self._clock = clock
         self._on_outdated = on_outdated
-        self._collection = PrivateCollection(store.private_document, "connectors", CONNECTORS)
+        self._collection = PrivateCollection(store.private_document, CONNECTOR_COLLECTION, CONNECTORS)
         self._writer = CollectionWriter(self._collection, self._item)
         self._connectors: dict[str, tuple[_Stored, RunningConnector]] = {}
         self._changing = asyncio.Lock()

@@ -16,12 +16,12 @@ from msgspec.structs import replace
 
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
 from shoal.features.devices import wire
+from shoal.model.encoding.names import DEVICE_REGISTRY
 from shoal.store.local import LocalStore
 
 DEVICES_MAX: Final = 1_000
 SALT_BYTES: Final = 16
 
-_DOCUMENT: Final = "devices/registry"
 _NO_KEY: Final = bytes(32)
 _Pattern = Annotated[str, Meta(min_length=1, max_length=128)]
 _ENTRY: Final = re.compile(rb'"([A-Za-z0-9_.-]+)":')
@@ -114,7 +114,7 @@ class Registry:
 
     async def load(self) -> Registered:
         """Load the devices, together with a description of any damage to the registry."""
-        return (await self._store().documents.load(_DOCUMENT, _decode)).value
+        return (await self._store().documents.load(DEVICE_REGISTRY, _decode)).value
 
     async def all(self) -> Mapping[str, Device]:
         """The devices by name."""
@@ -172,7 +172,7 @@ class Registry:
         """Yield a mutable copy of the devices, and save the copy afterwards if it was changed."""
         async with self._lock:
             documents = self._store().documents
-            before = await documents.load(_DOCUMENT, _decode)
+            before = await documents.load(DEVICE_REGISTRY, _decode)
             devices = dict(before.value.devices)
             yield devices
             if devices != before.value.devices or not before.value.whole:

@@ -18,6 +18,15 @@ PRIVATE_PREFIX = "$\0"
 Clients cannot use such ids, because every release refuses a NUL character in a client's ids.
 """
 
+# The private documents that salvage must understand, as it runs without the features that write them.
+ALARM_COLLECTION = "alarms"
+CONNECTOR_COLLECTION = "connectors"
+DEVICE_REGISTRY = "devices/registry"
+COLLECTIONS = (ALARM_COLLECTION, CONNECTOR_COLLECTION)
+"""The names of all private collections, whose items stand in numbered documents."""
+WITH_CREDENTIALS = (*COLLECTIONS, DEVICE_REGISTRY)
+"""How the names of the private documents begin whose secrets are passwords or keys."""
+
 
 def check_stream_id(value: Any, limits: Limits, pointer: str = "stream_id") -> None:
     """Accept 1 to 512 bytes without NUL. Refuse `.` and `..`, which cannot be used in a URL path."""

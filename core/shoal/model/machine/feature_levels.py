@@ -83,7 +83,7 @@ DIGITS_COMPARED: Final = 2
 CUTS: Final = 2
 """From this level on, the oldest events of a stream can be removed."""
 
-DEVICES: Final = 2
+APPEND_AND_SAVE: Final = 2
 """From this level on, the `AppendAndSave` command is available. Microcontroller support depends on it."""
 
 SKIP_KNOWN: Final = 3
@@ -94,6 +94,9 @@ SEPARATE_ALARMS: Final = 3
 
 ARCHIVES: Final = 3
 """From this level on, a retention policy can name an archive."""
+
+COPIES: Final = 3
+"""From this feature level on, a store accepts copies of another store's events."""
 
 CONNECTORS: Final = 3
 """From this feature level on, input and output connectors can be defined."""

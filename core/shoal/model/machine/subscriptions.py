@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import Final, Protocol
 
 import msgspec
@@ -27,11 +28,19 @@ HOLD_MS: Final = 30 * 86_400_000
 """The default time for which a subscription protects its unacknowledged events from removal."""
 OUTPUT_PREFIX: Final = "$output:"
 """An output connector stores its progress in a subscription, named with this prefix plus the output's name."""
-OUTPUT_OPTIONS: Final = SubscriptionOptions(max_in_flight=0)
-"""The options that identify a subscription as belonging to an output connector.
+_OUTPUT_MARK: Final = SubscriptionOptions(max_in_flight=0)
+"""How `Owner.OUTPUT` is stored, in place of a subscription's options. Stored data and older nodes rely on this value.
 
-A client may give its subscription any name, but cannot set `max_in_flight` to 0.
+The name cannot tell the owner, because a client may choose any name. No client can choose these options.
 """
+
+
+class Owner(Enum):
+    """Who creates a subscription, takes its events, and deletes it."""
+
+    CLIENT = auto()
+    OUTPUT = auto()
+    """An output connector. Its subscription has no consumers, and clients can neither change nor delete it."""
 
 
 class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -55,6 +64,11 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     attempts: tuple[tuple[int, int], ...] = ()
 
     @property
+    def owner(self) -> Owner:
+        """Whom the subscription belongs to."""
+        return Owner.OUTPUT if self.options.max_in_flight == _OUTPUT_MARK.max_in_flight else Owner.CLIENT
+
+    @property
     def subscription(self) -> Subscription:
         """The public view of the subscription, as returned to users."""
         return Subscription(
@@ -68,9 +82,14 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
 
-def output_of(state: SubscriptionState) -> str | None:
-    """Return the name of the output connector that owns this subscription, or None if a client created it."""
-    return None if state.options.max_in_flight else state.name.removeprefix(OUTPUT_PREFIX)
+def create_for_output(store: str, output: str, definition: Definition) -> CreateSubscription:
+    """Return the command that creates the subscription in which an output connector keeps its progress."""
+    return CreateSubscription(store, OUTPUT_PREFIX + output, definition, _OUTPUT_MARK, [])
+
+
+def output_name(state: SubscriptionState) -> str:
+    """Return the name of the output connector that owns this subscription."""
+    return state.name.removeprefix(OUTPUT_PREFIX)
 
 
 class SubscriptionChanged(msgspec.Struct, frozen=True, gc=False):

@@ -13,7 +13,7 @@ from shoal.model.delivery.selectors import Selector, compile_selector
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.commands import Append, ProposedEvent, Write
 from shoal.model.machine.removed_positions import Removed, merge_removed
-from shoal.model.machine.subscriptions import SubscriptionState, hold_ms, holds, output_of
+from shoal.model.machine.subscriptions import Owner, SubscriptionState, hold_ms, holds, output_name
 from shoal.store.pipeline.context import StoreContext
 from shoal.types import ANY_VERSION, Event
 
@@ -62,7 +62,7 @@ async def backlogs(
     found: list[Backlog] = []
     removed: Removed | None = None
     for each in list(context.memory.subscriptions.values()):
-        if only_outputs and not output_of(each):
+        if only_outputs and each.owner is not Owner.OUTPUT:
             continue
         selector = compile_selector(each.definition)
         if not selects_stream(selector, stream_id):
@@ -84,6 +84,11 @@ async def backlogs(
     return found
 
 
+def output_subscriptions(context: StoreContext) -> list[str]:
+    """Return the names of the subscriptions that belong to output connectors."""
+    return [name for name, state in context.memory.subscriptions.items() if state.owner is Owner.OUTPUT]
+
+
 async def with_parked(
     context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int
 ) -> list[Backlog]:
@@ -92,7 +97,7 @@ async def with_parked(
     A parked event never reached the remote system, so removing it also counts as a loss.
     """
     found = {each.subscription: each for each in lost}
-    for name in [name for name, state in context.memory.subscriptions.items() if output_of(state)]:
+    for name in output_subscriptions(context):
         if parked := await context.read_applied(context.queries.parked_below, name, stream_id, end):
             found[name] = found.get(name, Backlog(name, end, end))._replace(parked=parked)
     return [*found.values()]
@@ -104,7 +109,7 @@ async def warn_of_parked(context: StoreContext, stream_id: str, end: int) -> Non
     Output connectors are left out, because `record_losses` reports their parked events.
     """
     for name, state in list(context.memory.subscriptions.items()):
-        if output_of(state) or not selects_stream(compile_selector(state.definition), stream_id):
+        if state.owner is Owner.OUTPUT or not selects_stream(compile_selector(state.definition), stream_id):
             continue
         if parked := await context.read_applied(context.queries.parked_below, name, stream_id, end):
             _log.warning(
@@ -158,8 +163,8 @@ async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Ba
         await context.submit(command, LOSSES, 200 * len(events))
     for each in lost:
         state = context.memory.subscriptions.get(each.subscription)
-        if state is not None and (output := output_of(state)):
-            count = end - each.first + each.parked
+        if state is not None and state.owner is Owner.OUTPUT:
+            output, count = output_name(state), end - each.first + each.parked
             _log.warning(
                 "output %r loses %d unsent events, which are removed from %r", output, count, stream_id
             )

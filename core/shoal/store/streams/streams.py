@@ -22,7 +22,6 @@ from shoal.model.machine.commands import Append, DeleteStream, Write, append_com
 from shoal.model.machine.feature_levels import CUTS, DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN, require_level
 from shoal.model.machine.retention_policies import archives_of, check_archive
 from shoal.model.machine.sizes import entry_bytes, proposed_bytes
-from shoal.model.machine.subscriptions import output_of
 from shoal.model.reads.query import check_condition, check_filter, compile_within_stream, scope_of
 from shoal.model.time.timestamps import beginning_of, between, parse_timestamp
 from shoal.store.common.causation_walk import only_row
@@ -44,7 +43,7 @@ from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams import scavenging, store_reads, stream_reads
 from shoal.store.streams.in_process import InProcessStreams
 from shoal.store.streams.removals import check_removal, end_of_removal, require_cover
-from shoal.store.streams.retention_holds import backlogs, record_losses, with_parked
+from shoal.store.streams.retention_holds import backlogs, output_subscriptions, record_losses, with_parked
 from shoal.types import (
     ANY_VERSION,
     MAX_VERSION,
@@ -177,7 +176,7 @@ class LocalStreams(InProcessStreams):
         hard = flag("hard", hard)
         context = self._context
         lost, end = [], 0
-        if any(map(output_of, context.memory.subscriptions.values())):
+        if output_subscriptions(context):
             await context.read_barrier(None)
             if (head := await stream_reads.find_head(context, stream_id)) is not None and head.live:
                 end = head.version + 1

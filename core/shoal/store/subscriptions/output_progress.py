@@ -16,13 +16,13 @@ from shoal.errors import AlreadyExists, DatabaseCorrupt, NotFound
 from shoal.model.delivery.definitions import make_definition
 from shoal.model.delivery.selectors import compile_selector
 from shoal.model.delivery.settlement import REASON_CHARS
-from shoal.model.machine.commands import CreateSubscription, DeleteSubscription, Parked, Settle
+from shoal.model.machine.commands import DeleteSubscription, Parked, Settle
 from shoal.model.machine.subscriptions import (
-    OUTPUT_OPTIONS,
     OUTPUT_PREFIX,
+    Owner,
     SubscriptionChanged,
     SubscriptionState,
-    output_of,
+    create_for_output,
 )
 from shoal.model.rows import POSITION, STREAM_ID, Row
 from shoal.store.pipeline.context import StoreContext
@@ -155,7 +155,7 @@ class OutputProgress:
         context, subscription = self._context, OUTPUT_PREFIX + name
         wanted = make_definition("event_pattern" if pattern else "all", pattern, after, context.limits)
         known = context.memory.subscriptions.get(subscription)
-        if known is not None and output_of(known) is None:
+        if known is not None and known.owner is Owner.CLIENT:
             raise AlreadyExists(
                 f"the output needs the name {subscription!r} for its own subscription: "
                 "delete that subscription first"
@@ -163,7 +163,7 @@ class OutputProgress:
         if known is None or known.definition != wanted:
             if known is not None:
                 await self.remove(name)
-            command = CreateSubscription(context.name, subscription, wanted, OUTPUT_OPTIONS, [])
+            command = create_for_output(context.name, name, wanted)
             await context.submit(command, subscription, COMMAND_BYTES + len(wanted.selector))
 
     @contextmanager
@@ -192,7 +192,7 @@ class OutputProgress:
         """Delete the output's progress and parked events, if it has any. Raises Unavailable."""
         context, subscription = self._context, OUTPUT_PREFIX + name
         known = context.memory.subscriptions.get(subscription)
-        if known is None or output_of(known):
+        if known is None or known.owner is Owner.OUTPUT:
             # Delete even if the subscription is not in memory yet. A cancelled call of `prepare` may already have
             # submitted the command that creates it.
             with suppress(NotFound):

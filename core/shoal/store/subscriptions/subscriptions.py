@@ -37,11 +37,12 @@ from shoal.model.machine.commands import (
 )
 from shoal.model.machine.feature_levels import SELECTORS_EXACT
 from shoal.model.machine.subscriptions import (
+    Owner,
     SubscriptionChange,
     SubscriptionDeleted,
     SubscriptionResult,
     SubscriptionState,
-    output_of,
+    output_name,
     subscription_not_found,
 )
 from shoal.model.rows import Row
@@ -250,7 +251,7 @@ class LocalSubscriptions(Subscriptions):
     def _client_names(self) -> builtins.list[str]:
         """The sorted names of all subscriptions, except the internal ones that output connectors use."""
         return sorted(
-            name for name, state in self._context.memory.subscriptions.items() if not output_of(state)
+            name for name, state in self._context.memory.subscriptions.items() if state.owner is Owner.CLIENT
         )
 
     async def reset(self, name: str, to: Beginning | int, check: Check | None = None) -> Subscription:
@@ -651,7 +652,7 @@ class LocalSubscriptions(Subscriptions):
         """Yield (name, value) pairs for shoal.observe.metrics. Each name has the form `metric:store:subscription`."""
         parked = self._context.parked()
         for name, state in self._context.memory.subscriptions.items():
-            if output_of(state):
+            if state.owner is Owner.OUTPUT:
                 continue
             in_flight = self._dispatchers[name].delivery.in_flight if name in self._dispatchers else 0
             delivered, redeliveries = self._delivered(name)
@@ -686,7 +687,8 @@ def _not_leading(context: StoreContext) -> NoLeader:
 
 def _refuse_output(state: SubscriptionState) -> SubscriptionState:
     """Return `state`. Raises InvalidRequest if the subscription is managed by an output connector."""
-    if (output := output_of(state)) is not None:
+    if state.owner is Owner.OUTPUT:
+        output = output_name(state)
         raise InvalidRequest(
             f"this subscription holds the progress of the output {output!r}: use `shoal output` to change it",
             pointer="name",

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
 from shoal.model.machine.commands import (
@@ -19,10 +20,13 @@ from shoal.model.machine.commands import (
 )
 from shoal.model.machine.subscriptions import (
     HOLD_MS,
+    Owner,
     SubscriptionDeleted,
     SubscriptionState,
+    create_for_output,
     decide_subscription,
     holds,
+    output_name,
 )
 from shoal.types import SubscriptionOptions
 from tests.support.fixtures.delivery import DEFINITION, NAME, state_of
@@ -230,3 +234,11 @@ def test_a_stalled_subscription_stops_holding_back_retention() -> None:
 def test_a_hold_expires_by_default() -> None:
     assert holds(state_of(3), HOLD_MS * 1_000)
     assert not holds(state_of(3), HOLD_MS * 1_000 + 2)
+
+
+def test_the_owner_of_a_subscription_is_stored_as_every_release_expects() -> None:
+    command = create_for_output("main", "cloud", DEFINITION)
+    assert (command.name, command.options) == ("$output:cloud", SubscriptionOptions(max_in_flight=0))
+    of_client = replace(state_of(), name=command.name)
+    of_output = replace(of_client, options=command.options)
+    assert (of_client.owner, of_output.owner, output_name(of_output)) == (Owner.CLIENT, Owner.OUTPUT, "cloud")
