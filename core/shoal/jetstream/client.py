@@ -1,4 +1,7 @@
-"""A subclass of the nats-py client that checks each server before using it, and never stops reconnecting."""
+"""A subclass of the nats-py client that checks each server before using it, and never stops reconnecting.
+
+No other module may use a private name of nats-py. tests/unit/libraries/test_nats.py lists those that this one uses.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from nats import errors
-from nats.aio.client import Client, Srv
+from nats.aio.client import Client, ErrorCallback, Srv
 from nats.aio.msg import Msg
 from nats.aio.transport import TcpTransport
 
@@ -70,10 +73,14 @@ class _Socket(TcpTransport):
 
 
 class CheckingClient(Client):
-    """A NATS client with extra connection checks. It overrides private methods, as nats-py has no hooks."""
+    """A NATS client with extra connection checks. It overrides private methods, as nats-py has no hooks.
 
-    def __init__(self, settings: NatsConfig) -> None:
+    `report_error` receives the errors that the server sends.
+    """
+
+    def __init__(self, settings: NatsConfig, report_error: ErrorCallback) -> None:
         super().__init__()
+        self._report_error = report_error
         self._settings = settings
         self._transport = self._socket = _Socket()  # type: ignore[no-untyped-call]
         self._needs_tls = bool(settings.ca_file or settings.cert_file) or any(
@@ -83,6 +90,7 @@ class CheckingClient(Client):
         """Names the server of the latest attempt to connect."""
         self.greeting: dict[str, Any] = {}
         self._logged_in = False
+        self._latest_server: Srv | None = None
 
     async def close(self) -> None:
         """Send what is pending and close, but do not wait long for a server that has stopped reading."""
@@ -105,17 +113,18 @@ class CheckingClient(Client):
             # Python 3.11's `wait_for` can swallow a cancellation, and nats-py would then retry forever.
             raise asyncio.CancelledError
         self._socket.close()  # nats-py leaves the socket of a failed handshake open.
+        self._latest_server = s
         self.server = f"the NATS server {join_address(s.uri.hostname or '', s.uri.port or 0)}"
         await super()._connect_to_server(s)
 
     async def _process_connect_init(self) -> None:
         """Log in. After a reconnection, keep a lower payload limit until the server has named the account's limit."""
-        before = self._max_payload
+        before = self.max_payload
         try:
             await super()._process_connect_init()
         finally:
             if self._logged_in:
-                self._max_payload = min(before, self._max_payload)
+                self._max_payload = min(before, self.max_payload)
         self._logged_in = True
 
     async def _process_err(self, err_msg: str) -> None:
@@ -124,7 +133,7 @@ class CheckingClient(Client):
         nats-py would close the connection permanently, for example when credentials expire.
         """
         error = errors.Error(err_msg.strip("'"))
-        await self._error_cb(error)
+        await self._report_error(error)
         if "permissions violation" not in err_msg:
             await self._process_op_err(error)
 
@@ -142,7 +151,7 @@ class CheckingClient(Client):
             # grow with every restart of a Kubernetes pod.
             pool = self._server_pool
             pool[:] = [
-                s for s in pool if not s.discovered or s is self._current_server or s.uri.netloc in announced
+                s for s in pool if not s.discovered or s is self._latest_server or s.uri.netloc in announced
             ]
         await super()._process_info(info, initial_connection)
 
@@ -151,7 +160,7 @@ class CheckingClient(Client):
 
         The credential files are read for every connection, because they may have been renewed.
         """
-        settings, server = self._settings, self._current_server
+        settings, server = self._settings, self._latest_server
         check_greeting(settings, self.server, (server and server.uri.hostname) or "", greeting)
         self.greeting = greeting
         if self._needs_tls and not greeting.get("tls_required"):
@@ -170,5 +179,6 @@ class CheckingClient(Client):
         if settings.credentials_file is not None:
             key = await asyncio.to_thread(UserKey, settings.credentials_file)
             jwt = key.jwt
+            # The arguments of `connect` cannot do this: they fix the kind of credentials, and the public key, for good.
             self._signature_cb, self._public_nkey = key.sign, key.public_key
             self._user_jwt_cb = None if jwt is None else lambda: jwt

@@ -71,7 +71,7 @@ class Connection:
         self.config: Final = config
         self.settings: Final = config.nats
         self.names: Final = Names(config.cluster_id or DEFAULT_JETSTREAM_CLUSTER, config.nats.domain)
-        self.client: Final = CheckingClient(config.nats)
+        self.client: Final = CheckingClient(config.nats, self._on_error)
         self.on_reconnected: Final[list[Callable[[], None]]] = []
         self._started = self._opened = False
         self._failure = "no response"

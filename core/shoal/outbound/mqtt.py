@@ -6,7 +6,7 @@ import secrets
 import socket
 from collections.abc import Callable
 from math import ceil
-from typing import Final, Literal, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 from paho.mqtt.client import Client, ConnectFlags
 from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode, MQTTProtocolVersion
@@ -15,6 +15,7 @@ from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
 from shoal.outbound.attempt import Attempt, ExchangeFailed, ResponseTimeout, verifying_context
+from shoal.outbound.mqtt_integers import variable_integer
 from shoal.outbound.urls import Server
 
 RECEIVE_MAXIMUM: Final = 1_000
@@ -26,6 +27,8 @@ A high limit lets many messages be stored with one disk sync. The default of mos
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
 _UNSUPPORTED_VERSION: Final = 0x84
 _TOO_LARGE: Final = 0x95
+_PUBACK: Final = 0x40
+_LONGEST_HEADER: Final = 5
 MESSAGE_REFUSALS: Final = ("Packet too large", "Payload format invalid")
 CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and check the broker's size limit"
 
@@ -36,6 +39,11 @@ class ConnectionEnded(ExchangeFailed):
     def __init__(self, message: str, reason: ReasonCode | None = None) -> None:
         super().__init__(message if reason is None else f"{message}: {str(reason).lower()}")
         self.reason = reason
+
+
+def connection_lost(hint: str) -> ConnectionEnded:
+    """Return the error for a connection that ended without a reason from the broker."""
+    return ConnectionEnded(f"the connection to the broker was lost: {hint}")
 
 
 class Session(NamedTuple):
@@ -56,7 +64,10 @@ def new_client_id() -> str:
 class Connection(Client):
     """An MQTT client whose reads obey the time and size limits of the given `Attempt`.
 
-    The paho library alone would accept packets of up to 256 MB.
+    The paho library alone would accept packets of up to 256 MB. It has no public way to supply its bytes, so this class
+    overrides the private methods `_sock_recv` and `_sock_send`. No other module may use a private name of paho.
+
+    `publish_results` collects the packet id and the broker's reason code for each message that was published.
     """
 
     def __init__(self, version: MQTTProtocolVersion, attempt: Attempt, session: Session) -> None:
@@ -72,29 +83,58 @@ class Connection(Client):
         self.session_present = False
         self.broker_limits: Properties | None = None
         self.outgoing: bytearray | None = None
+        self.publish_results: list[tuple[int, ReasonCode]] = []
         self._incoming = bytearray()
         self._attempt = attempt
+        self._replaced_reason: ReasonCode | None = None
         self._disconnect_reasons: list[ReasonCode] = []
+        self.on_publish = self._record_result
         self.on_disconnect = lambda _client, _data, flags, reason, _properties: (
             self._disconnect_reasons.extend(
                 [reason] if flags.is_disconnect_packet_from_server and reason.is_failure else []
             )
         )
 
+    def _record_result(
+        self, _client: Client, _data: object, packet_id: int, reason: ReasonCode, _properties: Properties
+    ) -> None:
+        self.publish_results.append((packet_id, self._replaced_reason or reason))
+
     def read_until(self, done: Callable[[], bool], hint: str) -> None:
-        """Read packets until `done()` returns true. Raises ExchangeFailed if the connection ends first.
+        """Read packets until `done()` returns true. Blocks. Raises ExchangeFailed if the connection ends first.
 
         `hint` is added to the error message if the broker gave no reason.
         """
         while not done():
+            packet = self._read_packet(hint)
             try:
-                connected = self.loop_read() == MQTTErrorCode.MQTT_ERR_SUCCESS
-            except (LookupError, ValueError):  # paho 2.1 raises these for a packet that it cannot decode
-                connected = False
-            if self._disconnect_reasons and not done():
-                raise ConnectionEnded("the broker closed the connection", self._disconnect_reasons[0])
-            if not connected and not done():
-                raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
+                self.handle(packet, hint)
+            except ConnectionEnded:
+                if not done():  # paho closes the connection on a refusal, which the caller was waiting for
+                    raise
+
+    def _read_packet(self, hint: str) -> bytes:
+        if self.socket() is None:  # paho closes it when a write fails
+            raise connection_lost(hint)
+        header = self._read_exactly(2, hint)
+        while header[-1] & 0x80:  # another byte of the length follows
+            if len(header) == _LONGEST_HEADER:
+                raise connection_lost(hint)
+            header += self._read_exactly(1, hint)
+        length, _ = variable_integer(header, 1) or (0, 0)
+        return header + self._read_exactly(length, hint)
+
+    def _read_exactly(self, size: int, hint: str) -> bytes:
+        received = b""
+        while len(received) < size:
+            try:
+                more = self._attempt.receive(cast("socket.socket", self.socket()), size - len(received))
+            except OSError:
+                more = b""
+            if not more:
+                raise connection_lost(hint)
+            received += more
+        return received
 
     def close(self) -> None:
         """Disconnect without waiting for the broker."""
@@ -108,24 +148,25 @@ class Connection(Client):
         Raises ExchangeFailed if the connection ends. `hint` is added to the error message if the broker gave no reason.
         A caller that does its own I/O must first set `outgoing`, which collects the bytes that paho wants to send.
         """
-        self._incoming[:] = packet
-        self.read_until(lambda: not self._incoming, hint)
+        self._incoming[:], self._replaced_reason = packet, None
+        if packet[0] == _PUBACK and (length := variable_integer(packet, 1)) is not None:
+            body = packet[length[1] :]
+            if body[2:3] == bytes([_TOO_LARGE]):
+                # Mosquitto rejects an oversized message with this reason code, which paho cannot parse in a PUBACK.
+                self._incoming[:] = bytes([_PUBACK, 2]) + body[:2]
+                self._replaced_reason = ReasonCode(PacketTypes.DISCONNECT, identifier=_TOO_LARGE)
+        connected = True
+        while connected and self._incoming:
+            try:
+                connected = self.loop_read() == MQTTErrorCode.MQTT_ERR_SUCCESS
+            except (LookupError, ValueError):  # paho 2.1 raises these for a packet that it cannot decode
+                connected = False
         if self._disconnect_reasons:
             raise ConnectionEnded("the broker closed the connection", self._disconnect_reasons[0])
-        if self.socket() is None:
-            raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
-
-    def _handle_pubackcomp(self, cmd: Literal["PUBACK", "PUBCOMP"]) -> MQTTErrorCode:
-        # Mosquitto rejects an oversized message with a PUBACK reason code that paho cannot parse, so handle it here.
-        body = self._in_packet["packet"]
-        if body[2:3] != bytes([_TOO_LARGE]):
-            return super()._handle_pubackcomp(cmd)
-        reason = ReasonCode(PacketTypes.DISCONNECT, identifier=_TOO_LARGE)
-        return self._do_on_publish(int.from_bytes(body[:2]), reason, Properties(PacketTypes.PUBACK))  # type: ignore[no-untyped-call]
+        if not connected or self.socket() is None:
+            raise connection_lost(hint)
 
     def _sock_recv(self, bufsize: int) -> bytes:
-        if self.outgoing is None:
-            return self._attempt.receive(cast("socket.socket", self.socket()), bufsize)
         if not self._incoming:
             raise BlockingIOError
         received = bytes(self._incoming[:bufsize])

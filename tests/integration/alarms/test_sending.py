@@ -335,6 +335,12 @@ async def test_a_broker_without_mqtt_5_gets_the_message_with_3_1_1(refusal, monk
         (b"\x40\x03\0\x01\x10", "delivered", ""),
         (b"\x40\x03\0\x01\x97", "failed", "quota exceeded"),
         (b"\xe0\x03\x95\0\0", "refused", "packet too large"),
+        (b"\x40\x03\0\x01\x95", "refused", "packet too large"),
+        (b"\x40\x80\x01\0\x01\x95\x7c\x1f\0\x79" + b"x" * 121, "refused", "packet too large"),
+        (b"\x40\x03\0\x09\x95\x40\x02\0\x01", "delivered", ""),  # the refusal names another message
+        (b"\x40\x03\0\x01\x05", "failed", "may publish to the topic"),  # no such reason code
+        (b"\x40\x03\0", "failed", "may publish to the topic"),
+        (b"\x40\xff\xff\xff\xff\xff", "failed", "may publish to the topic"),
         (b"", "failed", "may publish to the topic"),
     ],
 )

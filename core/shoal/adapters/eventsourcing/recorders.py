@@ -165,14 +165,15 @@ class _Subscription(Subscription[ShoalApplicationRecorder]):
     ) -> None:
         super().__init__(recorder, gt, topics)
         self._layout = layout
+        self._datastore = recorder.datastore
         self._tail = recorder.datastore.subscribe(layout.selection(topics), gt)
 
     def __next__(self) -> Notification:
-        return self._layout.notification(self._recorder.datastore.receive(self._tail))
+        return self._layout.notification(self._datastore.receive(self._tail))
 
     def stop(self) -> None:
         super().stop()
-        self._recorder.datastore.unsubscribe(self._tail)
+        self._datastore.unsubscribe(self._tail)
 
 
 class ShoalTrackingRecorder(ShoalRecorder, TrackingRecorder):

@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import closing
 
 import msgspec
-from paho.mqtt.reasoncodes import ReasonCode
 
 from shoal.features.alarms.notify.outcome import Outcome
 from shoal.features.alarms.notify.targets import Topic
@@ -16,18 +15,17 @@ from shoal.outbound.mqtt import CLOSED_ON_PUBLISH, MESSAGE_REFUSALS, ConnectionE
 
 def publish(target: Topic, notification: Notification, attempt: Attempt) -> Outcome:
     """Publish a notification at QoS 1, and wait for the broker's acknowledgement. Raises ExchangeFailed, OSError."""
-    reasons: list[ReasonCode] = []
     with closing(connect(target.server, attempt)) as connection:
-        connection.on_publish = lambda _client, _data, _id, reason, _properties: reasons.append(reason)
         connection.publish(target.name, msgspec.json.encode(notification), qos=1)
         try:
-            connection.read_until(lambda: bool(reasons), CLOSED_ON_PUBLISH)
+            connection.read_until(lambda: bool(connection.publish_results), CLOSED_ON_PUBLISH)
+            _, reason = connection.publish_results[0]
         except ConnectionEnded as error:
             if error.reason is None:
                 raise
-            reasons.append(error.reason)
-    if not reasons[0].is_failure:
+            reason = error.reason
+    if not reason.is_failure:
         return Outcome("delivered")
-    name = str(reasons[0])
+    name = str(reason)
     problem = f"the broker refused the message for this topic: {name.lower()}"
     return Outcome("refused" if name in MESSAGE_REFUSALS else "failed", problem)

@@ -13,7 +13,7 @@ from paho.mqtt.enums import MQTTProtocolVersion
 from shoal.base.futures import resolve
 from shoal.features.connectors.mqtt.packets import Message, PacketReader
 from shoal.outbound.attempt import TIMED_OUT, Attempt, ExchangeFailed, ResponseTimeout
-from shoal.outbound.mqtt import Connection, ConnectionEnded, Session, connect
+from shoal.outbound.mqtt import Connection, ConnectionEnded, Session, connect, connection_lost
 from shoal.outbound.urls import Server
 
 SILENCE_S = 30.0
@@ -63,7 +63,7 @@ class Link:
             finally:
                 self._loop.remove_reader(self._socket.fileno())
         if not received:
-            raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
+            raise connection_lost(hint)
         messages = []
         try:
             for packet in self._reader.feed(received):

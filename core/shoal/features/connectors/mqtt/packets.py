@@ -9,11 +9,11 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from shoal.outbound.attempt import ExchangeFailed
+from shoal.outbound.mqtt_integers import MALFORMED, variable_integer
 
 _PUBLISH: Final = 3
 _HEADER_BYTES: Final = 1 << 17
 """The space for a packet's topic and properties, in addition to its payload."""
-_MALFORMED: Final = "the broker sent a packet that is not valid MQTT"
 
 
 class Message(NamedTuple):
@@ -45,7 +45,7 @@ class PacketReader:
         buffer += received
         self._discard -= at
         packets: list[Message | bytes] = []
-        while (header := _variable_integer(buffer, at + 1)) is not None:
+        while (header := variable_integer(buffer, at + 1)) is not None:
             length, start = header
             end = start + min(length, self._limit)
             if end > len(buffer):
@@ -53,7 +53,7 @@ class PacketReader:
             if buffer[at] >> 4 == _PUBLISH:
                 packets.append(self._message(buffer[at], bytes(buffer[start:end]), length))
             elif length > self._limit:
-                raise ExchangeFailed(_MALFORMED)
+                raise ExchangeFailed(MALFORMED)
             else:
                 packets.append(bytes(buffer[at:end]))
             at = start + length
@@ -68,19 +68,7 @@ class PacketReader:
             packet_id = int.from_bytes(body[at : at + 2])
             at += 2
         if self._has_properties:
-            at = sum(_variable_integer(body, at) or (length, 1))
+            at = sum(variable_integer(body, at) or (length, 1))
         if at > length:
-            raise ExchangeFailed(_MALFORMED)
+            raise ExchangeFailed(MALFORMED)
         return Message(topic, body[at:], length - at, packet_id, bool(flags & 0b1000), bool(flags & 1))
-
-
-def _variable_integer(data: bytes | bytearray, start: int) -> tuple[int, int] | None:
-    """Decode the MQTT variable byte integer at `start`. Return its value and end offset, or None if incomplete."""
-    value = 0
-    for index in range(4):
-        if start + index >= len(data):
-            return None
-        value |= (data[start + index] & 0x7F) << 7 * index
-        if not data[start + index] & 0x80:
-            return value, start + index + 1
-    raise ExchangeFailed(_MALFORMED)

@@ -60,10 +60,8 @@ class MqttBroker:
         refused: dict[int, str] = {}
         waiting = deque(events)
         in_flight: dict[int, Event] = {}
-        responses: list[tuple[int, ReasonCode]] = []
-        link.client.on_publish = lambda _client, _data, number, reason, _more: responses.append(
-            (number, reason)
-        )
+        responses = link.client.publish_results
+        responses.clear()
         while waiting or in_flight:
             while waiting and len(in_flight) < min(link.limit("ReceiveMaximum", _WINDOW), 1_000):
                 event = waiting.popleft()
