@@ -22,7 +22,7 @@ from shoal.store.local import LocalStore
 FILES_BYTES: Final = 256 * 1024
 TARGETS_MAX: Final = 16
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("shoal.devices.releases")
 
 
 class SignedRelease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

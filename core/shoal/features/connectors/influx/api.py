@@ -65,7 +65,7 @@ _QUERY_BYTES: Final = 16 * 1024
 _WARN_EVERY_MS: Final = 60_000
 _CREATE_DATABASE: Final = re.compile(r"\s*CREATE\s+DATABASE\s+[^;]++[;\s]*", re.IGNORECASE)
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("shoal.http.routes.store.influxdb")  # users filter their logs by this name
 
 
 class InfluxApi:
