@@ -42,7 +42,6 @@ async def test_an_embedded_node_is_measured_as_leader_and_as_follower(bench: Ben
     for row in rows:
         assert row.value is not None
         assert row.value.low > 0
-        assert row.targets
     assert list(tmp_path.iterdir()) == []
 
 

@@ -17,7 +17,7 @@ def run(
     data_dir: Path | None = None,
     release: Path | None = None,
 ) -> int:
-    """Run the scenarios named in `only` (by default all), and print the report.
+    """Run the scenarios named in `only` (by default all but `ON_REQUEST`), and print the report.
 
     Returns the exit code: 0 on success, 1 if a row could not be measured, and 130 after Ctrl-C. Temporary files go
     below `data_dir`, which therefore selects the disk to measure. Raises ValueError for an unknown scenario.

@@ -10,7 +10,7 @@ import click
 
 from shoal_host.arguments.options import json_option
 from shoal_host.bench import run
-from shoal_host.bench.catalogue import CLUSTER, HEADLINE, SCENARIOS
+from shoal_host.bench.catalogue import CLUSTER, HEADLINE, ON_REQUEST, SCENARIOS
 
 _NAMES = list(SCENARIOS)
 
@@ -61,11 +61,12 @@ def bench(
     """Measure shoal on this machine's disk, compared with fdatasync, raw SQLite and other stores.
 
     In every store, each append is durable before it is acknowledged. Progress goes to stderr. The exit code is 0 if
-    everything was measured, whether or not the targets were met, and 1 otherwise.
+    everything was measured, and 1 otherwise.
     """
     if as_list:
         for scenario in SCENARIOS.values():
-            click.echo(f"{scenario.name:26}{scenario.about}")
+            note = " (not in the default run)" if scenario.name in ON_REQUEST else ""
+            click.echo(f"{scenario.name:26}{scenario.about}{note}")
         return 0
     wanted = (*only, *(CLUSTER if cluster else ()), *(HEADLINE if headline else ()))
     return run(json=as_json, quick=quick, only=wanted, **places)

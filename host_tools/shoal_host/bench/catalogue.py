@@ -35,10 +35,8 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     for scenario in (
         Scenario("append-1", "1 writer, 1 event per append", writes.one_writer),
         Scenario("append-64", "64 writers, 1 event per append", writes.many_writers),
-        Scenario("append-batch-100", "1 writer, 100 events per append", partial(writes.batched, 100, 80_000)),
-        Scenario(
-            "append-batch-1000", "1 writer, 1,000 events per append", partial(writes.batched, 1_000, 150_000)
-        ),
+        Scenario("append-batch-100", "1 writer, 100 events per append", partial(writes.batched, 100)),
+        Scenario("append-batch-1000", "1 writer, 1,000 events per append", partial(writes.batched, 1_000)),
         Scenario("http", "64 connections, 1 event per request", http.appends),
         Scenario("read-pages", "read a stream in pages of 1,000 events", reads.pages),
         Scenario("read-type", "read by event type from a small and a large store", reads.by_type),
@@ -99,6 +97,23 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("release", "appends and reads, compared with the version in --release", release.rows),
     )
 }
+ON_REQUEST: Final = (
+    "read-type",
+    "append-long-stream",
+    "subscription-idle",
+    "wear-slow",
+    "cluster-slow-disk",
+    "accel",
+    "aggregate",
+    "causation",
+    "series",
+    "output-memory",
+)
+"""The scenarios that the default run leaves out.
+
+Each confirms a property of the design, such as that a cost does not grow with the store. That matters to somebody who
+changes the code, but not to the choice of a machine or a setup.
+"""
 CLUSTER: Final = tuple(name for name in SCENARIOS if name.partition("-")[0] == "cluster")
 """The scenarios that use three nodes."""
 HEADLINE: Final = ("http", "subscription-catch-up", "cluster-http", "peers", "release")

@@ -2,32 +2,29 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from typing import Any, Final
 
-import click
 import msgspec
 
 import shoal
 from shoal_host.bench.harness.rows import Row
 
-_COLUMNS: Final = ("what", "measured", "min .. max", "against", "target", "")
+_COLUMNS: Final = ("what", "measured", "min .. max", "against")
 _BUSY_PERCENT: Final = 15
-_MARKS: Final = {True: "met", False: "NOT MET", None: ""}
 
 
 def document(rows: Sequence[Row], machine: dict[str, Any], *, quick: bool, seconds: float) -> dict[str, Any]:
     """The JSON document, with all rows and a description of the machine."""
-    verdicts = [row.met for row in rows if row.met is not None]
     return {
         "shoal": shoal.__version__,
         "quick": quick,
         "seconds": round(seconds, 1),
         "machine": machine,
-        "met": sum(verdicts),
-        "judged": len(verdicts),
-        "rows": [{**msgspec.to_builtins(row), "met": row.met} for row in rows],
+        # Nothing is judged, but scripts written for earlier releases read "met", "judged" and "targets".
+        "met": None,
+        "judged": None,
+        "rows": [{**msgspec.to_builtins(row), "targets": [], "met": None} for row in rows],
     }
 
 
@@ -37,7 +34,7 @@ def as_json(found: dict[str, Any]) -> str:
 
 
 def as_text(rows: Sequence[Row], found: dict[str, Any]) -> str:
-    """Format the report as text: the machine, the table, and the number of targets met."""
+    """Format the report as text: the machine and the table."""
     machine = found["machine"]
     title = (
         f"{machine['cpu']}, {machine['cores']} cores, {machine['memory_bytes'] / 2**30:.1f} GiB, "
@@ -46,9 +43,7 @@ def as_text(rows: Sequence[Row], found: dict[str, Any]) -> str:
         f"{machine['date']}, {'quick, ' if found['quick'] else ''}{found['seconds']:.0f} s\n"
         f"{_busy(machine['busy_percent'])}\n"
     )
-    verdict = f"\n{found['met']} of {found['judged']} rows with a target meet it.\n"
-    lines = [line for row in rows for line in _lines(row)]
-    return title + _table(lines) + verdict
+    return title + _table([_cells(row) for row in rows])
 
 
 def _busy(percent: float) -> str:
@@ -62,20 +57,18 @@ def _busy(percent: float) -> str:
 
 def one_line(row: Row) -> str:
     """Format a row as one line of progress output."""
-    return "  ".join(cell for cell in _lines(row)[0] if cell)
+    return "  ".join(cell for cell in _cells(row) if cell)
 
 
-def _lines(row: Row) -> list[tuple[str, ...]]:
-    """Return the table lines for a row, one line per target. Only the first line shows the measured values."""
+def _cells(row: Row) -> tuple[str, ...]:
+    """Return the text of a row for each column of the table."""
     if row.problem is not None or row.value is None:
-        return [(row.what, "not measured", "", row.problem or "", "", "")]
+        return (row.what, "not measured", "", row.problem or "")
     value = row.value
     spread = "" if value.low == value.high else f"{number(value.low)} .. {number(value.high)}"
     ratio = row.ratio
     against = "" if ratio is None else f"{ratio.value:.2f}x {ratio.to} ({number(ratio.reference)})"
-    first = (row.what, f"{number(value.median)} {row.unit}".strip(), spread, against)
-    targets = [(target.text, _MARKS[target.met]) for target in row.targets] or [("", "")]
-    return [(*first, *targets[0]), *(("", "", "", "", *target) for target in targets[1:])]
+    return (row.what, f"{number(value.median)} {row.unit}".strip(), spread, against)
 
 
 def number(value: float) -> str:
@@ -89,7 +82,4 @@ def _table(lines: list[tuple[str, ...]]) -> str:
     table = [_COLUMNS, *lines]
     widths = [max(len(line[column]) for line in table) for column in range(len(_COLUMNS))]
     shown = ["  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)) for line in table]
-    text = "".join(f"{line.rstrip()}\n" for line in shown)
-    return (
-        text.replace("NOT MET", click.style("NOT MET", fg="red", bold=True)) if sys.stdout.isatty() else text
-    )
+    return "".join(f"{line.rstrip()}\n" for line in shown)

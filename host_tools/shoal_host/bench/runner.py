@@ -11,7 +11,7 @@ from typing import Final
 
 from shoal.system.safe_output import print_line
 from shoal_host.bench import report
-from shoal_host.bench.catalogue import SCENARIOS
+from shoal_host.bench.catalogue import ON_REQUEST, SCENARIOS
 from shoal_host.bench.harness import probe
 from shoal_host.bench.harness.bench import FULL, QUICK, Bench, Scenario
 from shoal_host.bench.harness.processes import JobFailed
@@ -50,7 +50,8 @@ def _chosen(only: Sequence[str]) -> list[Scenario]:
     unknown = [name for name in only if name not in SCENARIOS]
     if unknown:
         raise ValueError(f"there is no scenario {unknown[0]!r}; choose from {', '.join(SCENARIOS)}")
-    return [scenario for name, scenario in SCENARIOS.items() if not only or name in only]
+    wanted = only or SCENARIOS.keys() - ON_REQUEST
+    return [scenario for name, scenario in SCENARIOS.items() if name in wanted]
 
 
 async def _measure_all(bench: Bench, scenarios: list[Scenario]) -> list[Row]:

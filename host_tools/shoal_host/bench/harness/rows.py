@@ -1,4 +1,4 @@
-"""Rows of benchmark results. Each row has a measured value, a baseline and performance targets."""
+"""Rows of benchmark results. Each row has a measured value and usually a baseline."""
 
 from __future__ import annotations
 
@@ -27,25 +27,6 @@ class Spread(msgspec.Struct, frozen=True):
         return cls(statistics.median(ordered), ordered[0], ordered[-1])
 
 
-class Target(msgspec.Struct, frozen=True):
-    """A performance target: the limit, the measured value, and whether the value meets the limit."""
-
-    text: str
-    measured: float
-    limit: float
-    met: bool
-
-
-def at_least(text: str, measured: float, limit: float) -> Target:
-    """A target that is met at `limit` or above."""
-    return Target(text, measured, limit, measured >= limit)
-
-
-def at_most(text: str, measured: float, limit: float) -> Target:
-    """Return a benchmark target that is met if `measured` is at most `limit`."""
-    return Target(text, measured, limit, measured <= limit)
-
-
 class Ratio(msgspec.Struct, frozen=True):
     """The ratio of the measured value to a baseline from the same run."""
 
@@ -62,42 +43,8 @@ class Row(msgspec.Struct, frozen=True):
     unit: str = ""
     value: Spread | None = None
     ratio: Ratio | None = None
-    targets: tuple[Target, ...] = ()
     details: dict[str, Any] = {}
     problem: str | None = None
-
-    @property
-    def met(self) -> bool | None:
-        """Whether all targets are met, or None if the row has no target or no measurement."""
-        if self.problem is not None or not self.targets:
-            return None
-        return all(target.met for target in self.targets)
-
-    def must(self, *targets: Target) -> Self:
-        """Return a copy of the row with additional performance targets that it must meet."""
-        return msgspec.structs.replace(self, targets=(*self.targets, *targets))
-
-    def at_least(self, limit: float | None) -> Self:
-        """Add a lower limit for the median, unless `limit` is None."""
-        if limit is None or self.value is None:
-            return self
-        return self.must(at_least(f"at least {limit:,g} {self.unit}", self.value.median, limit))
-
-    def at_most(self, limit: float) -> Self:
-        """Add an upper limit for the median."""
-        if self.value is None:
-            return self
-        return self.must(at_most(f"at most {limit:,g} {self.unit}", self.value.median, limit))
-
-    def ratio_at_least(self, limit: float | None) -> Self:
-        """Add a lower limit for the ratio to the baseline, unless `limit` is None."""
-        if limit is None or self.ratio is None:
-            return self
-        return self.must(at_least(f"at least {limit:g}x", self.ratio.value, limit))
-
-    def ratio_at_most(self, limit: float) -> Self:
-        """Add a performance target: the measured value may be at most `limit` times the baseline."""
-        return self.must(at_most(f"at most {limit:g}x", self.ratio.value, limit)) if self.ratio else self
 
 
 def measured(name: str, what: str, unit: str, values: Iterable[float], **details: Any) -> Row:

@@ -14,13 +14,12 @@ from shoal.accel import native
 from shoal.types import ANY_VERSION, NewEvent
 from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.processes import call, shoald
-from shoal_host.bench.harness.rows import Row, at_most, check_count, compared, percentile, timed
+from shoal_host.bench.harness.rows import Row, check_count, compared, percentile, timed
 from shoal_host.bench.harness.workload import payload_json, writer
 from shoal_host.bench.scenarios.footprint import resident_bytes
 
 _ITEMS: Final = 10_000
 _STREAM: Final = "meter"
-_FASTER: Final = 5
 _PURE: Final = {native.PURE_VARIABLE: "1"}
 _Timings = dict[str, tuple[str, bool, float]]
 """The timings by report row: a description, whether the code was native, and CPU seconds per call."""
@@ -41,7 +40,7 @@ async def modules(bench: Bench) -> list[Row]:
             rows.append(Row(name, what, problem="its native library is missing: see docs/acceleration.md"))
             continue
         pairs = [(1 / fast[name][2], 1 / pure[name][2]) for fast, pure in phases]
-        rows.append(compared(name, what, "calls/s", pairs, "the pure version").ratio_at_least(_FASTER))
+        rows.append(compared(name, what, "calls/s", pairs, "the pure version"))
     return rows
 
 
@@ -121,10 +120,8 @@ async def long_aggregate(bench: Bench) -> list[Row]:
         f"aggregate {events:,} events of four fields over HTTP",
         [(events / s, plain) for s in took_s],
     )
-    row = compared("aggregate", what, "events/s", pairs, "reading pages and folding in Python")
-    memory = at_most("20 MB more than for a tenth of the events", grown_mb, 20)
-    latency = at_most("p99 of an append meanwhile 50 ms", percentile(appends_s, 99) * 1000, 50)
-    return [row.ratio_at_least(_FASTER).must(memory, latency)]
+    details = {"more_mb_than_for_a_tenth": grown_mb, "append_p99_ms": percentile(appends_s, 99) * 1000}
+    return [compared("aggregate", what, "events/s", pairs, "reading pages and folding in Python", **details)]
 
 
 async def fill_meter(directory: str, events: int) -> None:

@@ -99,7 +99,7 @@ async def rows(bench: Bench) -> list[Row]:
     for name in _READERS[1:]:
         what = f"p99 of an append while a {name} reader takes backups"
         pairs = [(turn[name], turn["alone"]) for turn in turns]
-        found.append(compared(f"backup-appends-{name}", what, "ms", pairs, "without").ratio_at_most(2))
+        found.append(compared(f"backup-appends-{name}", what, "ms", pairs, "without"))
     return found
 
 

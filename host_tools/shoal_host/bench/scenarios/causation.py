@@ -21,9 +21,7 @@ async def chain(bench: Bench) -> list[Row]:
     depth = min(_DEPTH, events // 100)
     small, large = await bench.run_job(list[list[float]], chain_ms, events, depth)
     what, pairs = f"a chain of depth {depth:,} among {events:,} events", zip(large, small, strict=True)
-    return [
-        compared("causation", what, "ms", pairs, f"among {events // 10:,}").at_most(100).ratio_at_most(1.5)
-    ]
+    return [compared("causation", what, "ms", pairs, f"among {events // 10:,}")]
 
 
 async def chain_ms(directory: str, events: int, depth: int) -> list[list[float]]:

@@ -22,7 +22,7 @@ import psutil
 
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import program, shoald
-from shoal_host.bench.harness.rows import Row, at_most, compared, timed
+from shoal_host.bench.harness.rows import Row, compared, timed
 from shoal_host.local.children import poll
 from shoal_host.local.cluster_layout import free_port
 
@@ -45,7 +45,7 @@ Seconds = tuple[float, float]
 async def line_protocol(bench: Bench) -> list[Row]:
     """Measure writes in line protocol."""
     what = "line protocol, 5,000 points in 100 series"
-    return await _compare(bench, "line-protocol", what, write_points, "appending the same events", 0.5)
+    return await _compare(bench, "line-protocol", what, write_points, "appending the same events")
 
 
 async def mqtt_in(bench: Bench) -> list[Row]:
@@ -53,7 +53,7 @@ async def mqtt_in(bench: Bench) -> list[Row]:
     name, what = "mqtt-in", "MQTT in, QoS 1, durable"
     if _mosquitto() is None:
         return [Row(name, what, problem="mosquitto is not installed (Debian: apt install mosquitto)")]
-    return await _compare(bench, name, what, receive, "paho, which only acknowledges", 0.5, _MOST_MESSAGES)
+    return await _compare(bench, name, what, receive, "paho, which only acknowledges", _MOST_MESSAGES)
 
 
 async def to_postgresql(bench: Bench) -> list[Row]:
@@ -61,13 +61,13 @@ async def to_postgresql(bench: Bench) -> list[Row]:
     name, what = "output-postgresql", "output to PostgreSQL"
     if _initdb() is None:
         return [Row(name, what, problem="PostgreSQL is not installed (Debian: apt install postgresql)")]
-    return await _compare(bench, name, what, send_rows, "COPY of the same rows", 0.3)
+    return await _compare(bench, name, what, send_rows, "COPY of the same rows")
 
 
 async def to_shoal(bench: Bench) -> list[Row]:
     """Measure how fast an output sends a backlog to another node."""
     what = "output to another shoal"
-    return await _compare(bench, "output-shoal", what, send_events, "appending the same events", 0.5)
+    return await _compare(bench, "output-shoal", what, send_events, "appending the same events")
 
 
 async def backlog_memory(bench: Bench) -> list[Row]:
@@ -75,18 +75,17 @@ async def backlog_memory(bench: Bench) -> list[Row]:
     events = bench.sizes.large_events
     small, large = [await bench.run_job(float, peak_megabytes, count) for count in (events // 10, events)]
     what = f"RSS while an output sends {events:,} events"
-    row = compared("output-memory", what, "MB", [(large, small)], f"a backlog of {events // 10:,}")
-    return [row.must(at_most("at most 10 MB more", large - small, 10))]
+    return [compared("output-memory", what, "MB", [(large, small)], f"a backlog of {events // 10:,}")]
 
 
 async def _compare(
-    bench: Bench, name: str, what: str, job: Callable[..., Any], against: str, share: float, most: int = 10**9
+    bench: Bench, name: str, what: str, job: Callable[..., Any], against: str, most: int = 10**9
 ) -> list[Row]:
     events = min(bench.sizes.catch_up_events, most)
     pairs = [
         [events / took_s for took_s in phase] for phase in await bench.run_phases(list[float], job, events)
     ]
-    return [compared(name, what, "events/s", pairs, against).ratio_at_least(share)]
+    return [compared(name, what, "events/s", pairs, against)]
 
 
 class _Node:

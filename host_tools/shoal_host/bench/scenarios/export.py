@@ -32,7 +32,7 @@ async def rows(bench: Bench) -> list[Row]:
     ):
         pairs = [(events / phase[name], events / phase[baseline]) for phase in phases]
         what = f"{name} {events:,} events over HTTP, .jsonl"
-        found.append(compared(name, what, "events/s", pairs, against).ratio_at_least(0.5))
+        found.append(compared(name, what, "events/s", pairs, against))
     return found
 
 

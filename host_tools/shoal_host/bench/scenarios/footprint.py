@@ -7,16 +7,14 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Final
 
-from shoal.config import Config
 from shoal_host.bench.harness import load
 from shoal_host.bench.harness.bench import Bench, Large
 from shoal_host.bench.harness.processes import call, first_line_after_s, shoald
-from shoal_host.bench.harness.rows import Row, Spread, at_most, compared, measured
+from shoal_host.bench.harness.rows import Row, compared, measured
 from shoal_host.bench.scenarios.reads import LONG_STREAM
 
 _MB: Final = 1_000_000
 _PAUSE_S: Final = 1.0
-_IDLE_LIMIT_MB: Final = 60
 
 
 async def build_large(bench: Bench) -> Large:
@@ -48,10 +46,7 @@ async def resident(bench: Bench) -> list[Row]:
     details = {"peak_mb": large.peak_bytes / _MB, "append_rate": large.events / large.seconds}
     what = f"RSS of shoald after {large.events:,} events"
     filled = compared("memory-full", what, "MB", [(full, idle)], "idle", **details)
-    return [
-        measured("memory-idle", "RSS of shoald, idle", "MB", [idle]).at_most(_IDLE_LIMIT_MB),
-        filled.at_most(round(1.3 * idle + Config().storage.cache_bytes / _MB, 1)),
-    ]
+    return [measured("memory-idle", "RSS of shoald, idle", "MB", [idle]), filled]
 
 
 async def first_append(bench: Bench) -> list[Row]:
@@ -67,8 +62,7 @@ async def first_append(bench: Bench) -> list[Row]:
     )
     what = f"the same on a store of {large.events:,} events"
     reopened = compared("start-large", what, "s", again, "an empty directory")
-    longer_s = Spread.of(large_s - new_s for large_s, new_s in again).median
-    return [first.at_most(0.6), reopened.must(at_most("within 0.2 s of an empty directory", longer_s, 0.2))]
+    return [first, reopened]
 
 
 async def _start(data_dir: Path) -> float:

@@ -44,4 +44,4 @@ async def appends(bench: Bench) -> list[Row]:
     pairs = [(ours.rate, empty.rate) for ours, empty in found]
     ours, empty = map(load_details, zip(*found, strict=True))
     what, against = "HTTP, 64 keep-alive connections, 1 event", "aiohttp returning an empty 201"
-    return [compared("http", what, "events/s", pairs, against, **ours, baseline=empty).ratio_at_least(0.45)]
+    return [compared("http", what, "events/s", pairs, against, **ours, baseline=empty)]

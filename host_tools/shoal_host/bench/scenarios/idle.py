@@ -16,7 +16,7 @@ from shoal.store.local import LocalStore
 from shoal.types import SubscriptionType
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import WRITERS, append_for
-from shoal_host.bench.harness.rows import Row, at_most, compared, measured, timed
+from shoal_host.bench.harness.rows import Row, compared, measured, timed
 from shoal_host.bench.harness.workload import new_events
 from shoal_host.bench.scenarios.footprint import resident_bytes
 
@@ -43,13 +43,12 @@ async def idle(bench: Bench) -> list[Row]:
     """Compare the append rate of 64 writers on a store with 1,000 idle subscriptions and on a store without any."""
     pairs, collecting, more_bytes = await bench.run_job(Idle, idle_phases, bench.sizes.idle_pairs)
     ratios = [ours / other for ours, other in pairs]
-    slower = (1 - statistics.median(ratios) + collecting) * 100
     details = {"error_percent": _error_of_median(ratios) * 100, "collecting_percent": collecting * 100}
     what = f"64 writers, 1 event, with {IDLE:,} idle subscriptions"
     row = compared("subscription-idle", what, "events/s", pairs, "a store without", **details)
     what = f"RSS for {IDLE:,} idle subscriptions"
     memory = measured("subscription-idle-memory", what, "MB", [more_bytes / 1e6])
-    return [row.must(at_most("5 % slower, including garbage collection", slower, 5)), memory.at_most(20)]
+    return [row, memory]
 
 
 def _error_of_median(values: list[float]) -> float:

@@ -28,11 +28,8 @@ from shoal_host.bench.harness.rows import Row, compared
 from shoal_host.bench.harness.workload import COMMON_TYPE, payload_json, shape_label
 from shoal_host.local.cluster_layout import free_port
 
-_SHAPES: Final = {(1, 1, 0): None, (64, 1, 0): None, (1, 100, 0): 1.0, (1, 1, 5): 0.95}
-"""The workloads, each with the minimum speed that shoal must reach relative to `eventsourcing`.
-
-A workload is (writers, events per append, ms added to each sync). None means no minimum.
-"""
+_SHAPES: Final = ((1, 1, 0), (64, 1, 0), (1, 100, 0), (1, 1, 5))
+"""The workloads: writers, events per append, and ms added to each sync."""
 _SERVE_UMADB: Final = "from umadb.umadb_server_cli import main; main()"
 
 Append = Callable[[int], None]
@@ -42,7 +39,7 @@ Append = Callable[[int], None]
 async def others(bench: Bench) -> list[Row]:
     """Measure the same durable appends in shoal and in other stores, alternating between them."""
     rows = []
-    for (writers, batch, sync_ms), least in _SHAPES.items():
+    for writers, batch, sync_ms in _SHAPES:
         arguments = (bench.sizes.phase_s, writers, batch, sync_ms)
         peers = _PEERS[:1] if sync_ms else _PEERS
         jobs = [shoal_rate, *(job for package, _, job in peers if find_spec(package))]
@@ -54,10 +51,8 @@ async def others(bench: Bench) -> list[Row]:
         for package, against, job in peers:
             name = f"peers-{package}-{writers}x{batch}{'-slow-sync' if sync_ms else ''}"
             if job in jobs:
-                row = compared(
-                    name, what, "events/s", [(each[shoal_rate], each[job]) for each in phases], against
-                )
-                rows.append(row.ratio_at_least(least if job is eventsourcing_rate else None))
+                pairs = [(each[shoal_rate], each[job]) for each in phases]
+                rows.append(compared(name, what, "events/s", pairs, against))
             else:
                 rows.append(
                     Row(name, what, problem=f"{package} is not installed; pip install 'shoal[bench]'")

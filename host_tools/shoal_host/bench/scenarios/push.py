@@ -43,8 +43,7 @@ async def live(bench: Bench) -> list[Row]:
         "subscription-live-sse",
         f"pushed over HTTP while {_PACE:,}/s are appended, {_BATCH} at a time",
     )
-    row = compared(name, what, "events/s", pairs, "appended meanwhile", acks=acked, reader_cpu=busy)
-    return [row.at_least(10_000)]
+    return [compared(name, what, "events/s", pairs, "appended meanwhile", acks=acked, reader_cpu=busy)]
 
 
 @on_best_loop

@@ -32,10 +32,10 @@ async def pages(bench: Bench) -> list[Row]:
     )
     plain, touched, raw = zip(*phases, strict=True)
     return [
-        compared(name, f"{what} {touch}", "events/s", zip(rates, raw, strict=True), against).at_least(least)
-        for name, touch, rates, least in (
-            ("read-pages", "not touched", plain, 250_000),
-            ("read-pages-data", "touched", touched, 150_000),
+        compared(name, f"{what} {touch}", "events/s", zip(rates, raw, strict=True), against)
+        for name, touch, rates in (
+            ("read-pages", "not touched", plain),
+            ("read-pages-data", "touched", touched),
         )
     ]
 
@@ -82,7 +82,7 @@ async def by_type(bench: Bench) -> list[Row]:
     large, small, rare = await bench.large(), bench.sizes.small_events, bench.sizes.rare_events
     pairs = await bench.run_job(list[list[float]], type_phases, str(large.data_dir), small, rare)
     what = f"read {rare:,} events of a type among {large.events:,}"
-    return [compared("read-type", what, "ms", pairs, f"among {small:,}").ratio_at_most(1.5)]
+    return [compared("read-type", what, "ms", pairs, f"among {small:,}")]
 
 
 async def type_phases(directory: str, large: str, events: int, rare: int) -> list[list[float]]:
@@ -111,7 +111,7 @@ async def long_stream(bench: Bench) -> list[Row]:
     large, sizes = await bench.large(), bench.sizes
     pairs = await call(list[list[float]], long_phases, str(large.data_dir), sizes.long_appends)
     what = f"append to a stream of {sizes.long_stream_events:,} events: p99"
-    return [compared("append-long-stream", what, "ms", pairs, "p99 of a new stream").ratio_at_most(1.2)]
+    return [compared("append-long-stream", what, "ms", pairs, "p99 of a new stream")]
 
 
 async def long_phases(directory: str, appends: int) -> list[list[float]]:

@@ -30,12 +30,8 @@ async def rows(bench: Bench) -> list[Row]:
         events = bench.sizes.read_events
         reading = f"read {events:,} events over HTTP in pages of 1,000"
         return [
-            (
-                await _row(bench, versions, "release-append-64", "64 embedded writers", append_rate)
-            ).ratio_at_least(1.4),
-            (await _row(bench, versions, "release-read-http", reading, read_rate, events)).ratio_at_least(
-                1.5
-            ),
+            await _row(bench, versions, "release-append-64", "64 embedded writers", append_rate),
+            await _row(bench, versions, "release-read-http", reading, read_rate, events),
         ]
 
 

@@ -43,7 +43,7 @@ async def measure(directory: str, events: int, alone_s: float) -> Row:
     what = f"p99 of an append while {events:,} events are removed"
     pairs = [(percentile(during, 99) * 1000, percentile(alone, 99) * 1000)]
     details = {"seconds": seconds, "bytes_before": before, "bytes_after": after, "longest_s": max(during)}
-    return compared("removal", what, "ms", pairs, "without", **details).ratio_at_most(2)
+    return compared("removal", what, "ms", pairs, "without", **details)
 
 
 async def _append_during(store: LocalStore, work: Awaitable[None]) -> list[float]:

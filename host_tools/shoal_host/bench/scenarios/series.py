@@ -13,7 +13,7 @@ from shoal.node.node import Node
 from shoal.store.common.ports import Scope
 from shoal.types import ANY_VERSION, NewEvent
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most
+from shoal_host.bench.harness.rows import Ratio, Row, Spread
 
 _BATCH: Final = 100
 _REPEATS: Final = 15
@@ -27,7 +27,7 @@ async def repeated(bench: Bench) -> list[Row]:
     small, large = map(Spread.of, await bench.run_job(list[list[float]], series_ms, events))
     ratio = Ratio(large.median / small.median, f"over {events // 10:,}", small.median)
     what = f"an exact series over {events:,} events, asked for again"
-    return [Row("series", what, "ms", large, ratio, (at_most("2x that", ratio.value, 2),))]
+    return [Row("series", what, "ms", large, ratio)]
 
 
 async def series_ms(directory: str, events: int) -> list[list[float]]:

@@ -18,7 +18,6 @@ from shoal_host.bench.harness.processes import call
 from shoal_host.bench.harness.rows import (
     Row,
     Spread,
-    at_most,
     check_count,
     compared,
     latency_details,
@@ -55,8 +54,7 @@ async def latency(bench: Bench) -> list[Row]:
         "ack_p50_ms": Spread.of(phase.ack_p50_s * 1000 for phase in found),
     }
     what = f"append to delivery, 1 consumer that acks, {sizes.latency_events:,} events: p50"
-    row = compared("subscription-latency", what, "ms", pairs, "fdatasync p50, ms", **details)
-    return [row.at_most(0.86).must(at_most("p99 at most 4.5 ms", details["p99_ms"].median, 4.5))]
+    return [compared("subscription-latency", what, "ms", pairs, "fdatasync p50, ms", **details)]
 
 
 async def latency_phase(directory: str, events: int, probe_s: float) -> Latency:
@@ -124,10 +122,8 @@ async def catch_up(bench: Bench) -> list[Row]:
         return compared(f"subscription-catch-up{name}", what, "events/s", pairs, "read_all in pages of 1,000")
 
     return [
-        row("", f"1 consumer of all {events:,} events, each acked", 1).at_least(30_000).ratio_at_least(0.35),
-        row("-type", f"1 consumer of a type, {events // 2:,} events of {events:,}, each acked", 2).at_least(
-            30_000
-        ),
+        row("", f"1 consumer of all {events:,} events, each acked", 1),
+        row("-type", f"1 consumer of a type, {events // 2:,} events of {events:,}, each acked", 2),
         row(
             "-50", f"{2 * _OF_EACH} consumers at once, of {_OF_EACH} streams and {_OF_EACH} types: the sum", 3
         ),

@@ -41,11 +41,9 @@ class Wear(msgspec.Struct, frozen=True):
 async def batches(bench: Bench) -> list[Row]:
     """Measure the bytes written per event with batch sizes 1 and 50."""
     rows = []
-    for batch, events, limit in ((1, bench.sizes.wear_single, 6_000), (50, bench.sizes.wear_batched, 1_200)):
+    for batch, events in ((1, bench.sizes.wear_single), (50, bench.sizes.wear_batched)):
         what = f"bytes to disk per 200-byte event, batch {batch}"
-        rows.append(
-            (await _row(bench, f"wear-{batch}", what, events, batch, append_counting, batch)).at_most(limit)
-        )
+        rows.append(await _row(bench, f"wear-{batch}", what, events, batch, append_counting, batch))
     return rows
 
 
@@ -53,7 +51,7 @@ async def slowly(bench: Bench) -> list[Row]:
     """Measure the bytes written at a low rate: one append and one read per second, spread over 10 streams."""
     seconds = bench.sizes.slow_s
     what = f"the same, 1 event and 1 poll a second for {seconds / 3600:g} h, 10 streams (fake clock)"
-    return [(await _row(bench, "wear-slow", what, seconds, 1, append_slowly)).at_most(6_500)]
+    return [await _row(bench, "wear-slow", what, seconds, 1, append_slowly)]
 
 
 async def _row(

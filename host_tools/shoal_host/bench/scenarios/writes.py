@@ -17,7 +17,7 @@ from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import Load, append_for
 from shoal_host.bench.harness.probe import Disk, mean_disk, probe_disk
 from shoal_host.bench.harness.processes import Loop, best_loop, run_on
-from shoal_host.bench.harness.rows import Row, Spread, at_most, compared, latency_details
+from shoal_host.bench.harness.rows import Row, compared, latency_details
 from shoal_host.bench.harness.workload import payload_json
 
 _COMMIT_ROWS: Final = 5_000
@@ -64,23 +64,21 @@ async def one_writer(bench: Bench) -> list[Row]:
     """Measure the append latency of one writer, with one event per append."""
     found = await bench.run_phases(Phase, append_phase, 1, 1, bench.sizes.phase_s, bench.sizes.probe_s)
     row = rate_row("append-1", "1 writer, 1 event per append: p50", found, "ms")
-    extra_ms = Spread.of((phase.load.p50_s - phase.disk.p50_s) * 1000 for phase in found).median
-    row = msgspec.structs.replace(row, value=row.details["p50_ms"])
-    return [row.must(at_most("at most 0.2 ms above the p50 of fdatasync", extra_ms, 0.2))]
+    return [msgspec.structs.replace(row, value=row.details["p50_ms"])]
 
 
 async def many_writers(bench: Bench) -> list[Row]:
     """Measure the throughput of 64 writers, with one event per append."""
     arguments = (64, 1, bench.sizes.phase_s, bench.sizes.probe_s)
     found = await bench.run_phases(Phase, append_phase, *arguments)
-    rows = [rate_row("append-64", "64 writers, 1 event", found).at_least(35_000).ratio_at_least(4)]
+    rows = [rate_row("append-64", "64 writers, 1 event", found)]
     if best_loop() == "uvloop":
         found = await bench.run_phases(Phase, append_phase, *arguments, "uvloop")
         rows.append(rate_row("append-64-uvloop", "the same on uvloop", found))
     return rows
 
 
-async def batched(batch: int, least_rate: float, bench: Bench) -> list[Row]:
+async def batched(batch: int, bench: Bench) -> list[Row]:
     """Compare the rate of batched appends from one writer with the rate of raw SQLite inserts.
 
     Both rates include the time for SQLite's commits.
@@ -90,8 +88,7 @@ async def batched(batch: int, least_rate: float, bench: Bench) -> list[Row]:
         ours = await bench.run_job(Phase, append_phase, 1, batch, seconds, 0)
         pairs.append((ours.sustained, await bench.run_job(float, raw_phase, seconds)))
     name, what = f"append-batch-{batch}", f"1 writer, {batch:,} events per append"
-    row = compared(name, what, "events/s", pairs, "raw apsw, same rows and indexes")
-    return [row.at_least(least_rate).ratio_at_least(0.5)]
+    return [compared(name, what, "events/s", pairs, "raw apsw, same rows and indexes")]
 
 
 def raw_phase(directory: str, seconds: float) -> float:

@@ -15,11 +15,13 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from shoal.testing.clock import FakeClock
-from shoal_host.bench import report
-from shoal_host.bench.catalogue import SCENARIOS
+from shoal_host.bench import report, runner
+from shoal_host.bench.__main__ import main
+from shoal_host.bench.catalogue import ON_REQUEST, SCENARIOS
 from shoal_host.bench.harness import load, probe, processes, workload
+from shoal_host.bench.harness.bench import Bench, Scenario
 from shoal_host.bench.harness.processes import JobFailed
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most, percentile
+from shoal_host.bench.harness.rows import Ratio, Row, Spread, percentile
 from shoal_host.bench.scenarios import wear
 
 pytestmark = pytest.mark.slow
@@ -54,15 +56,12 @@ def test_quick_rows_come_as_one_document_and_leave_nothing_behind(tmp_path: Path
     assert run.returncode == 0, err
     document = json.loads(out)
     assert document["quick"] is True
-    assert document["judged"] == 3
     assert {"cpu", "cores", "kernel", "file_system", "python", "sqlite", "date"} <= document["machine"].keys()
     assert [row["name"] for row in document["rows"]] == ["append-1", "read-pages", "read-pages-data"]
     for row in document["rows"]:
         assert row["value"]["low"] <= row["value"]["median"] <= row["value"]["high"]
         assert row["ratio"]["reference"] > 0
         assert row["problem"] is None
-        assert row["met"] == all(target["met"] for target in row["targets"])
-        assert all({"text", "measured", "limit", "met"} == target.keys() for target in row["targets"])
     assert "[2/2] read-pages" in err
     assert list(tmp_path.iterdir()) == []
 
@@ -101,28 +100,57 @@ def test_a_removal_is_measured_until_its_space_is_reclaimed(tmp_path: Path) -> N
     assert found["details"]["bytes_after"] < found["details"]["bytes_before"] / 2
 
 
-def row(measured: float, limit: float) -> Row:
-    ratio = Ratio(measured, "the disk", 1.0)
-    return Row("x", "a thing", "s", Spread.of([3, 1, measured]), ratio, (at_most("limit", measured, limit),))
+ROWS = [
+    Row("x", "a thing", "s", Spread.of([3, 1, 2.5]), Ratio(2.5, "the disk", 1.0)),
+    Row("y", "another", problem="not installed"),
+]
 
 
-def test_a_row_is_met_when_every_target_is() -> None:
-    assert Row("x", "w", targets=(at_least("a", 4, 4), at_most("b", 4, 4))).met is True
-    assert Row("x", "w", targets=(at_least("a", 3, 4), at_most("b", 4, 4))).met is False
-    assert Row("x", "w").met is None
-    assert Row("x", "w", targets=(at_least("a", 3, 4),), problem="no disk").met is None
+def test_the_table_names_the_machine_the_values_and_what_was_not_measured() -> None:
+    lines = report.as_text(ROWS, report.document(ROWS, MACHINE, quick=False, seconds=5)).splitlines()
+    assert lines[0].startswith("a cpu, 2 cores, 2.0 GiB")
+    assert lines[3:] == [
+        "what     measured      min .. max      against",
+        "a thing  2.500 s       1.000 .. 3.000  2.50x the disk (1.000)",
+        "another  not measured                  not installed",
+    ]
 
 
-def test_the_table_names_machine_values_and_what_was_missed() -> None:
-    rows = [row(2, 2), row(2.5, 2), Row("y", "another", problem="not installed")]
-    document = report.document(rows, MACHINE, quick=False, seconds=5)
-    text = report.as_text(rows, document)
-    assert "a cpu, 2 cores, 2.0 GiB" in text
-    assert "2.500 s" in text
-    assert "NOT MET" in text
-    assert "not measured" in text
-    assert "1 of 2 rows" in text
-    assert json.loads(report.as_json(document))["rows"][1]["met"] is False
+def test_json_keeps_the_keys_of_earlier_releases() -> None:
+    document = json.loads(report.as_json(report.document(ROWS, MACHINE, quick=False, seconds=5)))
+    assert document.keys() == {"shoal", "quick", "seconds", "machine", "met", "judged", "rows"}
+    assert (document["met"], document["judged"]) == (None, None)
+    for row in document["rows"]:
+        assert (row.pop("targets"), row.pop("met")) == ([], None)
+        assert row.keys() == {"name", "what", "unit", "value", "ratio", "details", "problem"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "names", "code"),
+    [
+        ([], [name for name in SCENARIOS if name not in ON_REQUEST], 0),
+        ([f"--only={name}" for name in ON_REQUEST], list(ON_REQUEST), 1),
+    ],
+)
+def test_some_scenarios_run_only_on_request_and_a_failed_one_sets_the_exit_code(
+    arguments: list[str],
+    names: list[str],
+    code: int,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    def instant(name: str) -> Scenario:
+        async def measure(_: Bench) -> list[Row]:
+            if name == "series":
+                raise JobFailed("the disk is full")
+            return [Row(name, name, "s", Spread.of([1]))]
+
+        return Scenario(name, name, measure)
+
+    monkeypatch.setattr(runner, "SCENARIOS", {name: instant(name) for name in SCENARIOS})
+    assert main(["--json", f"--data-dir={tmp_path}", *arguments]) == code
+    assert [row["name"] for row in json.loads(capsys.readouterr().out)["rows"]] == names
 
 
 def test_a_busy_machine_is_reported() -> None:

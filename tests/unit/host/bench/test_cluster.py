@@ -12,7 +12,7 @@ from shoal_host.bench.catalogue import CLUSTER, SCENARIOS
 from shoal_host.bench.harness.load import Load, _converse, drive, post
 from shoal_host.bench.harness.probe import Disk
 from shoal_host.bench.harness.processes import program
-from shoal_host.bench.harness.rows import Ratio, Row
+from shoal_host.bench.harness.rows import Ratio, Spread
 from shoal_host.bench.harness.workload import Append
 from shoal_host.bench.scenarios.cluster import (
     comparison,
@@ -32,10 +32,6 @@ def load(rate: float) -> Load:
     return Load(100, rate, 0.001, 0.002, 0.5)
 
 
-def verdicts(row: Row) -> dict[str, bool]:
-    return {target.text: target.met for target in row.targets}
-
-
 # --- rivals
 
 
@@ -43,18 +39,14 @@ def test_shoal_is_compared_with_each_rival_that_ran() -> None:
     found = {"http": [load(4_000)], "connect": [load(1_000)], "etcd": [load(2_000)]}
     rows = {row.name: row for row in comparison.rows(found)}
     assert rows["cluster-http-etcd"].ratio == Ratio(2, "etcd, three members, 64 clients of aetcd", 2_000)
-    assert (rows["cluster-http-etcd"].met, rows["cluster-connect-etcd"].met) == (True, False)
+    assert rows["cluster-connect-etcd"].ratio == Ratio(0.5, "etcd, three members, 64 clients of aetcd", 2_000)
     assert "pip install 'shoal[bench]'" in str(rows["cluster-http"].problem)
 
 
 def test_one_connection_is_compared_with_one_connection() -> None:
     rates = {"http": 900, "connect": 900, "nats": 1_000, "connect-shared": 3_000, "nats-shared": 4_000}
     rows = comparison.rows({name: [load(rate)] for name, rate in rates.items()})
-    assert [(row.ratio.value, row.met) for row in rows if row.ratio] == [
-        (0.9, False),
-        (0.9, True),
-        (0.75, False),
-    ]
+    assert [row.ratio.value for row in rows if row.ratio] == [0.9, 0.9, 0.75]
 
 
 async def test_a_publish_is_retried_while_nats_processes_the_previous_message() -> None:
@@ -142,23 +134,18 @@ async def test_a_program_that_exits_is_reported_with_its_output(tmp_path: Path) 
 # --- embedded
 
 
-def test_an_appends_row_has_the_targets_of_its_shape() -> None:
-    shape = embedded.Shape("cluster-leader-64", "leader", 64, 1, 12_000, 3)
+def test_an_appends_row_names_its_shape_and_is_compared_with_the_disk() -> None:
+    shape = embedded.Shape("cluster-leader-64", "leader", 64, 1)
     done = [Phase(load(rate), Disk(4_000, 0.001)) for rate in (11_000, 12_500, 13_000)]
     row = embedded.appends_row(shape, done)
     assert row.what == "three nodes, on the leader: 64 writers, 1 event per append"
-    assert verdicts(row) == {"at least 12,000 events/s": True, "at least 3x": True}
-    assert verdicts(embedded.appends_row(shape, done[:1])) == {
-        "at least 12,000 events/s": False,
-        "at least 3x": False,
-    }
+    assert row.ratio == Ratio(3.125, "fdatasync rate", 4_000)
 
 
-@pytest.mark.parametrize(("side", "met"), [("leader", False), ("follower", True)])
-def test_a_read_is_compared_with_the_round_trip_of_its_phase(side: embedded.Side, met: bool) -> None:
+@pytest.mark.parametrize("side", embedded.SIDES)
+def test_a_read_is_compared_with_the_round_trip_of_its_phase(side: embedded.Side) -> None:
     row = embedded.reads_row(side, [embedded.Reads(0.002, 0.003, 0.001, 0.0005)] * 3)
     assert row.details["without_quorum_p50_ms"].median == 0.5
-    assert row.met is met
     assert row.ratio is not None
     assert (row.ratio.value, row.ratio.reference) == (2, 1)
 
@@ -191,30 +178,20 @@ def test_a_client_that_waits_is_not_hidden_by_the_others() -> None:
     assert found.acknowledged(0.6, 2.5) == 2
 
 
-def test_the_slowest_recovery_from_a_kill_has_a_target_too() -> None:
-    assert verdicts(outages.killed_row([0.1, 0.2, 1.6], [])) == {
-        "at most 0.5 s": True,
-        "worst under 1.5 s": False,
-    }
+def test_the_slowest_recovery_is_reported_too() -> None:
+    assert outages.killed_row([0.1, 0.2, 1.6], []).value == Spread(0.2, 0.1, 1.6)
+    assert disks.hung_row([1.0, 3.1, 1.0], []).value == Spread(1.0, 1.0, 3.1)
 
 
 def test_a_client_that_hangs_is_reported() -> None:
-    assert verdicts(outages.paused_row([0.5, 1.0], 1, [])) == {
-        "all continue within 2 s": True,
-        "none hangs": False,
-    }
-    assert outages.paused_row([0.5, 2.5], 0, []).met is False
+    assert outages.paused_row([0.5, 8.0], 1, []).what.endswith("1 of the waits lasted the whole pause")
+    assert outages.paused_row([0.5, 2.5], 0, []).what.endswith("2 trials")
 
 
-def test_one_election_is_too_many() -> None:
-    assert disks.slow_row(0, 300, 5, 10_000, 0.2).met
-    assert disks.slow_row(1, 300, 5, 10_000, 0.2).met is False
-    assert disks.slow_row(0, 300, 5, 10_000, 0.2).details["rate"] == pytest.approx(33.3, rel=0.01)
-
-
-def test_every_hanging_disk_must_meet_the_target() -> None:
-    assert disks.hung_row([1.0, 2.9], []).met
-    assert disks.hung_row([1.0, 3.1, 1.0], []).met is False
+def test_elections_and_the_rate_are_reported_for_slow_disks() -> None:
+    row = disks.slow_row(1, 300, 5, 10_000, 0.2)
+    assert row.value == Spread(1, 1, 1)
+    assert row.details["rate"] == pytest.approx(33.3, rel=0.01)
 
 
 def test_the_cluster_is_measured_by_these_scenarios() -> None:

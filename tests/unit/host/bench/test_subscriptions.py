@@ -1,4 +1,4 @@
-"""Tests that the subscription benchmark reports results and targets, and counts events correctly."""
+"""Tests that the subscription benchmark reports results and counts events correctly."""
 
 from __future__ import annotations
 
@@ -33,12 +33,9 @@ def bench(tmp_path: Path) -> Bench:
     return Bench(tmp_path, SMALL, lambda text: None, no_large)
 
 
-def check(rows: list[Row], directory: Path, targets: dict[str, int]) -> None:
-    """Check that each result row has a value and the expected number of performance targets.
-
-    Also check that the benchmark left no files behind.
-    """
-    assert {row.name: len(row.targets) for row in rows} == targets
+def check(rows: list[Row], directory: Path, *names: str) -> None:
+    """Check that each named row has a value, and that the benchmark left no files behind."""
+    assert {row.name for row in rows} == set(names)
     for row in rows:
         assert row.problem is None
         assert row.value is not None
@@ -50,7 +47,7 @@ def check(rows: list[Row], directory: Path, targets: dict[str, int]) -> None:
 @pytest.mark.soak
 async def test_latency(bench: Bench, tmp_path: Path) -> None:
     (row,) = rows = await subscriptions.latency(bench)
-    check(rows, tmp_path, {"subscription-latency": 2})
+    check(rows, tmp_path, "subscription-latency")
     assert row.value is not None
     assert 0 < row.value.median <= row.details["p99_ms"].median
 
@@ -58,13 +55,13 @@ async def test_latency(bench: Bench, tmp_path: Path) -> None:
 @pytest.mark.soak
 async def test_catching_up(bench: Bench, tmp_path: Path) -> None:
     name = "subscription-catch-up"
-    check(await subscriptions.catch_up(bench), tmp_path, {name: 2, f"{name}-type": 1, f"{name}-50": 0})
+    check(await subscriptions.catch_up(bench), tmp_path, name, f"{name}-type", f"{name}-50")
 
 
 @pytest.mark.soak
 async def test_push(bench: Bench, tmp_path: Path) -> None:
     (row,) = rows = await push.live(bench)
-    check(rows, tmp_path, {"subscription-live-sse": 1})
+    check(rows, tmp_path, "subscription-live-sse")
     assert row.value is not None
     assert row.value.low > 0
     assert row.details["acks"].high > 0
@@ -73,14 +70,14 @@ async def test_push(bench: Bench, tmp_path: Path) -> None:
 @pytest.mark.soak
 async def test_idle_subscriptions(bench: Bench, tmp_path: Path) -> None:
     rows = await idle.idle(bench)
-    check(rows, tmp_path, {"subscription-idle": 1, "subscription-idle-memory": 1})
+    check(rows, tmp_path, "subscription-idle", "subscription-idle-memory")
     assert rows[0].details["error_percent"] >= 0
 
 
 @pytest.mark.soak
 async def test_acks(bench: Bench, tmp_path: Path) -> None:
     rows = await acks.acks(bench)
-    check(rows, tmp_path, dict.fromkeys((mode.name for mode in acks.MODES), 0))
+    check(rows, tmp_path, *(mode.name for mode in acks.MODES))
     costs = {row.name: row.details["journal_bytes_per_ack"].median for row in rows}
     assert costs["subscription-acks"] > costs["subscription-acks-100"] > 0
     assert costs["subscription-acks"] > costs["subscription-acks-lazy"] > 0

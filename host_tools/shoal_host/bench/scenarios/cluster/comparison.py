@@ -24,11 +24,11 @@ _LOADS: Final[dict[str, tuple[str, Callable[..., Any], int]]] = {
 }
 """Maps each workload to the system under test, the function that generates the load, and its connection count."""
 _ROWS: Final = (
-    ("cluster-http", "HTTP to any node, 64 keep-alive connections", "http", "nats", 1.0),
-    ("cluster-connect", "shoal.connect, 64 clients, each given one node", "connect", "nats", 0.8),
-    ("cluster-connect-shared", "64 tasks on one shoal.connect", "connect-shared", "nats-shared", 1.0),
-    ("cluster-http-etcd", "HTTP to any node, 64 keep-alive connections", "http", "etcd", 1.0),
-    ("cluster-connect-etcd", "shoal.connect, 64 clients, each given one node", "connect", "etcd", 1.0),
+    ("cluster-http", "HTTP to any node, 64 keep-alive connections", "http", "nats"),
+    ("cluster-connect", "shoal.connect, 64 clients, each given one node", "connect", "nats"),
+    ("cluster-connect-shared", "64 tasks on one shoal.connect", "connect-shared", "nats-shared"),
+    ("cluster-http-etcd", "HTTP to any node, 64 keep-alive connections", "http", "etcd"),
+    ("cluster-connect-etcd", "shoal.connect, 64 clients, each given one node", "connect", "etcd"),
 )
 _RIVALS: Final = {
     "nats": (f"{_NATS}, 64 clients of nats-py", "pip install 'shoal[bench]'"),
@@ -67,16 +67,12 @@ async def appends(bench: Bench) -> list[Row]:
 def rows(found: dict[str, list[Load]]) -> list[Row]:
     """Build the report's rows. Each row compares shoal with another product under the same workload."""
     made = []
-    for name, what, ours, theirs, least in _ROWS:
+    for name, what, ours, theirs in _ROWS:
         against, advice = _RIVALS[theirs]
         if theirs not in found:
             made.append(Row(name, what, problem=f"the server to compare with is not installed; {advice}"))
             continue
         pairs = [(one.rate, other.rate) for one, other in zip(found[ours], found[theirs], strict=True)]
         details = load_details(found[ours]) | {"baseline": load_details(found[theirs])}
-        made.append(
-            compared(name, f"three nodes, {what}", "events/s", pairs, against, **details).ratio_at_least(
-                least
-            )
-        )
+        made.append(compared(name, f"three nodes, {what}", "events/s", pairs, against, **details))
     return made

@@ -15,7 +15,7 @@ from shoal.errors import ShoalError
 from shoal.testing.faulty_files import DiskFaults
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import JobFailed
-from shoal_host.bench.harness.rows import Row, at_most, measured
+from shoal_host.bench.harness.rows import Row, measured
 from shoal_host.bench.scenarios.cluster import shoal_nodes
 from shoal_host.bench.scenarios.cluster.outage_clients import AckLog, clients
 from shoal_host.lab.cluster import LabCluster
@@ -29,7 +29,7 @@ _PAUSE_S: Final = 2.0
 
 
 async def slow(bench: Bench) -> list[Row]:
-    """Add 30 ms to each sync, and stall a follower's disk for 3 s every minute. The target is zero elections."""
+    """Add 30 ms to each sync, and stall a follower's disk for 3 s every minute."""
     async with _lab(bench) as (lab, watched):
         for node in lab.nodes:
             await node.set_disk_faults(DiskFaults(sync_delay_ms=_SYNC_DELAY_MS))
@@ -48,7 +48,7 @@ def slow_row(elections: int, seconds: float, stalls: int, acknowledged: int, lon
     what = f"{_SYNC_DELAY_MS} ms more per sync, {stalls} stalls of {_STALL_MS / 1000:g} s on a follower"
     what += f", {seconds:.0f} s"
     details = {"rate": acknowledged / seconds, "stalls": stalls, "longest_outage_s": longest_s}
-    return measured("cluster-slow-disk", what, "elections", [elections], **details).at_most(0)
+    return measured("cluster-slow-disk", what, "elections", [elections], **details)
 
 
 async def _stall_periodically(lab: LabCluster, follower: int, seconds: float) -> int:
@@ -79,10 +79,9 @@ async def hung(bench: Bench) -> list[Row]:
 
 
 def hung_row(outages: list[float], errors: list[str]) -> Row:
-    """Build the result row for the hung-disk scenario. The scenario passes if no outage is longer than 3 s."""
+    """Build the result row for the hung-disk scenario."""
     what = f"a sync of the leader hangs for {_HANG_MS / 1000:g} s: longest time without a response"
-    row = measured("cluster-hung-disk", f"{what}, {len(outages)} trials", "s", outages, errors=errors)
-    return row.must(at_most("writes resume within 3 s", max(outages), 3))
+    return measured("cluster-hung-disk", f"{what}, {len(outages)} trials", "s", outages, errors=errors)
 
 
 @asynccontextmanager

@@ -40,24 +40,21 @@ _numbers = count(1 << 40)  # ping sequence numbers, too high to collide with the
 
 
 class Shape(msgspec.Struct, frozen=True):
-    """An append workload: where it runs (leader or follower), its size, and the throughput it must reach."""
+    """An append workload: where it runs (leader or follower) and its size."""
 
     name: str
     side: Side
     writers: int
     batch: int
-    must_rate: float | None
-    must_ratio: float | None
 
 
 SHAPES: Final = (
-    Shape("cluster-leader-1", "leader", 1, 1, None, 0.25),
-    Shape("cluster-leader-64", "leader", 64, 1, 12_000, 3),
-    Shape("cluster-leader-batch-100", "leader", 1, 100, 40_000, None),
-    Shape("cluster-follower-64", "follower", 64, 1, 8_000, 2),
+    Shape("cluster-leader-1", "leader", 1, 1),
+    Shape("cluster-leader-64", "leader", 64, 1),
+    Shape("cluster-leader-batch-100", "leader", 1, 100),
+    Shape("cluster-follower-64", "follower", 64, 1),
 )
-SIDES: Final[dict[Side, float]] = {"leader": 1.3, "follower": 2.3}
-"""The latency target for a linearizable read on each role, in round-trip times to a peer."""
+SIDES: Final[tuple[Side, ...]] = ("leader", "follower")
 
 
 class Reads(msgspec.Struct, frozen=True):
@@ -117,8 +114,7 @@ async def rows(bench: Bench) -> list[Row]:
 def appends_row(shape: Shape, found: list[Phase]) -> Row:
     """The result row for one append workload."""
     side = "on the leader" if shape.side == "leader" else "through a follower"
-    row = rate_row(shape.name, f"three nodes, {side}: {shape_label(shape.writers, shape.batch)}", found)
-    return row.at_least(shape.must_rate).ratio_at_least(shape.must_ratio)
+    return rate_row(shape.name, f"three nodes, {side}: {shape_label(shape.writers, shape.batch)}", found)
 
 
 def reads_row(side: Side, found: list[Reads]) -> Row:
@@ -128,8 +124,7 @@ def reads_row(side: Side, found: list[Reads]) -> Row:
     details = latency_details(found) | {
         "without_quorum_p50_ms": Spread.of(one.unconfirmed_s * 1000 for one in found)
     }
-    row = compared(f"cluster-read-{side}", what, "ms", pairs, "peer round trips (ms)", **details)
-    return row.ratio_at_most(SIDES[side])
+    return compared(f"cluster-read-{side}", what, "ms", pairs, "peer round trips (ms)", **details)
 
 
 @on_best_loop

@@ -20,7 +20,7 @@ from shoal_host.bench.harness import load
 from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.load import WRITERS, Load, append_for
 from shoal_host.bench.harness.processes import call, first_line_after_s, on_best_loop, shoald
-from shoal_host.bench.harness.rows import Pairs, Row, at_most, compared, measured, timed
+from shoal_host.bench.harness.rows import Pairs, Row, compared, measured, timed
 from shoal_host.bench.scenarios import backup
 from shoal_host.bench.scenarios.cluster import embedded, nats, outages, shoal_nodes
 from shoal_host.local.children import discard, poll
@@ -41,14 +41,14 @@ async def appends(bench: Bench) -> list[Row]:
         single, batches = await bench.run_job(list[list[list[float]]], embedded_rates, *arguments)
         plain = f"nats-py with 64 tasks, on NATS {servers.servers[0].monitor('/varz').get('version')}"
     return [
-        rate_row("jetstream-64", "one node: 64 writers in its process", single, plain, 2),
-        rate_row("jetstream-batch-100", "three nodes: 1 writer, 100 events per append", batches, _RAFT, 0.7),
+        rate_row("jetstream-64", "one node: 64 writers in its process", single, plain),
+        rate_row("jetstream-batch-100", "three nodes: 1 writer, 100 events per append", batches, _RAFT),
     ]
 
 
-def rate_row(name: str, what: str, pairs: Pairs, against: str, share: float) -> Row:
-    """Build a result row that passes if the event rate is at least `share` of the baseline's rate."""
-    return compared(name, f"JetStream, {what}", "events/s", pairs, against).ratio_at_least(share)
+def rate_row(name: str, what: str, pairs: Pairs, against: str) -> Row:
+    """Build a row that compares an event rate on JetStream with the baseline's rate."""
+    return compared(name, f"JetStream, {what}", "events/s", pairs, against)
 
 
 @on_best_loop
@@ -113,7 +113,7 @@ async def http(bench: Bench) -> list[Row]:
                 phases = range(bench.sizes.phases + 1)
                 _warm_up, *pairs = [(await rate(ours, f"p{n}"), await rate(lan, f"p{n}")) for n in phases]
             costs = [await _cpu_row(cluster, servers, seconds * 2, batch) for batch in (1, _BATCH)]
-    return [rate_row("jetstream-http", "HTTP to three nodes, 64 connections", pairs, _RAFT, 0.8), *costs]
+    return [rate_row("jetstream-http", "HTTP to three nodes, 64 connections", pairs, _RAFT), *costs]
 
 
 async def _cpu_row(cluster: LocalCluster, servers: NatsServers, seconds: float, batch: int) -> Row:
@@ -142,8 +142,7 @@ async def killed(bench: Bench) -> list[Row]:
     async with nats.running(bench) as servers:
         took, errors = await outages.kill_leaders(bench, trials, partial(jetstream_options, servers.urls))
     what = f"JetStream, leader killed: next acknowledged append, {trials} trials"
-    row = measured("jetstream-killed", what, "s", took, trials_s=took, errors=errors)
-    return [row.must(at_most("worst under 2 s", max(took), 2))]
+    return [measured("jetstream-killed", what, "s", took, trials_s=took, errors=errors)]
 
 
 async def new_node(bench: Bench) -> list[Row]:
@@ -162,7 +161,7 @@ async def new_node(bench: Bench) -> list[Row]:
             pairs.append((await timed(node.start()), copy.seconds))
     what = f"JetStream, a new node on a store of {large.events:,} events is ready"
     against = "downloading the copy with nats-py, s"
-    return [compared("jetstream-new-node", what, "s", pairs, against, copy_bytes=copy.size).ratio_at_most(3)]
+    return [compared("jetstream-new-node", what, "s", pairs, against, copy_bytes=copy.size)]
 
 
 @on_best_loop
