@@ -25,8 +25,8 @@ DISK_CALLS = ["fsync", "fdatasync", "pread", "pwrite", "ftruncate", "posix_fallo
 # seconds.
 gc.disable()
 
-# A shell starts background jobs with SIGINT ignored, and every process that a test starts would inherit that.
-signal.signal(signal.SIGINT, signal.default_int_handler)
+# Tests expect the usual modes on the files that they and their processes create.
+os.umask(0o022)
 
 # Skip loading the system's CA certificates, which no test needs. Loading them costs 0.1 s in every process that imports
 # aiohttp, and many tests start such processes.
@@ -58,6 +58,21 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(20_000)  # By default, Python collects after every 700 new objects.
     gc.enable()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def usual_signals() -> None:
+    """Keep ignored and blocked signals from being passed on to the processes that tests start.
+
+    `nohup` ignores SIGHUP, and a script ignores SIGINT and SIGQUIT in its background jobs. A handler that does nothing
+    protects this process just as well, but is not inherited. This is a fixture so that it runs only in the workers:
+    they have to inherit the protection first.
+    """
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in (signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+        if signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 
 @pytest.fixture(scope="session", autouse=True)
