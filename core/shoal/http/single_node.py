@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from shoal.errors import InvalidRequest, Unavailable
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 
 if TYPE_CHECKING:
     from shoal.http.protocol.context import ServedNode
@@ -33,6 +34,7 @@ class SingleNode:
             "lag": 0,
             "alive": True,
             "addresses": [],
+            "latest_level": LATEST_LEVEL,
         }
         return {name: info[name] for name in names} | {
             "leader": info["node_id"],
