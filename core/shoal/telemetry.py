@@ -54,6 +54,11 @@ TASK_FAILED: Final = ("shoal", "task", "failed")
 HANDLER_FAILED: Final = ("shoal", "telemetry", "handler", "failed")
 
 
+SAME_APPEND: Final = "same_append"
+"""An append emits a stop or error event for each of its streams. All but the first have this key in their metadata."""
+ALL_STREAMS: Final = "$all"
+"""The `stream_id` in the events of a read of the whole store."""
+
 STREAM_WRITE: Final = frozenset({STREAM_WRITE_START, STREAM_WRITE_STOP, STREAM_WRITE_ERROR})
 STREAM_READ: Final = frozenset({STREAM_READ_START, STREAM_READ_STOP})
 

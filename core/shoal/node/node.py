@@ -507,9 +507,9 @@ class Node:
         return {
             "entries_total": counters.entries,
             "commands_total": counters.commands,
-            "events_appended_total": sum(memory.events_appended for memory in memories),
-            "event_bytes_total": sum(memory.bytes_appended for memory in memories),
-            "conflicts_total": counters.conflicts,
+            "events_appended_total": counters.events_of_dropped
+            + sum(each.events_appended for each in memories),
+            "event_bytes_total": counters.bytes_of_dropped + sum(each.bytes_appended for each in memories),
             "refused_total": counters.refused,
             "appends_waiting": sequencer.waiting,
             "writer_backlog_rows": self._writer.backlog,
@@ -523,7 +523,6 @@ class Node:
             **{f"database_free_bytes:{name}": file.free_bytes for name, file in files.items()},
             **{f"head_position:{name}": store.head for name, store in stores.items()},
             **dict(numbers for store in stores.values() for numbers in store.subscriptions.metrics()),
-            "reads_total": sum(readers.reads for readers in self._readers.values()),
         }
 
     @property

@@ -1,20 +1,17 @@
 """Prometheus metrics, collected from telemetry events, a node's own counters and the kernel.
 
-`METRICS` lists the metric names without the prefix `shoal_`. A metric that is not listed is a counter if its name ends
-in `_total`, and otherwise a gauge.
-
-The keys of a node's `stats()` have the form `name`, `name:label` or `name:label:label`. Their values override those
-counted from telemetry events.
+Each metric has one source, which declares it in a table without the prefix `shoal_`. A scrape fails if two sources
+declare a metric, or if a source reports a metric that it has not declared. `METRICS` has the tables of the core.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
 from shoal import telemetry
 from shoal.telemetry import EventName, Values
@@ -24,6 +21,7 @@ if TYPE_CHECKING:
 
 HANDLER_ID: Final = "shoal-metrics"
 Kind = Literal["counter", "gauge", "histogram"]
+T = TypeVar("T")
 
 
 class Metric(NamedTuple):
@@ -34,46 +32,61 @@ class Metric(NamedTuple):
     labels: tuple[str, ...] = ()
 
 
+class Source(NamedTuple):
+    """The metrics that one part of the node declares, and their values.
+
+    A key of `values` is the metric's name followed by the values of its labels, as in `subscription_lag:main:billing`.
+    """
+
+    declared: Mapping[str, Metric]
+    values: Mapping[str, float]
+
+
+def merged(*parts: Mapping[str, T]) -> dict[str, T]:
+    """Join tables or values of metrics. Raises ValueError if two of them have the same metric."""
+    owners = Counter(name for part in parts for name in {key.partition(":")[0] for key in part})
+    if shared := sorted(name for name, count in owners.items() if count > 1):
+        raise ValueError(f"these metrics have more than one source: {', '.join(shared)}")
+    return {key: value for part in parts for key, value in part.items()}
+
+
 _STORE: Final = ("store",)
 _SUBSCRIPTION: Final = ("store", "subscription")
-_CONNECTOR_METRICS: Final = {
-    "input": {
-        "skipped_total": "Messages that were left out on purpose.",
-        "lost_total": "Messages that could not be stored.",
-    },
-    "output": {
-        "lag": "Matching events that are not yet sent.",
-        "parked": "Events that the target refused.",
-        "lost_total": "Events that were removed before they were sent.",
-    },
-}
 
-METRICS: Final[Mapping[str, Metric]] = {
-    "events_appended_total": Metric("counter", "Events appended.", _STORE),
+_FROM_TELEMETRY: Final = {
     "appends_total": Metric("counter", "Successful appends, including repeated ones.", _STORE),
-    "append_errors_total": Metric("counter", "Appends refused or failed, by error code.", ("code",)),
+    "append_errors_total": Metric(
+        "counter", "Well-formed appends that were refused or failed, by error code.", ("code",)
+    ),
     "conflicts_total": Metric(
         "counter", "Appends refused because of a wrong expected version or a failed condition.", _STORE
     ),
     "append_duration_seconds": Metric("histogram", "Latency of appends."),
-    "reads_total": Metric("counter", "Reads of one stream or of the whole store.", _STORE),
+    "reads_total": Metric(
+        "counter", "Pages read from one stream or from the whole store, also by the node itself.", _STORE
+    ),
     "events_read_total": Metric("counter", "Events returned to readers.", _STORE),
     "read_duration_seconds": Metric("histogram", "Latency of reads."),
     "snapshots_saved_total": Metric("counter", "Snapshots saved.", _STORE),
     "snapshots_read_total": Metric("counter", "Snapshots read.", _STORE),
     "journal_sync_duration_seconds": Metric("histogram", "Time to write and sync a batch of the journal."),
-    "journal_bytes_total": Metric("counter", "Bytes written to the journal."),
     "database_commit_duration_seconds": Metric("histogram", "Latency of SQLite commits."),
     "database_rows_total": Metric("counter", "Rows committed to SQLite.", _STORE),
     "task_restarts_total": Metric("counter", "Restarts of a task inside shoald.", ("task",)),
     "telemetry_handlers_failed_total": Metric("counter", "Telemetry handlers detached after an exception."),
+}
+_FROM_KERNEL: Final = {
     "bytes_written_total": Metric(
         "counter", "Bytes that this process wrote to disks, as the kernel counts them."
     ),
-    "event_bytes_total": Metric("counter", "Payload bytes of the events appended.", _STORE),
+}
+_FROM_NODE: Final = {
+    "events_appended_total": Metric("counter", "Events appended. Every node of a cluster counts each event."),
+    "event_bytes_total": Metric("counter", "Payload bytes of the events appended."),
     "entries_total": Metric("counter", "Log entries proposed. Concurrent appends share an entry."),
     "commands_total": Metric("counter", "Commands in the proposed log entries."),
     "refused_total": Metric("counter", "Writes that were refused because the queue or the disk was full."),
+    "journal_bytes_total": Metric("counter", "Bytes written to the journal."),
     "journal_syncs_total": Metric("counter", "fdatasync calls of the journal."),
     "journal_sync_seconds_total": Metric("counter", "Time spent in fdatasync calls of the journal."),
     "journal_segments": Metric("gauge", "Segments of the journal."),
@@ -106,20 +119,9 @@ METRICS: Final[Mapping[str, Metric]] = {
     "subscription_parked": Metric("gauge", "Events parked after too many failed deliveries.", _SUBSCRIPTION),
     "subscription_delivered_total": Metric("counter", "Deliveries of events.", _SUBSCRIPTION),
     "subscription_redeliveries_total": Metric("counter", "Repeated deliveries of events.", _SUBSCRIPTION),
-    **{
-        f"{kind}_{name}": Metric("counter" if name.endswith("_total") else "gauge", doc, ("store", kind))
-        for kind, own in _CONNECTOR_METRICS.items()
-        for name, doc in {
-            "failing": f"1 while the {kind} cannot work, otherwise 0. Only the leader reports {kind}s.",
-            "events_total": f"Events that the {kind} has transferred.",
-            "events_per_second": "Events transferred per second during the last minute.",
-            "last_success_timestamp_seconds": "Unix time of the last success, or 0.",
-            "last_error_timestamp_seconds": "Unix time of the last error, or 0.",
-            **own,
-        }.items()
-    },
 }
-_NODE_METRICS: Final = frozenset(
+METRICS: Final[Mapping[str, Metric]] = merged(_FROM_TELEMETRY, _FROM_KERNEL, _FROM_NODE)
+_UNRESTRICTED: Final = frozenset(
     {
         *("is_leader", "term", "commit_index", "applied_index", "lag_seconds", "follower_lag_entries"),
         *("peers_connected", "quorum_margin", "stores", "task_restarts_total"),
@@ -128,6 +130,10 @@ _NODE_METRICS: Final = frozenset(
     }
 )
 """The metrics that a stream-restricted access token may read. The others would reveal data about other streams."""
+_OF_EACH_STORE: Final = (
+    *("appends_total", "conflicts_total", "reads_total", "events_read_total"),
+    *("snapshots_saved_total", "snapshots_read_total"),
+)
 _CONFLICTS: Final = frozenset({"wrong-expected-version", "condition-failed"})
 _BOUNDS_S: Final = (
     *(0.000_05, 0.000_1, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05),
@@ -175,11 +181,10 @@ class Histogram:
 class _StoreCounters:
     """One store's append and read counters. They are plain attributes, because every operation updates them."""
 
-    __slots__ = ("appends_total", "events_appended_total", "events_read_total", "reads_total")
+    __slots__ = ("appends_total", "events_read_total", "reads_total")
 
     def __init__(self) -> None:
         self.appends_total = 0
-        self.events_appended_total = 0
         self.reads_total = 0
         self.events_read_total = 0
 
@@ -220,11 +225,12 @@ class Metrics:
         telemetry.detach(self._handler_id)
 
     def render(
-        self, stats: Mapping[str, float], *, open_metrics: bool = False, names: bool = True
+        self, stats: Mapping[str, float], *more: Source, open_metrics: bool = False, names: bool = True
     ) -> tuple[bytes, str]:
         """Return the metrics page and its content type. Safe to call from any thread.
 
-        `stats` is a copy of the node's counters. With `names=False`, metrics that reveal store activity are omitted.
+        `stats` is a copy of the node's counters, and `more` has those of its features. With `names=False`, metrics
+        that reveal store activity are omitted. Raises ValueError if a metric has two sources or is not declared.
         """
         # prometheus_client takes 1.2 MB of memory, so it is imported only at the first scrape.
         from prometheus_client import (
@@ -235,9 +241,16 @@ class Metrics:
         )
         from prometheus_client.openmetrics import exposition
 
+        written = self._written()
+        sources = (
+            Source(_FROM_TELEMETRY, self._counted(stats)),
+            Source(_FROM_KERNEL, {} if written is None else {"bytes_written_total": written}),
+            Source(_FROM_NODE, stats),
+            *more,
+        )
         registry = CollectorRegistry()
         ProcessCollector(registry=registry)
-        collector: Collector = _Collector(partial(self._families, stats, names=names))
+        collector: Collector = _Collector(partial(self._families, sources, names=names))
         registry.register(collector)
         if open_metrics:
             page: bytes = exposition.generate_latest(registry)  # type: ignore[no-untyped-call]
@@ -248,12 +261,13 @@ class Metrics:
         self._handlers[event](measurements, metadata)
 
     def _write_stop(self, measurements: Values, metadata: Values) -> None:
-        store = self._stores[metadata["store_id"]]
-        store.appends_total += 1
-        store.events_appended_total += measurements["event_count"]
-        self._append_durations.observe_ns(measurements["duration"])
+        if telemetry.SAME_APPEND not in metadata:
+            self._stores[metadata["store_id"]].appends_total += 1
+            self._append_durations.observe_ns(measurements["duration"])
 
     def _write_error(self, _measurements: Values, metadata: Values) -> None:
+        if telemetry.SAME_APPEND in metadata:
+            return
         reason = str(metadata["reason"])
         self._counts["append_errors_total", reason] += 1
         if reason in _CONFLICTS:
@@ -272,7 +286,6 @@ class Metrics:
         self._counts["snapshots_read_total", metadata["store_id"]] += 1
 
     def _journal_synced(self, measurements: Values, _metadata: Values) -> None:
-        self._counts["journal_bytes_total", ""] += measurements["size_bytes"]
         self._histograms["journal_sync_duration_seconds"].observe_ns(measurements["duration"])
 
     def _database_committed(self, measurements: Values, metadata: Values) -> None:
@@ -285,47 +298,51 @@ class Metrics:
     def _handler_failed(self, measurements: Values, _metadata: Values) -> None:
         self._counts["telemetry_handlers_failed_total", ""] += measurements["count"]
 
-    def _values_from_events(self) -> dict[str, dict[str, float]]:
-        """Return the counters fed by telemetry events, as {metric name: {labels joined by colons: value}}."""
-        numbers: dict[str, dict[str, float]] = {}
+    def _counted(self, stats: Mapping[str, float]) -> dict[str, float]:
+        """Return the values of the counters that telemetry events feed."""
+        # Start at 0, because Prometheus sees no increase in the first sample of a series.
+        stores = [key.partition(":")[2] for key in stats if key.startswith("head_position:")]
+        values: dict[str, float] = {f"{name}:{store}": 0 for name in _OF_EACH_STORE for store in stores}
+        values["telemetry_handlers_failed_total"] = 0
         for (name, label), count in dict(self._counts).items():  # a copy, since other threads keep counting
-            numbers.setdefault(name, {})[label] = count
-        for label, counters in dict(self._stores).items():
-            for name in _StoreCounters.__slots__:
-                numbers.setdefault(name, {})[label] = getattr(counters, name)
-        return numbers
+            values[f"{name}:{label}" if label else name] = count
+        for store, counters in dict(self._stores).items():
+            values |= {f"{name}:{store}": getattr(counters, name) for name in _StoreCounters.__slots__}
+        return values
 
-    def _values_from_stats(self, stats: Mapping[str, float]) -> dict[str, dict[str, float]]:
-        """Return the node's `stats` and the kernel's count of written bytes, as {metric name: {label: value}}."""
-        numbers: dict[str, dict[str, float]] = {}
-        for key, value in stats.items():
-            name, _, label = key.removeprefix("shoal_").partition(":")
-            numbers.setdefault(name, {})[label] = value
-        written = self._written()
-        if written is not None:
-            numbers["bytes_written_total"] = {"": written}
-        return numbers
-
-    def _families(self, stats: Mapping[str, float], *, names: bool) -> Iterator[Any]:
+    def _families(self, sources: Sequence[Source], *, names: bool) -> Iterator[Any]:
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
-        for name, values in sorted((self._values_from_events() | self._values_from_stats(stats)).items()):
-            kind: Kind = "counter" if name.endswith("_total") else "gauge"
-            metric = METRICS.get(name, Metric(kind, "Counted by the node.", _STORE))
-            family = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
-            labels = (metric.labels or _STORE) if any(values) else ()
-            if not names and name not in _NODE_METRICS:
+        declared = merged(*(source.declared for source in sources))
+        for name, samples in sorted(merged(*map(_samples, sources)).items()):
+            if not names and name not in _UNRESTRICTED:
                 continue
-            shown = family(f"shoal_{name}", metric.doc, labels=labels)
-            for label, value in sorted(values.items()):
-                shown.add_metric(label.split(":", len(labels) - 1) if labels else [], value)
+            metric = declared[name]
+            family = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
+            shown = family(f"shoal_{name}", metric.doc, labels=metric.labels)
+            for labels, value in samples:
+                shown.add_metric(labels, value)
             yield shown
         for name, histogram in self._histograms.items():
-            if not names and name not in _NODE_METRICS:
+            if not names and name not in _UNRESTRICTED:
                 continue
             durations = HistogramMetricFamily(f"shoal_{name}", METRICS[name].doc)
             durations.add_metric([], histogram.buckets(), histogram.sum_s)
             yield durations
+
+
+def _samples(source: Source) -> dict[str, list[tuple[list[str], float]]]:
+    """Group a source's values by metric. Raises ValueError if one does not match the source's declarations."""
+    samples: dict[str, list[tuple[list[str], float]]] = {}
+    for key, value in sorted(source.values.items()):
+        name, colon, rest = key.partition(":")
+        if (metric := source.declared.get(name)) is None:
+            raise ValueError(f"the metric {name} is reported by a source that does not declare it")
+        labels = rest.split(":", len(metric.labels) - 1) if colon else []  # the last label may contain colons
+        if len(labels) != len(metric.labels):
+            raise ValueError(f"{key} does not have the labels that its metric declares: {metric.labels}")
+        samples.setdefault(name, []).append((labels, value))
+    return samples
 
 
 class _Collector:

@@ -94,4 +94,4 @@ class MemoryNode:
 
     def stats(self) -> dict[str, float]:
         """Return one gauge for each store."""
-        return {f"shoal_store_head_{name}": store.head for name, store in self.stores.items()}
+        return {f"head_position:{name}": store.head for name, store in self.stores.items()}

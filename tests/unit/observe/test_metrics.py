@@ -16,7 +16,7 @@ from shoal import telemetry
 from shoal.config import Config
 from shoal.errors import AlreadyExists
 from shoal.node.node import Node
-from shoal.observe.metrics import METRICS, Metrics, bytes_written
+from shoal.observe.metrics import METRICS, Metric, Metrics, Source, bytes_written, merged
 
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
@@ -24,11 +24,9 @@ Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 STATS: Mapping[str, float] = {
     "head_position:main": 7,
     "head_position:other": 0,
-    "event_bytes_total:main": 300,
-    "shoal_stores": 2,
+    "event_bytes_total": 300,
+    "stores": 2,
     "http_answers_total:201": 4,
-    "odd_thing": 2.5,
-    "odd_things_total:main": 3,
     "subscription_lag:main:a:b": 5,
     "subscription_delivered_total:main:a": 9,
 }
@@ -72,9 +70,8 @@ def test_appends_are_counted_by_store(metrics: Metrics) -> None:
     write("main", 2, 1)
     write("other", 1, 1)
     found = scrape(metrics)
-    assert found["shoal_events_appended_total", (("store", "main"),)] == 5
     assert found["shoal_appends_total", (("store", "main"),)] == 2
-    assert found["shoal_events_appended_total", (("store", "other"),)] == 1
+    assert found["shoal_appends_total", (("store", "other"),)] == 1
 
 
 def test_append_durations_fall_into_buckets(metrics: Metrics) -> None:
@@ -107,14 +104,12 @@ def test_every_event_listened_to_shows_up(metrics: Metrics) -> None:
         name for (name, labels), value in scrape(metrics).items() if before.get((name, labels)) != value
     }
     assert changed >= {
-        "shoal_events_appended_total",
         "shoal_appends_total",
         "shoal_append_errors_total",
         "shoal_reads_total",
         "shoal_events_read_total",
         "shoal_snapshots_saved_total",
         "shoal_snapshots_read_total",
-        "shoal_journal_bytes_total",
         "shoal_database_rows_total",
         "shoal_task_restarts_total",
         "shoal_telemetry_handlers_failed_total",
@@ -129,8 +124,6 @@ def test_the_nodes_own_numbers_are_shown_with_the_store_as_label(metrics: Metric
     assert found["shoal_head_position", (("store", "other"),)] == 0
     assert found["shoal_stores", ()] == 2
     assert found["shoal_http_answers_total", (("status", "201"),)] == 4
-    assert found["shoal_odd_thing", ()] == 2.5
-    assert found["shoal_odd_things_total", (("store", "main"),)] == 3
 
 
 def test_numbers_of_a_subscription_have_its_store_and_its_name(metrics: Metrics) -> None:
@@ -156,13 +149,28 @@ def test_without_names_no_store_or_subscription_is_revealed(metrics: Metrics) ->
     assert {name for _, labels in found for name, _ in labels} == {"status", "le"}
 
 
-def test_what_the_node_counts_itself_is_not_counted_twice() -> None:
-    made = Metrics(lambda: None, "test-metrics")
-    made.attach()
-    write("main", 3, 1)
-    made.detach()
-    found = scrape(made, {"events_appended_total": 9})
-    assert [value for (name, _), value in found.items() if name == "shoal_events_appended_total"] == [9]
+@pytest.mark.parametrize(
+    ("stats", "more", "message"),
+    [
+        ({"reads_total:main": 4}, [], "reads_total is reported by a source that does not declare it"),
+        ({"odd_thing": 1}, [], "odd_thing is reported by a source that does not declare it"),
+        ({}, [Source({}, {"stores": 1})], "stores is reported by a source that does not declare it"),
+        ({}, [Source({"reads_total": Metric("counter", "Reads.")}, {})], "more than one source: reads_total"),
+        ({"head_position": 1}, [], "does not have the labels"),
+        ({"stores:main": 1}, [], "does not have the labels"),
+    ],
+)
+def test_a_second_source_or_an_undeclared_value_is_an_error(
+    metrics: Metrics, stats: dict[str, float], more: list[Source], message: str
+) -> None:
+    with pytest.raises(ValueError, match=message):
+        metrics.render(stats, *more)
+
+
+def test_two_parts_of_the_node_cannot_report_one_metric() -> None:
+    assert merged({"term": 1}, {"stores": 2}) == {"term": 1, "stores": 2}
+    with pytest.raises(ValueError, match="more than one source: head_position"):
+        merged({"head_position:a": 1}, {"head_position:b": 2})
 
 
 async def test_every_number_of_a_real_node_is_listed(tmp_path: Path) -> None:
@@ -172,9 +180,7 @@ async def test_every_number_of_a_real_node_is_listed(tmp_path: Path) -> None:
 
 def test_write_amplification_can_be_computed(metrics: Metrics) -> None:
     found = scrape(metrics)
-    assert (
-        found["shoal_bytes_written_total", ()] / found["shoal_event_bytes_total", (("store", "main"),)] > 13
-    )
+    assert found["shoal_bytes_written_total", ()] / found["shoal_event_bytes_total", ()] > 13
 
 
 def test_where_the_kernel_hides_its_counters_the_metric_is_left_out() -> None:

@@ -131,7 +131,6 @@ class StoreReaders:
         self._idle: list[apsw.Connection] = []
         self._lock = threading.Lock()
         self._closed = False
-        self.reads = 0
 
     # -- the port --------------------------------------------------------------------------------
 
@@ -209,7 +208,6 @@ class StoreReaders:
 
     async def _await(self, worker: Submits, job: Callable[[], T]) -> T:
         self._require_open()
-        self.reads += 1
         try:
             return await run_job(worker, job)
         except (apsw.Error, DatabaseCorrupt) as error:

@@ -61,8 +61,10 @@ class Counters(msgspec.Struct):
 
     entries: int = 0
     commands: int = 0
-    conflicts: int = 0
     refused: int = 0
+    events_of_dropped: int = 0
+    bytes_of_dropped: int = 0
+    """What was appended to stores that have since been dropped. Without it, the node's totals would fall."""
 
 
 class Decidable(msgspec.Struct, gc=False, eq=False):
@@ -289,7 +291,6 @@ class Decider:
                 view.memory.state, view, command, proposal.clock_us, proposal.reading_us, level=self.level
             )
         except ShoalError as error:
-            self.counters.conflicts += 1
             return error
         if decision.change is not None:
             view.apply(index, decision.change)
@@ -298,7 +299,9 @@ class Decider:
     def _decide_catalog(self, command: CatalogCommand, index: int) -> None:
         store = command.store
         if isinstance(command, DropStore):
-            self.stores.pop(store, None)
+            if (dropped := self.stores.pop(store, None)) is not None:
+                self.counters.events_of_dropped += dropped.events_appended
+                self.counters.bytes_of_dropped += dropped.bytes_appended
         elif isinstance(command, CreateStore) and store not in self.stores:
             self.stores[store] = StoreMemory(StoreState(), since=index, greatest_uuid=b"")
             self.listeners.setdefault(store, lambda: None)

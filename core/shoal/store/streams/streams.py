@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 from operator import attrgetter
+from typing import TypeVar
 
 from shoal import telemetry
 from shoal.base.ids import pack
@@ -65,6 +66,8 @@ from shoal.types import (
 EVENT_OVERHEAD = 128
 
 _log = logging.getLogger("shoal.store")
+
+_Page = TypeVar("_Page", StreamPage, EventsPage)
 
 
 class LocalStreams(InProcessStreams):
@@ -285,6 +288,19 @@ class LocalStreams(InProcessStreams):
         if when is not None:
             await check_bounds(self, {"since": since, "until": until}, consistency)
             read = partial(stream_reads.read_page_within, context, *arguments, when=when, backward=backward)
+        return await self._read_observed(read, consistency, stream_id, start, count, direction)
+
+    async def _read_observed(
+        self,
+        read: Callable[[], Awaitable[_Page]],
+        consistency: Consistency | None,
+        stream_id: str,
+        start: int | None,
+        count: int,
+        direction: Direction,
+    ) -> _Page:
+        """Read a page, and emit the telemetry events of the read."""
+        context = self._context
         if not telemetry.enabled_any(telemetry.STREAM_READ):
             return await context.read_consistently(consistency, read)
         with telemetry.Span(
@@ -372,7 +388,7 @@ class LocalStreams(InProcessStreams):
         else:
             page_bytes = context.limits.page_bytes
             read = partial(store_reads.read_forward, context, selection, after or 0, count, page_bytes)
-        return await context.read_consistently(consistency, read)
+        return await self._read_observed(read, consistency, telemetry.ALL_STREAMS, after, count, direction)
 
     async def find_event(
         self,
@@ -471,10 +487,13 @@ async def _observed(command: Append, submitted: Awaitable[AppendedMany], started
         raise
     duration = time.monotonic_ns() - started_ns
     for write, result in zip(command.writes, appended.results):  # noqa: B905 - equal lengths; `strict` is slow
+        about = {"store_id": command.store, "stream_id": write.stream_id, "new_version": int(result)}
+        if write is not command.writes[0]:
+            about[telemetry.SAME_APPEND] = True
         telemetry.emit(
             telemetry.STREAM_WRITE_STOP,
             {"duration": duration, "event_count": len(write.events) - result.skipped},
-            {"store_id": command.store, "stream_id": write.stream_id, "new_version": int(result)},
+            about,
         )
     return appended
 
@@ -497,8 +516,7 @@ def _emit_started(command: Append) -> None:
 def _emit_failed(command: Append, started_ns: int, reason: str) -> None:
     duration = time.monotonic_ns() - started_ns
     for write in command.writes:
-        telemetry.emit(
-            telemetry.STREAM_WRITE_ERROR,
-            {"duration": duration},
-            {"store_id": command.store, "stream_id": write.stream_id, "reason": reason},
-        )
+        about: dict[str, object] = {"store_id": command.store, "stream_id": write.stream_id, "reason": reason}
+        if write is not command.writes[0]:
+            about[telemetry.SAME_APPEND] = True
+        telemetry.emit(telemetry.STREAM_WRITE_ERROR, {"duration": duration}, about)
