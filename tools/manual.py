@@ -14,13 +14,15 @@ from shoal import errors
 from shoal.config import CONFIGURATION, Key
 from shoal.http.protocol.problems import STATUS
 from shoal.model.machine.feature_levels import CHANGES
-from shoal.observe.metrics import METRICS
+from shoal.observe.metrics import METRICS, merged
+from shoal.server.features import FEATURES
 from shoal_host.group import COMMANDS
 from shoal_host.group import main as cli
 from shoal_host.image.generated import manual_table
 from shoal_host.image.sources import card_layout
 from tools import python_reference
 
+ALL_METRICS: Final = merged(METRICS, *(feature.metrics for feature in FEATURES))
 DOCS: Final = Path(__file__).parents[1] / "docs"
 SHARED: Final = ("url", "token", "token_file", "ca_file", "store", "as_json", "help")
 """The options that most commands share. The CLI reference describes them only once."""
@@ -61,7 +63,7 @@ def metrics() -> str:
     """All metrics."""
     return _table(
         "| metric | type | what it counts |",
-        (f"| `shoal_{name}` | {metric.kind} | {metric.doc} |" for name, metric in METRICS.items()),
+        (f"| `shoal_{name}` | {metric.kind} | {metric.doc} |" for name, metric in ALL_METRICS.items()),
     )
 
 

@@ -11,9 +11,9 @@ import click
 import pytest
 
 from shoal.config import CONFIGURATION
-from shoal.observe.metrics import METRICS
 from shoal_host.group import COMMANDS, main
 from tests.support.routes import ROUTES
+from tools.manual import ALL_METRICS
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted((ROOT / "docs/design").glob("*.md"))
@@ -61,7 +61,7 @@ def unknown(text: str) -> Iterable[str]:
         elif re.fullmatch(r"shoal(_host|_device)?(\.\w+)+", name):
             known = exists(name)
         elif re.fullmatch(r"shoal_(?!host|device|mp)[a-z_]+", name):
-            known = name.removeprefix("shoal_") in METRICS
+            known = name.removeprefix("shoal_") in ALL_METRICS
         elif re.fullmatch(r"[a-z]+\.[a-z_]+", name) and word.partition(".")[0] in TABLES:
             known = name in KEYS
         elif name.startswith("shoal "):

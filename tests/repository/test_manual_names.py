@@ -17,12 +17,11 @@ from shoal.accel.native import PURE_VARIABLE
 from shoal.config import CONFIGURATION
 from shoal.features.connectors.influx import api as influxdb
 from shoal.http.openapi import document
-from shoal.observe.metrics import METRICS
 from shoal.types import Limits, SubscriptionOptions
 from shoal_host.bench.__main__ import bench
 from shoal_host.group import main
 from tests.support.routes import ROUTES
-from tools.manual import DOCS
+from tools.manual import ALL_METRICS, DOCS
 
 PAGES = (DOCS.parent / "README.md", *sorted(DOCS.glob("*.md")))
 FENCED = re.compile(r"^```[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -121,7 +120,7 @@ def unknown_variables(code: str) -> Iterator[str]:
 
 
 def unknown_metrics(code: str) -> Iterator[str]:
-    if re.fullmatch(r"shoal_\w+", code) and code.removeprefix("shoal_") not in METRICS:
+    if re.fullmatch(r"shoal_\w+", code) and code.removeprefix("shoal_") not in ALL_METRICS:
         yield code
 
 

@@ -16,6 +16,7 @@ from shoal.http.protocol.budget import Share
 from shoal.http.protocol.context import Call, Context
 from shoal.http.protocol.routing import Route
 from shoal.leader_work.runner import LeaderNode
+from shoal.observe.metrics import Metric
 
 Section = Literal["reading", "managing", "operating"]
 """The sections of the HTTP API that features add to: reading a store, managing a store, and operating a node."""
@@ -63,6 +64,8 @@ class Feature:
     routes: ClassVar[Sequence[Route[Call]]] = ()
     section: ClassVar[Section] = "managing"
     """The section of the OpenAPI document at whose end the routes stand."""
+    metrics: ClassVar[Mapping[str, Metric]] = {}
+    """The metrics that `stats` may report. Nothing else may declare them."""
 
     def __init__(self, context: Context) -> None:
         self.context = context

@@ -160,7 +160,7 @@ async def append_and_read(node: HttpNode) -> None:
     await expect(200, node, "POST", "appends", {"appends": [write("a"), write("a")]})  # the queue takes one
     await expect(409, node, "POST", "append", {"writes": [write("a", 9)]})
     await expect(409, node, "POST", "append", {"writes": [write("a"), write("b", 9)]})
-    condition = {"fail_if_events_match": {"items": [{"types": ["t"]}]}}
+    condition = {"query": {"items": [{"types": ["t"]}]}}
     await expect(409, node, "POST", "append", {"writes": [write("a")], "condition": condition})
     await expect(201, node, "PUT", "stores/other")
     await expect(201, node, "POST", "stores/other/append", {"writes": [write("a")]})
@@ -243,7 +243,7 @@ async def test_the_log_and_the_database_count_what_was_written(tmp_path: Path) -
 
 
 def database_bytes(data_dir: Path) -> list[int]:
-    with closing(sqlite3.connect(next(data_dir.rglob("main.*")))) as database:
+    with closing(sqlite3.connect(next(data_dir.rglob("main-*.db")))) as database:
         size, *counts = (
             database.execute(f"PRAGMA {name}").fetchone()[0]
             for name in ("page_size", "page_count", "freelist_count")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from shoal.features.connectors.influx.api import InfluxApi
+from shoal.features.connectors.metrics import METRICS
 from shoal.features.connectors.routes import ROUTES
 from shoal.features.connectors.store_connectors import ConnectorRunner, StoreConnectors
 from shoal.http.feature import Feature, Host
@@ -13,6 +14,7 @@ class Connectors(Feature):
     """Runs the connectors of all stores while this node is the leader. Every node accepts line protocol."""
 
     routes = ROUTES
+    metrics = METRICS
 
     def other_paths(self) -> InfluxApi:
         return InfluxApi(self.context)

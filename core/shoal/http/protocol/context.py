@@ -26,7 +26,7 @@ from shoal.model.encoding.names import check_stream_id
 from shoal.model.event_json import LazyValue
 from shoal.model.machine.feature_levels import LevelStatus
 from shoal.model.time.shared_time import BoardTime
-from shoal.observe.metrics import HANDLER_ID, Metrics
+from shoal.observe.metrics import HANDLER_ID, Metric, Metrics, merged
 from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WearMeter
 from shoal.security.certificate_summary import CertificateSummary, Use, summarize
@@ -147,6 +147,8 @@ class LeaderForwarder(Protocol):
 class Reporter(Protocol):
     """Adds to the node's metrics and health report. See shoal.http.feature."""
 
+    @property
+    def metrics(self) -> Mapping[str, Metric]: ...
     async def stats(self, access: Access, /) -> Mapping[str, float]: ...
     async def board_problems(self) -> Sequence[str]: ...
     def problems(self, access: Access, /) -> Sequence[str]: ...
@@ -293,7 +295,7 @@ class Context:
     def stats(self) -> dict[str, float]:
         """Metrics of the node and the cluster, and the number of responses by status."""
         by_status = {f"http_answers_total:{status}": float(count) for status, count in self.requests.items()}
-        return self.node.stats() | self.cluster.stats() | by_status
+        return merged(self.node.stats(), self.cluster.stats(), by_status)
 
     def response_headers(self, store: LocalStore) -> dict[str, str]:
         """Return the headers to include in every response about a store's events."""

@@ -21,6 +21,7 @@ from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Response, RouteTable
+from shoal.observe.metrics import Source
 from shoal.types import JSON, Limits
 
 
@@ -137,12 +138,11 @@ async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with metrics for Prometheus. A token that is limited to some streams gets only node metrics."""
     context = call.context
     await context.node.count_lags()
-    reported: dict[str, float] = {}
-    for reporter in context.reporters:
-        reported |= await reporter.stats(call.access)
+    of_features = [Source(each.metrics, await each.stats(call.access)) for each in context.reporters]
     render = partial(
         context.metrics.render,
-        {**context.stats(), **reported},  # read on the event loop, so that the values are consistent
+        context.stats(),  # read on the event loop, so that the values are consistent
+        *of_features,
         open_metrics=call.media == negotiation.OPEN_METRICS,
         names=not call.access.patterns,
     )
