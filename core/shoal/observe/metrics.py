@@ -68,7 +68,7 @@ _FROM_TELEMETRY: Final = {
     "events_read_total": Metric("counter", "Events returned to readers.", _STORE),
     "read_duration_seconds": Metric("histogram", "Latency of reads."),
     "snapshots_saved_total": Metric("counter", "Snapshots saved.", _STORE),
-    "snapshots_read_total": Metric("counter", "Snapshots read.", _STORE),
+    "snapshots_read_total": Metric("counter", "Snapshots loaded, the latest or by version.", _STORE),
     "journal_sync_duration_seconds": Metric("histogram", "Time to write and sync a batch of the journal."),
     "database_commit_duration_seconds": Metric("histogram", "Latency of SQLite commits."),
     "database_rows_total": Metric("counter", "Rows committed to SQLite.", _STORE),

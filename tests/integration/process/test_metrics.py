@@ -19,6 +19,7 @@ from shoal.features.connectors.outputs.target import WrongSetup
 from shoal.observe.metrics import bytes_written
 from shoal.server.supervisor import Supervisor
 from tests.support.fakes.output_target import FakeTarget, set_output, until_status
+from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import TIMEOUT_S
@@ -168,8 +169,8 @@ async def append_and_read(node: HttpNode) -> None:
     for path in 20 * ["streams/meter"] + 2 * ["events"]:
         await expect(200, node, "GET", path)
     assert (await node.call("PUT", "/v1/streams/meter/snapshots/1", {"data": 1})).status < 300
-    for _ in range(2):
-        await expect(200, node, "GET", "streams/meter/snapshots/1")
+    for version in "1", "latest":
+        await expect(200, node, "GET", f"streams/meter/snapshots/{version}")
 
 
 async def consume(node: HttpNode) -> None:
@@ -177,7 +178,7 @@ async def consume(node: HttpNode) -> None:
     path = "subscriptions/billing"
     await expect(201, node, "PUT", path, {"type": "stream", "selector": "meter"})
     await expect(409, node, "PUT", path, {"type": "stream", "selector": "other"})  # no conflict of an append
-    for route, fields in ("acks", {}), ("nacks", {"action": "park"}), ("nacks", {"delay_ms": 0}), ("", {}):
+    for route, fields in ("ack", {}), ("nack", {"action": "park"}), ("nack", {"delay_ms": 0}), ("", {}):
         pulled = await expect(200, node, "POST", f"{path}/pull", {"count": 1, "wait_ms": 10_000})
         if route:
             leases = [event["lease"] for event in pulled.json["events"]]
@@ -256,6 +257,23 @@ async def until_series(node: HttpNode, key: str, value: float) -> dict[str, floa
         while (series := await scrape(node)).get(key) != value:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.02)
     return series
+
+
+@pytest.mark.slow
+async def test_the_leader_reports_a_member_that_falls_behind(tmp_path: Path, monkeypatch) -> None:
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
+        leader = await cluster.grow(3)
+        away, follower = (name for name, member in cluster.up.items() if member is not leader)
+        before = await until_series(leader.http, f"follower_lag_entries:{away}", 0)
+        assert (before["peers_connected"], before["quorum_margin"]) == (2, 1)
+        await cluster.stop(away)
+        await leader.http.append("s", 1, 2)
+        after = await until_series(leader.http, "peers_connected", 1)
+        assert after[f"follower_lag_entries:{away}"] == after["commit_index"] - before["commit_index"] > 0
+        assert after["quorum_margin"] == 0
+        of_follower = await until_series(cluster.up[follower].http, "events_appended_total", 2)
+        assert of_follower["is_leader"] == 0
+        assert "follower_lag_entries" not in names(of_follower)
 
 
 @pytest.fixture

@@ -68,15 +68,12 @@ class InProcessSnapshots(Snapshots):
         found = await self._find(stream_id, None, consistency, latest=True)
         if not found:
             raise NotFound(f"stream {stream_id!r} has no snapshot", stream_id=stream_id)
-        snapshot = found[0]
-        size = len(snapshot.data_raw) + len(snapshot.metadata_raw or b"")
-        self._observe(telemetry.SNAPSHOT_READ, stream_id, snapshot.version, size, started)
-        return snapshot
+        return self._observed(found[0], started)
 
     async def load_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Snapshot:
-        version = _checked(version)
+        version, started = _checked(version), time.perf_counter_ns()
         found = await self._find(stream_id, version, consistency, latest=False)
         if not found:
             raise NotFound(
@@ -84,7 +81,7 @@ class InProcessSnapshots(Snapshots):
                 stream_id=stream_id,
                 version=version,
             )
-        return found[0]
+        return self._observed(found[0], started)
 
     async def list(
         self, stream_id: str, *, consistency: Consistency | None = None
@@ -116,6 +113,12 @@ class InProcessSnapshots(Snapshots):
         stream_id = plain_text(stream_id)
         check_stream_id(stream_id, self._limits)
         return await self._read(stream_id, version, consistency, latest=latest)
+
+    def _observed(self, snapshot: Snapshot, started: int) -> Snapshot:
+        """Emit the telemetry event for a snapshot that was loaded, and return the snapshot."""
+        size = len(snapshot.data_raw) + len(snapshot.metadata_raw or b"")
+        self._observe(telemetry.SNAPSHOT_READ, snapshot.stream_id, snapshot.version, size, started)
+        return snapshot
 
     def _observe(
         self, event: telemetry.EventName, stream_id: str, version: int, size: int, started: int
