@@ -6,6 +6,7 @@ import msgspec
 
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
+from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
 from shoal.features.alarms.rules import AlarmRule, check_level_2
@@ -25,7 +26,7 @@ class RemoteAlarms:
         try:
             return await self._transport.fetch(request, Alarm)
         except InvalidRequest as error:
-            if "unknown field" in error.detail:  # the node or its leader runs an older release
+            if lacks(error, "alarm-filters"):
                 check_level_2(rule.condition)
             raise
 

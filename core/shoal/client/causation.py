@@ -6,8 +6,8 @@ from typing import TypeVar
 
 import msgspec
 
-from shoal.client.problems import is_unknown_route
 from shoal.client.selections import UNLIMITED, path_segment, require_int
+from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model.encoding.names import check_stream_id
@@ -112,7 +112,7 @@ class RemoteCausation(Causation):
         try:
             return await self._transport.fetch(request._replace(params={**request.params, **params}), shape)
         except NotFound as error:
-            if not is_unknown_route(error):
+            if not lacks(error, "causation"):
                 raise
             raise InvalidRequest(
                 "the node's release of shoal cannot trace events: update the node"

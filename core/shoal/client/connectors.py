@@ -7,9 +7,9 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from shoal.client import wire
-from shoal.client.problems import is_unknown_route
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
+from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import NotFound
 from shoal.features.connectors.definitions import Definition, Kind, check_level
@@ -60,6 +60,6 @@ class RemoteConnectors(Generic[V]):
         try:
             return (await self._transport.call(request)).body
         except NotFound as error:
-            if is_unknown_route(error):
+            if lacks(error, "connectors"):
                 check_level(0)
             raise

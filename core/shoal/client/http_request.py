@@ -19,6 +19,7 @@ from shoal.base.processes import inherited_error, own
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
 from shoal.client.problems import error_of
 from shoal.errors import ConfigError, Outcome, ShoalError, ShuttingDown, Timeout, Unreachable
+from shoal.model.capabilities import SUPPORTS
 from shoal.system.text_files import read_text
 from shoal.types import JSON
 
@@ -142,7 +143,7 @@ class HttpExchange:
         except (aiohttp.ClientError, OSError) as error:
             raise _unreachable(url, error, sending) from error
         if reply.status >= 300:
-            raise _with_retry_after(error_of(reply.status, reply.body), reply.headers)
+            raise _with_headers(error_of(reply.status, reply.body), reply.headers)
         return reply
 
     def _add_pool(self, url: str) -> PostPool | None:
@@ -364,8 +365,10 @@ def tls_context_for(ca_file: Path) -> ssl.SSLContext:
         raise ConfigError("ca_file", f"{ca_file} cannot be used: {why}") from error
 
 
-def _with_retry_after(error: ShoalError, headers: Mapping[str, str]) -> ShoalError:
+def _with_headers(error: ShoalError, headers: Mapping[str, str]) -> ShoalError:
     seconds = headers.get("Retry-After", "")
     if seconds.isascii() and seconds.isdigit():
         error.facts.setdefault("retry_after_ms", int(seconds) * 1000)
+    if (stated := headers.get(SUPPORTS)) is not None:
+        error.node_supports = frozenset(name.strip() for name in stated.split(","))
     return error

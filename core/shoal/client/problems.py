@@ -46,14 +46,6 @@ def error_of(status: int, body: bytes) -> ShoalError:
     return error
 
 
-def is_unknown_route(error: NotFound) -> bool:
-    """Return whether `error` means that the node has no such route.
-
-    This matches on the error's text, which is the same in all releases.
-    """
-    return error.detail.startswith("nothing is at")
-
-
 def _problem(body: bytes) -> dict[str, Any]:
     try:
         return msgspec.json.decode(body, type=dict[str, Any])

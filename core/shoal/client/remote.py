@@ -26,6 +26,7 @@ from shoal.client.selections import require_int, stream_path
 from shoal.client.snapshots import RemoteSnapshots
 from shoal.client.streams import RemoteStreams
 from shoal.client.subscriptions import RemoteSubscriptions
+from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Options, Request, ignore_tail_change
 from shoal.errors import ConfigError, InvalidRequest, ShoalError
 from shoal.model.time.timestamps import as_sent, parse_timestamp
@@ -103,7 +104,7 @@ class RemoteStore:
         try:
             reply = await self._transport.call(request(params=params | newer))
         except InvalidRequest as error:
-            if error.facts.get("pointer") != "exact":
+            if not lacks(error, "exact-aggregates"):
                 raise
             # The node runs an older release that supports neither `exact` nor `until`. If the caller needs either
             # option, aggregate on the client.

@@ -11,6 +11,7 @@ import msgspec
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, path_segment
+from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
 from shoal.model.machine.retention_policies import check_policy, with_archive, with_conflicts
@@ -28,12 +29,12 @@ class _Conflicts(msgspec.Struct):
 
 
 @contextmanager
-def explain_missing_archives() -> Iterator[None]:
-    """Turn an older node's "unknown field `archive`" error into one that tells the user to update the node."""
+def explain_missing_archives(archive: str | None) -> Iterator[None]:
+    """Tell the user to update the node if it refuses a request with an `archive` because its release has none."""
     try:
         yield
     except InvalidRequest as error:
-        if "unknown field `archive`" not in error.detail:
+        if archive is None or not lacks(error, "archives"):
             raise
         raise InvalidRequest(
             "this node's release has no archives, so nothing was changed: update it, and run `shoal cluster confirm`",
@@ -65,7 +66,7 @@ class RemoteRetention(Retention):
         fields = msgspec.structs.asdict(policy)
         del fields["name"]
         request = Request("PUT", _path(named), Effect.KEYED, body=wire.plain_body(fields))
-        with explain_missing_archives():
+        with explain_missing_archives(archive):
             return await self._plan(request)
 
     async def get(self, name: str) -> RetentionPlan:

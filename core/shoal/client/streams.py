@@ -22,6 +22,7 @@ from shoal.client.selections import (
     time_params,
 )
 from shoal.client.shared_appends import SharedAppends
+from shoal.client.support import lacks
 from shoal.client.tail import RemoteTail
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import (
@@ -99,7 +100,7 @@ class RemoteStreams(Streams):
         try:
             reply = await self._appends.send(stream_id, body, skip_known=skip_known)
         except ShoalError as error:
-            _explain(error, [write])
+            _explain(error, [write], skip_known=skip_known)
             raise
         response = wire.decode(reply.body, wire.AppendedResponse)
         self._transport.record_position(response.position)
@@ -138,7 +139,7 @@ class RemoteStreams(Streams):
         try:
             response = await self._transport.fetch(request, wire.AppendedManyResponse)
         except ShoalError as error:
-            _explain(error, prepared)
+            _explain(error, prepared, skip_known=skip_known)
             raise
         self._transport.record_position(response.position)
         return _appended_many(response, prepared)
@@ -213,7 +214,7 @@ class RemoteStreams(Streams):
     ) -> wire.T:
         body = wire.plain_body({name: value for name, value in fields.items() if value is not None})
         request = Request("POST", path, Effect.KEYED, params, body)
-        with explain_missing_archives():
+        with explain_missing_archives(fields.get("archive")):
             return await self._transport.fetch(request, result_type)
 
     # -- one stream ------------------------------------------------------------------------------
@@ -375,7 +376,7 @@ class RemoteStreams(Streams):
         return [event.event() for event in events]
 
 
-def _explain(error: ShoalError, writes: Sequence[Write]) -> None:
+def _explain(error: ShoalError, writes: Sequence[Write], *, skip_known: bool) -> None:
     """Make the error from an append more helpful.
 
     If the outcome is unknown, add the event ids to `error`. If the node does not support `skip_known`, raise an error
@@ -383,7 +384,7 @@ def _explain(error: ShoalError, writes: Sequence[Write]) -> None:
     """
     if isinstance(error, OutcomeUnknown):
         error.facts["event_ids"] = [unpack(event.event_id) for write in writes for event in write.events]
-    elif error.facts.get("pointer") == "skip_known" and "is not a parameter" in error.detail:
+    elif skip_known and isinstance(error, InvalidRequest) and lacks(error, "skip-known"):
         raise InvalidRequest(
             "the node runs a release without skip_known: update every node, and then confirm the update "
             "with `shoal cluster confirm`",

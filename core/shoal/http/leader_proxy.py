@@ -28,6 +28,7 @@ from shoal.http.protocol.context import CLIENT, HISTORY, Call
 from shoal.http.protocol.negotiation import SSE
 from shoal.http.protocol.pacing import LARGE_BYTES, disconnect
 from shoal.http.protocol.routing import request_target
+from shoal.model.capabilities import SUPPORTS
 
 CONNECT_S: Final = 3.0
 GRACE_S: Final = 0.5
@@ -43,6 +44,7 @@ _TO_LEADER: Final = ("Content-Type", "Accept", "Last-Event-ID", HISTORY)
 _FROM_LEADER: Final = (
     *("Content-Type", "Content-Encoding", "Content-Length", "Link", "Location", "ETag", "Retry-After"),
     *("Cache-Control", "Vary", "X-Accel-Buffering", HISTORY, "Shoal-Position", "Shoal-Node", "Shoal-Role"),
+    SUPPORTS,
 )
 
 Responding = AbstractAsyncContextManager[aiohttp.ClientResponse]

@@ -9,6 +9,7 @@ from aiohttp import web
 
 from shoal import errors
 from shoal.errors import ShoalError
+from shoal.model.capabilities import SUPPORTED, SUPPORTS
 
 PROBLEM_TYPE: Final = "application/problem+json"
 TYPE_PREFIX: Final = "urn:shoal:problem:"
@@ -123,6 +124,7 @@ def respond(error: ShoalError, status: int | None = None) -> web.Response:
     """The response to a request that failed."""
     status = status_of(error) if status is None else status
     response = web.Response(status=status, body=encode(error, status), content_type=PROBLEM_TYPE)
+    response.headers[SUPPORTS] = SUPPORTED
     if isinstance(error, errors.Unavailable):
         wait_ms = error.facts.get("retry_after_ms", RETRY_AFTER_S * 1000)
         response.headers["Retry-After"] = str(max(1, -(-int(wait_ms) // 1000)))

@@ -1,0 +1,15 @@
+"""The parts of the HTTP API that some release lacks, by the names with which a node states that it has them.
+
+A capability says what a node's release understands. The cluster may still need to confirm a feature level first.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, get_args
+
+Capability = Literal["alarm-filters", "archives", "causation", "connectors", "exact-aggregates", "skip-known"]
+"""Never rename or remove one: clients would conclude that the node lacks it."""
+
+SUPPORTS: Final = "Shoal-Supports"
+SUPPORTED: Final = ", ".join(get_args(Capability))
+"""The value of the header `SUPPORTS` in this release."""
