@@ -15,8 +15,8 @@ import pytest
 from shoal.__main__ import parser
 from shoal.accel.native import PURE_VARIABLE
 from shoal.config import CONFIGURATION
-from shoal.features.connectors.influx import api as influxdb
 from shoal.http.openapi import document
+from shoal.server.features import FEATURES
 from shoal.types import Limits, SubscriptionOptions
 from shoal_host.bench.__main__ import bench
 from shoal_host.group import main
@@ -51,13 +51,8 @@ def options_of(path: str) -> set[str]:
 
 @cache
 def api_paths() -> dict[str, dict[str, Any]]:
-    """The paths of the OpenAPI document, and InfluxDB's paths, which are not in that document."""
-    parameters = [{"name": name} for name in ("db", "bucket", "precision", "p", "verbose")]
-    of_influxdb = {
-        path: {method: {"parameters": parameters} for method in methods}
-        for path, methods in influxdb.METHODS.items()
-    }
-    return of_influxdb | json.loads(document(ROUTES, Limits()))["paths"]
+    """The paths of the OpenAPI document."""
+    return json.loads(document(ROUTES, Limits(), *(each.other_operations for each in FEATURES)))["paths"]
 
 
 def code_in(text: str) -> Iterator[str]:

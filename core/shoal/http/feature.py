@@ -11,6 +11,7 @@ from typing import ClassVar, Literal, Protocol
 from aiohttp import web
 
 from shoal.errors import ShoalError
+from shoal.http.openapi import Operations
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.budget import Share
 from shoal.http.protocol.context import Call, Context
@@ -66,6 +67,8 @@ class Feature:
     """The section of the OpenAPI document at whose end the routes stand."""
     metrics: ClassVar[Mapping[str, Metric]] = {}
     """The metrics that `stats` may report. Nothing else may declare them."""
+    other_operations: ClassVar[Operations] = {}
+    """What the OpenAPI document says about `other_paths`."""
 
     def __init__(self, context: Context) -> None:
         self.context = context

@@ -18,6 +18,9 @@ from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
 from shoal.http.protocol.routing import Response, Route
 from shoal.types import JSON, MAX_VERSION, Limits
 
+Operations = Mapping[str, Mapping[str, Mapping[str, Any]]]
+"""OpenAPI's operation objects, by path and by method in lower case."""
+
 _REF: Final = "#/components/schemas/{name}"
 _ID: Final = re.compile(r"\{(\w+)\}")
 _ALWAYS: Final = (errors.InvalidRequest, errors.TooBusy, errors.Unavailable, errors.InternalError)
@@ -26,6 +29,7 @@ _WITH_BODY: Final = (errors.UnsupportedMediaType, errors.BodyTooLarge, errors.Di
 _OF_STORE: Final = (errors.NotFound, errors.OtherHistory)
 _SLOW_BODY: Final = 408
 _PRECONDITION_FAILED: Final = 412
+_PAGE_SIZES: Final = frozenset({("SentQuery", "limit"), ("SentPull", "count")})
 _SCHEMA_NAMES: Final = {
     b"DiscoveredNode": b"Met",
     b"MemberRequest": b"Named",
@@ -66,14 +70,20 @@ _CACHED_ETAGS: Final = (
 """The description and schema of `If-None-Match` in read requests. For write requests, see `_HEADERS`."""
 
 
-def document(routes: Sequence[Route[Any]], limits: Limits) -> bytes:
-    """Return the OpenAPI document as JSON."""
+def document(routes: Sequence[Route[Any]], limits: Limits, *described: Operations) -> bytes:
+    """Return the OpenAPI document as JSON. `described` has the operations that are not routes."""
     schemas = _Schemas(routes)
     schemas.limit(limits)
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         for path in route.paths():
             paths.setdefault(path, {})[route.method.lower()] = _operation(route, path, schemas, limits)
+    for other_paths in described:
+        for path, operations in other_paths.items():
+            paths[path] = {
+                method: {"operationId": _operation_id(method, path), **operation}
+                for method, operation in operations.items()
+            }
     encoded = msgspec.json.encode(
         {
             "openapi": "3.1.0",
@@ -116,31 +126,41 @@ class _Schemas:
         """Add the configured limits to the schemas of request bodies."""
         most = _limits_of(limits)
         for name, schema in self.components.items():
-            if name.startswith(("Sent", "Query", "Item")):
+            if name.startswith(("Sent", "Query", "Item", "EventName")):
                 for field, property_schema in schema.get("properties", {}).items():
-                    property_schema.update(most.get(field, {}))
+                    _constrain(property_schema, most.get(field, {}))
+                    if (name, field) in _PAGE_SIZES:
+                        property_schema.update(_page_limit(limits))
 
     def of(self, kind: Any) -> dict[str, Any]:
         """The schema of one body's type."""
         return self._schemas[self._keys[repr(kind)]]
 
 
-def _limits_of(limits: Limits) -> dict[str, dict[str, int]]:
-    """Map field names to the JSON Schema constraints that follow from the configured limits.
+def _constrain(schema: dict[str, Any], constraints: Mapping[str, Any]) -> None:
+    """Add constraints to a schema, and keep those that its items already have."""
+    for key, value in constraints.items():
+        schema[key] = schema.get(key, {}) | value if key == "items" else value
+
+
+def _limits_of(limits: Limits) -> dict[str, dict[str, Any]]:
+    """Map the names of fields and parameters to the constraints that follow from the configured limits.
 
     The limits count bytes but `maxLength` counts characters, so non-ASCII text reaches the real limit sooner.
     """
     return {
-        "limit": _page_limit(limits),
-        "count": _page_limit(limits),
         "events": {"maxItems": limits.events_per_append},
         "writes": {"maxItems": limits.writes_per_append},
+        "appends": {"maxItems": limits.writes_per_append},
         "items": {"maxItems": limits.query_items},
-        "types": {"maxItems": limits.query_items},
-        "tags": {"maxItems": limits.tags_per_event},
+        "types": {"maxItems": limits.query_items, "items": {"maxLength": limits.event_type_bytes}},
+        "tags": {"maxItems": limits.tags_per_event, "items": {"maxLength": limits.tag_bytes}},
         "event_type": {"maxLength": limits.event_type_bytes},
         "event_id": {"maxLength": limits.event_id_bytes},
         "stream_id": {"maxLength": limits.stream_id_bytes},
+        "stream_pattern": {"maxLength": limits.stream_id_bytes},
+        "pattern": {"maxLength": limits.stream_id_bytes},
+        "consumer": {"maxLength": limits.subscription_name_bytes},
     }
 
 
@@ -223,6 +243,7 @@ def _query_parameter(name: str, schema: dict[str, Any], limits: Limits) -> dict[
     schema = (options[0] if options else {}) | {
         key: value for key, value in schema.items() if value is not None
     }
+    _constrain(schema, _limits_of(limits).get(name, {}))
     if name == "limit":
         schema |= {} if WITHOUT_DEFAULT in schema else _page_limit(limits)
     parameter: dict[str, Any] = {"name": name, "in": "query", "schema": schema}

@@ -126,7 +126,8 @@ class Service:
         self.features = [feature(self.context) for feature in features]
         self.context.reporters = self.features
         routes = routes_with(features)
-        self.context.openapi = functools.cache(lambda: openapi.document(routes, config.limits))
+        described = [feature.other_operations for feature in features]
+        self.context.openapi = functools.cache(lambda: openapi.document(routes, config.limits, *described))
         self._router = Router(routes)
         self._other_paths = [paths for each in self.features if (paths := each.other_paths()) is not None]
         # If CORS origins are configured, turn off the fast path (-1), because only `handle` adds the CORS headers.

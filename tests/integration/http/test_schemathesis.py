@@ -68,7 +68,11 @@ checks.positive_data_acceptance.enabled = false
 
 # Routes that are not fuzzed. Dropping a store would break other requests. A subscription push never ends, and a pull
 # may wait for a minute. An alarm or a connector with a random URL would make the node contact that host.
-LEFT_OUT = r"^/v1/stores|^/v1/subscriptions/\{name\}/(events|pull)$|^/v1/(alarms|inputs|outputs)/\{name\}$"
+# InfluxDB's routes ignore what they do not know, as InfluxDB does, and a schema cannot describe line protocol.
+LEFT_OUT = (
+    r"^/(api/v2/write|write|query|ping|health)$|"
+    r"^/v1/stores|^/v1/subscriptions/\{name\}/(events|pull)$|^/v1/(alarms|inputs|outputs)/\{name\}$"
+)
 
 PHASES = "examples,coverage,fuzzing" if in_soak(1) else "examples,fuzzing"
 """The phase `coverage` sends thousands of requests with boundary values, so only `make soak` runs it."""

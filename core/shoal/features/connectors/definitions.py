@@ -31,6 +31,7 @@ PORTS: Final[dict[Kind, dict[str, int]]] = {
 }
 """The URL schemes of each kind of connector, with their default ports."""
 
+NAME_CHARACTERS: Final = 64
 _Url = Annotated[str, Meta(max_length=2048)]
 _Text = Annotated[str, Meta(min_length=1, max_length=256)]
 
@@ -108,9 +109,10 @@ def check_level(confirmed: int) -> None:
 
 def check_name(name: str) -> None:
     """Raise InvalidRequest unless the connector name `name` is safe to use in stream ids and in metrics."""
-    if not re.fullmatch(r"\w[\w.-]{0,63}", name):
+    if len(name) > NAME_CHARACTERS or not re.fullmatch(r"\w[\w.-]*", name):
         raise InvalidRequest(
-            "use up to 64 letters, digits, dots, hyphens and underscores as the name, beginning with a letter",
+            f"use up to {NAME_CHARACTERS} letters, digits, dots, hyphens and underscores as the name, "
+            "beginning with a letter",
             pointer="name",
         )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from shoal.features.connectors.influx.api import InfluxApi
+from shoal.features.connectors.influx.openapi import PATHS
 from shoal.features.connectors.metrics import METRICS
 from shoal.features.connectors.routes import ROUTES
 from shoal.features.connectors.store_connectors import ConnectorRunner, StoreConnectors
@@ -15,6 +16,7 @@ class Connectors(Feature):
 
     routes = ROUTES
     metrics = METRICS
+    other_operations = PATHS
 
     def other_paths(self) -> InfluxApi:
         return InfluxApi(self.context)

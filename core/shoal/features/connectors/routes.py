@@ -9,6 +9,7 @@ from aiohttp import web
 from shoal.errors import NotFound
 from shoal.features.connectors.definitions import (
     DEFINITIONS,
+    NAME_CHARACTERS,
     InputDefinition,
     Kind,
     OutputDefinition,
@@ -60,7 +61,11 @@ def _explain_refusal(call: Call, _body: bytes) -> None:
 
 
 ROUTES: Final = RouteTable(
-    problems=(NotFound,), all_streams=True, by_leader=True, explain_refusal=_explain_refusal
+    problems=(NotFound,),
+    all_streams=True,
+    by_leader=True,
+    explain_refusal=_explain_refusal,
+    id_schemas={"name": {"type": "string", "minLength": 1, "maxLength": NAME_CHARACTERS}},
 )
 
 

@@ -23,8 +23,10 @@ from shoal.http.protocol.params import (
     Version,
 )
 from shoal.model import event_json
+from shoal.model.delivery.definitions import MAX_BACKOFFS, OPTION_RANGES
 from shoal.model.encoding.names import check_stream_id, check_text
 from shoal.model.event_json import RecordedEvent
+from shoal.store.subscriptions.subscriptions import MAX_DELAY_MS, MAX_LEASES
 from shoal.types import (
     MAX_VERSION,
     AckDurability,
@@ -42,12 +44,21 @@ from shoal.types import (
 
 DEFAULT_CONSUMER: Final = "default"
 REASON_BYTES: Final = 1_000
-MAX_SETTLED: Final = 10_000
-"""The maximum number of leases or events that one ack, nack or lease extension may list."""
 
-_Whole = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
+
+def _range_of(option: str) -> Meta:
+    """State an option's range in OpenAPI. The store enforces it, with a message that names both bounds."""
+    least, most = OPTION_RANGES[option]
+    return Meta(extra_json_schema={"minimum": least, "maximum": most})
+
+
+_SETTLED: Final = Meta(max_length=MAX_LEASES, extra_json_schema={"minItems": 1})
+"""The number of leases or events that one ack, nack or lease extension may list."""
+_Backoffs = Annotated[
+    tuple[Annotated[int, _range_of("backoff_ms")], ...], Meta(extra_json_schema={"maxItems": MAX_BACKOFFS})
+]
 _Wait = Annotated[int, Meta(ge=0, le=60_000, description="How long to wait, in milliseconds.")]
-_Leases = Annotated[list[Annotated[str, Meta(min_length=1)]], Meta(max_length=MAX_SETTLED)]
+_Leases = Annotated[list[Annotated[str, Meta(min_length=1)]], _SETTLED]
 _Start = Beginning | Position
 _ParkedPosition = Annotated[
     int,
@@ -107,17 +118,17 @@ class Skip(msgspec.Struct, frozen=True, kw_only=True):
 class SentOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Options of a subscription. An omitted option keeps its value, or gets its default in a new subscription."""
 
-    ack_timeout_ms: _Whole | UnsetType = UNSET
-    max_in_flight: _Whole | UnsetType = UNSET
-    max_retries: _Whole | UnsetType = UNSET
-    backoff_ms: tuple[_Whole, ...] | UnsetType = UNSET
+    ack_timeout_ms: Annotated[int, _range_of("ack_timeout_ms")] | UnsetType = UNSET
+    max_in_flight: Annotated[int, _range_of("max_in_flight")] | UnsetType = UNSET
+    max_retries: Annotated[int, _range_of("max_retries")] | UnsetType = UNSET
+    backoff_ms: _Backoffs | UnsetType = UNSET
     strategy: Strategy | UnsetType = UNSET
     ordered: bool | UnsetType = UNSET
     ack_durability: AckDurability | UnsetType = UNSET
-    checkpoint_interval_ms: _Whole | UnsetType = UNSET
-    consumer_timeout_ms: _Whole | UnsetType = UNSET
-    pool_size: _Whole | UnsetType = UNSET
-    retention_hold_max_ms: _Whole | UnsetType | None = UNSET
+    checkpoint_interval_ms: Annotated[int, _range_of("checkpoint_interval_ms")] | UnsetType = UNSET
+    consumer_timeout_ms: Annotated[int, _range_of("consumer_timeout_ms")] | UnsetType = UNSET
+    pool_size: Annotated[int, _range_of("pool_size")] | UnsetType = UNSET
+    retention_hold_max_ms: Annotated[int, _range_of("retention_hold_max_ms")] | UnsetType | None = UNSET
 
     @property
     def fields(self) -> Mapping[str, Any]:
@@ -160,7 +171,7 @@ class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     leases: _Leases | UnsetType = UNSET
     position: Position | UnsetType = UNSET
-    events: Annotated[list[EventName], Meta(max_length=MAX_SETTLED)] | UnsetType = UNSET
+    events: Annotated[list[EventName], _SETTLED] | UnsetType = UNSET
 
     def check(self, limits: Limits) -> None:
         """Raise InvalidRequest unless exactly one field is set and all stream ids are valid."""
@@ -179,7 +190,7 @@ class SentNack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     leases: _Leases
     action: NackAction = "retry"
-    delay_ms: _Whole | None = None
+    delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] | None = None
     reason: Annotated[str, Meta(max_length=REASON_BYTES, extra_json_schema=NO_NUL)] = ""
 
     def check(self) -> None:

@@ -38,20 +38,25 @@ _OPERATORS = (*ORDERING, "$ne", "$in", "$exists")
 _TYPES: tuple[str, ...] = get_args(SubscriptionType)
 _DEFAULTS = SubscriptionOptions()
 _DAY_MS = 86_400_000
-_INTEGER_RANGES = {
+OPTION_RANGES: Final = {
     "ack_timeout_ms": (100, _DAY_MS),
     "max_in_flight": (1, 100_000),
     "max_retries": (0, 1_000),
     "checkpoint_interval_ms": (10, 3_600_000),
     "consumer_timeout_ms": (100, _DAY_MS),
     "pool_size": (1, 256),
+    "backoff_ms": (0, _DAY_MS),
+    "retention_hold_max_ms": (1, 10 * 365 * _DAY_MS),
 }
+"""The least and the greatest value of each numeric option, or of each of its items. OpenAPI states the same ranges.
+
+They apply to requests only. A stored subscription may lie outside them, so `SubscriptionOptions` must not carry them.
+"""
 _CHOICES: dict[str, tuple[str, ...]] = {
     "strategy": get_args(Strategy),
     "ack_durability": get_args(AckDurability),
 }
-_MAX_HOLD_MS = 10 * 365 * _DAY_MS
-_MAX_BACKOFFS = 32
+MAX_BACKOFFS: Final = 32
 
 _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 
@@ -102,14 +107,14 @@ def _check_option(name: Any, value: Any) -> Any:
     if name not in SubscriptionOptions.__struct_fields__:
         where = escape_key(name) if isinstance(name, str) else _describe(name)
         raise InvalidRequest(f"there is no option {_describe(name)}", pointer=f"/{where}")
-    if name in _INTEGER_RANGES:
-        return _check_integer(value, *_INTEGER_RANGES[name], name)
+    if name in _CHECKED_OPTIONS:
+        return _CHECKED_OPTIONS[name](value)
     if name in _CHOICES:
         if value not in _CHOICES[name]:
             known = ", ".join(_CHOICES[name])
             raise InvalidRequest(f"{name} must be one of {known}, not {_describe(value)}", pointer=f"/{name}")
         return value
-    return _CHECKED_OPTIONS[name](value)
+    return _check_integer(value, *OPTION_RANGES[name], name)
 
 
 def _check_ordered(value: Any) -> bool:
@@ -121,16 +126,20 @@ def _check_ordered(value: Any) -> bool:
 def _check_backoff(value: Any) -> tuple[int, ...]:
     if not isinstance(value, (list, tuple)):
         raise InvalidRequest(f"backoff_ms must be a list, not {_describe(value)}", pointer="/backoff_ms")
-    if len(value) > _MAX_BACKOFFS:
+    if len(value) > MAX_BACKOFFS:
         raise InvalidRequest(
-            f"backoff_ms has {len(value)} delays, but at most {_MAX_BACKOFFS} are allowed",
+            f"backoff_ms has {len(value)} delays, but at most {MAX_BACKOFFS} are allowed",
             pointer="/backoff_ms",
         )
-    return tuple(_check_integer(each, 0, _DAY_MS, f"backoff_ms/{index}") for index, each in enumerate(value))
+    return tuple(
+        _check_integer(each, *OPTION_RANGES["backoff_ms"], f"backoff_ms/{index}")
+        for index, each in enumerate(value)
+    )
 
 
 def _check_hold(value: Any) -> int | None:
-    return None if value is None else _check_integer(value, 1, _MAX_HOLD_MS, "retention_hold_max_ms")
+    name = "retention_hold_max_ms"
+    return None if value is None else _check_integer(value, *OPTION_RANGES[name], name)
 
 
 _CHECKED_OPTIONS: dict[str, Callable[[Any], Any]] = {

@@ -1,7 +1,7 @@
 """The part of InfluxDB's HTTP API that programs use to write points.
 
 These routes keep InfluxDB's conventions for parameters, credentials and errors. They are therefore not declared as
-`Route`s, and the OpenAPI document does not describe them.
+`Route`s, and the module `openapi` beside this one describes them.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ METHODS: Final = {
 _VERSION: Final = "1.8.0+shoal"
 """The InfluxDB version reported to clients. Version 1.8 supports the write routes of both InfluxDB 1 and 2."""
 _HEADERS: Final = {"X-Influxdb-Version": _VERSION, "X-Influxdb-Build": "shoal"}
-_CODES: Final = {
+CODES: Final = {
     400: "invalid",
     401: "unauthorized",
     403: "forbidden",
@@ -107,8 +107,8 @@ class InfluxApi:
     def error_response(self, path: str, error: ShoalError) -> web.Response:
         """Return the response to a request that failed, in the format of the InfluxDB version that has this path."""
         status = problems.status_of(error)
-        response = problems.respond(error, status if status in _CODES else 503)
-        code, detail = _CODES.get(status, "unavailable"), problems.document(error)["detail"]
+        response = problems.respond(error, status if status in CODES else 503)
+        code, detail = CODES.get(status, "unavailable"), problems.document(error)["detail"]
         body = {"code": code, "message": detail} if path.startswith("/api/") else {"error": detail}
         response.body, response.content_type = msgspec.json.encode(body), JSON
         response.headers.update(_HEADERS)
