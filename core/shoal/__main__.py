@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -50,9 +52,25 @@ def _run(argv: Sequence[str] | None) -> int:
     for name in unknown_variables(os.environ):
         print_line(f"shoald: {name} is set, but this release does not use it")
     # Imported late, so that --help and errors in the options are shown at once.
-    from shoal.server.shoald import run
+    with _lasting_objects() if argv is None else nullcontext():
+        from shoal.server.shoald import run
 
     return run(config)
+
+
+@contextmanager
+def _lasting_objects() -> Iterator[None]:
+    """Spare the garbage collector the objects that exist after the block, such as modules, which are never freed.
+
+    Searching them again and again slows the start, each full collection and the exit.
+    """
+    usual = gc.get_threshold()
+    gc.set_threshold(20_000)
+    try:
+        yield
+        gc.freeze()
+    finally:
+        gc.set_threshold(*usual)
 
 
 def parser() -> argparse.ArgumentParser:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import sys
@@ -10,6 +11,7 @@ import sys
 def main() -> None:
     """Run the command line of this process."""
     gc.set_threshold(20_000)  # at the default threshold, garbage collection takes 10% of the import time
+    atexit.register(gc.freeze)  # the process ends anyway, so Python need not search it for garbage
     try:
         from shoal.system.utf8_mode import use_utf8
 
