@@ -13,7 +13,7 @@ from typing import Any
 from nats import errors
 from nats.aio.client import Client, ErrorCallback, Srv
 from nats.aio.msg import Msg
-from nats.aio.transport import TcpTransport
+from nats.aio.transport import TcpTransport, Transport
 
 from shoal.base.address import join_address
 from shoal.config import NatsConfig
@@ -50,10 +50,6 @@ class _Socket(TcpTransport):
     nats-py's own transport would wait forever after a failed TLS handshake, or if the server is frozen.
     """
 
-    def __bool__(self) -> bool:
-        # nats-py treats a falsy value as "not set", and would replace this object before it first connects.
-        return True
-
     async def connect_tls(self, *args: Any, **kwargs: Any) -> None:
         await super().connect_tls(*args, **kwargs)
         transport = self._io_writer and self._io_writer.transport
@@ -82,7 +78,7 @@ class CheckingClient(Client):
         super().__init__()
         self._report_error = report_error
         self._settings = settings
-        self._transport = self._socket = _Socket()  # type: ignore[no-untyped-call]
+        self._socket = _Socket()  # type: ignore[no-untyped-call]
         self._needs_tls = bool(settings.ca_file or settings.cert_file) or any(
             url.startswith("tls:") for url in settings.servers
         )
@@ -91,6 +87,14 @@ class CheckingClient(Client):
         self.greeting: dict[str, Any] = {}
         self._logged_in = False
         self._latest_server: Srv | None = None
+
+    @property
+    def _transport(self) -> Transport | None:
+        return self._socket
+
+    @_transport.setter
+    def _transport(self, _replacement: Transport | None) -> None:
+        """Keep our socket. From version 2.17, nats-py would replace it with its own for each attempt to connect."""
 
     async def close(self) -> None:
         """Send what is pending and close, but do not wait long for a server that has stopped reading."""
