@@ -12,8 +12,8 @@ from blockbuster import BlockBuster
 
 from shoal.testing.power_cut import scratch_root
 from tests.support.damage.cases import Case, draw, faults_of
-from tests.support.damage.harm import Harm
-from tests.support.damage.oracle import Oracle
+from tests.support.damage.harm import BLOCK, Harm
+from tests.support.damage.oracle import Oracle, state_of
 from tests.support.damage.past import Past, live
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
@@ -77,9 +77,31 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (63000, 63024),
         (74001, 74125),
         (85002, 85210),
+        (85002, 85302),
         (96001, 96185),
+        (96002, 96190),
     ],
 )
 def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int, seed: int) -> None:
     case = draw(*aged(past), seed)
     assert faults_of(case, home) == [], str(case)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("emptied", "kept"), [(2, True), (3, False)])
+def test_counted_rows_outweigh_two_empty_indexes_but_not_three(
+    aged: Aged, home: Path, emptied: int, kept: bool
+) -> None:
+    past, oracle = aged(85002)
+    (name,) = (name for name in past.files if "second" in name and name.endswith(".db"))
+    blocks, data = state_of(past.files[name], b"").blocks, bytearray(past.files[name])
+    (empty,) = blocks["parked_replaying", "leaf"]
+    for count, index in enumerate(("event_by_stream", "event_by_type", "event_by_id")):
+        (block,) = blocks[index, "leaf"]
+        page = data[empty * BLOCK : (empty + 1) * BLOCK] if count < emptied else bytes(BLOCK)
+        data[block * BLOCK : (block + 1) * BLOCK] = page
+    files = {**past.files, name: bytes(data)}
+    assert faults_of(Case(past, Harm(files, stale={name}), oracle.hits(files), 0), home / "replaced") == []
+    # Unless it is told of the replaced pages, the check accepts no loss, and so shows whether there is one.
+    faults = faults_of(Case(past, Harm(files), oracle.hits(files), 0), home / "strict")
+    assert any("lost, although not hit" in fault for fault in faults) != kept

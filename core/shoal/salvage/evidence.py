@@ -123,6 +123,10 @@ class Evidence:
         self.connection = apsw.Connection(str(path), vfs=vfs)
         self.execute: Callable[..., Any] = self.connection.execute
         self.gaps: defaultdict[str, list[Gap]] = defaultdict(list)
+        self.unlinked_pages: set[int] = set()
+        """The pages of streams that are not known to be free, but that the seemingly whole table does not lead to."""
+        self.counted_events = 0
+        """The number of event rows, according to the table of types."""
         try:
             self.execute(_SCRATCH).fetchall()
         except BaseException:
@@ -183,6 +187,10 @@ class Evidence:
         source = Source[item.origin.name]
         if item.origin is Origin.ORPHAN and self.is_whole(tree):
             source = Source.FREE
+            if tree == "stream":
+                self.unlinked_pages.add(item.page)
+        if tree == "type" and source is Source.TREE:
+            self.counted_events += item.values[2]
         if len(item.trees) > 1 and tree not in (
             "stream",
             "deletion",

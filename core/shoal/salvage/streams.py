@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -86,6 +86,10 @@ class Streams:
         named = "SELECT id, name FROM named WHERE kind = 'stream'"
         for number, name in self._execute(named):
             self._follow(number, name, tick)
+            self._find_stale_pages(number, name)
+        if self._adopt_unlinked_pages():
+            for number, name in self._execute(named):
+                self._find_stale_pages(number, name)
         for number, name in self._execute(named):
             stream = self._merge(number, name)
             if stream is None:  # Its rows are not written, so their positions need placeholders in `$lost`.
@@ -121,12 +125,27 @@ class Streams:
             elif self._fits(number, pick):
                 self._execute("INSERT OR IGNORE INTO kept VALUES (?,?,?,?,?)", fields)
             tick()
+
+    def _find_stale_pages(self, number: int, name: str) -> None:
         version, visible_from = self._least_head(number)
         self._stale_pages.update(
             head.page
-            for head in heads
+            for head in self._heads(name)
             if head.source <= _IN_USE and (head.version < version or head.visible_from < visible_from)
         )
+
+    def _adopt_unlinked_pages(self) -> bool:
+        """Take the pages that an outdated root has cut off to be in use, as if that root were destroyed.
+
+        A root from the time when all streams fitted on one page makes the table look whole. Returns whether it is one.
+        """
+        sql = "SELECT DISTINCT page FROM head WHERE source = ? LIMIT 2"
+        linked = [page for (page,) in self._execute(sql, (Source.TREE,))]
+        if len(linked) != 1 or linked[0] not in self._stale_pages:
+            return False
+        for page in self._evidence.unlinked_pages:
+            self._execute("UPDATE head SET source = ? WHERE page = ?", (Source.ORPHAN, page))
+        return True
 
     def _least_head(self, number: int) -> tuple[int, int]:
         """Return the least version and first readable version that the stream's events and deletions allow."""
@@ -244,8 +263,8 @@ class Streams:
         )
         return int(max(start, first - earlier))
 
-    def _first_confirmed(self, stream: _Stream) -> tuple[int, int, bool]:
-        """Return the first readable version that one tree has, that two have, and whether two deny earlier ones.
+    def _first_confirmed(self, stream: _Stream) -> tuple[int, int, int]:
+        """Return the first readable version that one tree has, that two have, and how many deny earlier ones.
 
         One tree is not enough, because an outdated page still has the events that were deleted since.
         """
@@ -255,7 +274,29 @@ class Streams:
             firsts[tree] = stream.version + 1 if found is None else min(found, stream.version + 1)
         seen, confirmed = sorted(firsts.values())[:2]
         denying = [tree for tree, first in firsts.items() if first >= confirmed]
-        return seen, confirmed, sum(map(self._evidence.is_readable, denying)) > 1
+        return seen, confirmed, sum(map(self._evidence.is_readable, denying))
+
+    @cached_property
+    def _rows_add_up(self) -> bool:
+        """Whether the event table has as many rows as the table of types counts, and all that the indexes list.
+
+        Every removal lowers those counts, so an outdated page with deleted events makes the rows too many.
+        """
+        rows = self._one("SELECT count(*) FROM candidate WHERE source = ?", Source.TREE)
+        absent = "x WHERE NOT EXISTS (SELECT 1 FROM candidate WHERE position = x.position AND source = ?)"
+        return (
+            all(map(self._evidence.is_whole, ("event", "type", "deletion")))
+            and rows == self._evidence.counted_events
+            and not any(
+                self._one(f"SELECT 1 FROM {index} {absent}", Source.TREE)
+                for index in ("by_stream", "by_type")
+            )
+        )
+
+    def _is_counted(self, stream: _Stream, version: int) -> bool:
+        """Whether the event table has this version, and the table of types vouches for its rows."""
+        sql = "SELECT 1 FROM candidate WHERE stream = ? AND version = ? AND source = ?"
+        return bool(self._one(sql, stream.number, version, Source.TREE)) and self._rows_add_up
 
     def _rule_out_deletes(self, stream: _Stream) -> None:
         """Keep only the events that are known not to be deleted.
@@ -275,8 +316,12 @@ class Streams:
             stream.visible_from, stream.certain = first, False
             # A soft delete would have left a record.
             stream.tombstoned = first == end and whole("deletion")
-        seen, confirmed, denied = self._first_confirmed(stream)
+        seen, confirmed, denials = self._first_confirmed(stream)
+        denied = denials > 1
         if stream.certain:
+            # The stream's row, the event table and the counts outweigh two indexes, but not all three.
+            if seen < confirmed and denials == 2 and not pending and self._is_counted(stream, seen):
+                confirmed = seen
             safe_from = confirmed if denied else first if witnesses else stream.visible_from
         elif pending or not self._records_deletes(stream):
             safe_from = end

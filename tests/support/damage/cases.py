@@ -28,6 +28,7 @@ from tests.support.fixtures.nodes import inline, opened
 
 _LATER_US = START_US + 30 * 86_400 * 10**6
 _EVENT_TREES = {"event", "event_by_stream", "event_by_id", "event_by_type"}
+_WITHHELD = "so their events are left out: "
 
 
 @dataclass
@@ -183,7 +184,16 @@ class _StoreJudge:
         trees = self.hits.trees
         return bool(trees & {"reclaim", "stream_size"}) or len(trees & _EVENT_TREES) > 2
 
+    def _indexes_deny(self, life: Life) -> bool:
+        """Whether replaced pages of all three indexes look like a delete, and the report names the stream."""
+        all_hit = self.stale and self.hits.trees >= _EVENT_TREES - {"event"}
+        lists = (each.partition(_WITHHELD)[2].removesuffix(".") for each in self.listed.unknown)
+        named = any(life.event.stream_id in each.split(", ") or each.endswith(" more") for each in lists)
+        return all_hit and named and _key(life.event) in self.lost
+
     def _may_be_lost(self, life: Life) -> bool:
+        if self._indexes_deny(life):
+            return True
         if self.stale and self.hits.streams and self.in_doubt and self._may_hide_a_delete():
             return True  # An outdated page casts doubt on all its streams.
         if life.born > self.case.backup_index:
