@@ -88,9 +88,11 @@ def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("emptied", "kept"), [(2, True), (3, False)])
+@pytest.mark.parametrize(
+    ("emptied", "miscounted", "kept"), [(2, False, True), (2, True, False), (3, False, False)]
+)
 def test_counted_rows_outweigh_two_empty_indexes_but_not_three(
-    aged: Aged, home: Path, emptied: int, kept: bool
+    aged: Aged, home: Path, emptied: int, miscounted: bool, kept: bool
 ) -> None:
     past, oracle = aged(85002)
     (name,) = (name for name in past.files if "second" in name and name.endswith(".db"))
@@ -101,7 +103,12 @@ def test_counted_rows_outweigh_two_empty_indexes_but_not_three(
         page = data[empty * BLOCK : (empty + 1) * BLOCK] if count < emptied else bytes(BLOCK)
         data[block * BLOCK : (block + 1) * BLOCK] = page
     files = {**past.files, name: bytes(data)}
-    assert faults_of(Case(past, Harm(files, stale={name}), oracle.hits(files), 0), home / "replaced") == []
+    hits = oracle.hits(files)
+    if miscounted:  # The count of a type follows its name.
+        (_, kind, events), [(start, _)] = state_of(past.files[name], b"").rows["type"][0]
+        data[data.index(kind.encode() + bytes([events]), start) + len(kind)] -= 1
+        files[name] = bytes(data)
+    assert faults_of(Case(past, Harm(files, stale={name}), hits, 0), home / "replaced") == []
     # Unless it is told of the replaced pages, the check accepts no loss, and so shows whether there is one.
-    faults = faults_of(Case(past, Harm(files), oracle.hits(files), 0), home / "strict")
+    faults = faults_of(Case(past, Harm(files), hits, 0), home / "strict")
     assert any("lost, although not hit" in fault for fault in faults) != kept
