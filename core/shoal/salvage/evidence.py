@@ -161,6 +161,17 @@ class Evidence:
         """Whether all of a table or index could be read, although it may disagree with another one."""
         return all(gap.reason == _LACKS_ROWS for gap in self.gaps[tree])
 
+    def outdated_indexes(self, last_position: int) -> set[str]:
+        """Return the whole indexes that end before the log does, unless a whole event table can explain that."""
+        if self.is_whole("event"):
+            return set()
+        sql = "SELECT 1 FROM {} WHERE position >= ?"
+        return {
+            tree
+            for tree in EVENT_TREES[1:]
+            if self.is_readable(tree) and not self.one(sql.format(tree.removeprefix("event_")), last_position)
+        }
+
     def read(self, file: SqliteFile, tick: Callable[[], None]) -> None:
         """Collect the rows of a damaged file."""
         for tree in _READ:

@@ -155,9 +155,15 @@ class Examination:
         self, meta: dict[str, Any] | None, reached: Reached | None, level: int, *, current_backup: bool
     ) -> None:
         evidence, one = self.evidence, self.evidence.one
-        streams = Streams(evidence, self.names, has_deletions=level >= CUTS, current_backup=current_backup)
-        streams.decide(self._step(f"checking {self._store.name}", one("SELECT count(*) FROM candidate")))
         stated = int((meta or {}).get("position", 0))
+        streams = Streams(
+            evidence,
+            self.names,
+            has_deletions=level >= CUTS,
+            current_backup=current_backup,
+            last_position=stated,
+        )
+        streams.decide(self._step(f"checking {self._store.name}", one("SELECT count(*) FROM candidate")))
         counted = int(one("SELECT total(version + 1) FROM stream"))
         end = self._last_position(stated, counted, trusted=meta is not None)
         evidence.execute("DELETE FROM kept WHERE position > ?", (end,))

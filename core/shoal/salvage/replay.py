@@ -128,6 +128,8 @@ class Replayer:
         """How many events of each stream were stored although they may originally have been refused."""
         self._shifted = not start.exact
         """Whether entries were skipped, so that later events may not get their original versions and positions."""
+        # If a whole table of streams does not add up to the last position, any of its pages may be outdated.
+        self._heads_mislead = not start.heads_known and evidence.is_whole("stream")
 
     def replay(
         self,
@@ -205,8 +207,9 @@ class Replayer:
                         self._losses.distrust(row[STREAM_ID], row[VERSION])
 
     def _knows_head(self, stream_id: str) -> bool:
-        return self._start.heads_known or bool(
-            self._evidence.one("SELECT certain FROM stream WHERE name = ?", stream_id)
+        sql = "SELECT certain FROM stream WHERE name = ?"
+        return self._start.heads_known or (
+            not self._heads_mislead and bool(self._evidence.one(sql, stream_id))
         )
 
     def _adapted(self, command: StoreCommand) -> StoreCommand | None:
@@ -230,10 +233,14 @@ class Replayer:
 
     def _expect(self, stream_id: str, expected: int) -> int:
         """Return the version to expect. If the sender had seen versions that are lost, add their placeholders first."""
+        head = self._view.head(stream_id) or Head(-1)
+        if (
+            expected > head.version and not self._start.heads_known
+        ):  # the sender saw more than the stream's row
+            self._evidence.execute("UPDATE stream SET certain = 0 WHERE name = ?", (stream_id,))
         certain = not self._shifted and self._knows_head(stream_id)
         if certain and stream_id not in self._doubted:
             return expected
-        head = self._view.head(stream_id) or Head(-1)
         if expected >= 0 and 0 < head.version - expected <= self._doubted[stream_id]:
             self._view.doubted = True
             return ANY_VERSION

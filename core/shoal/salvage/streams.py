@@ -68,10 +68,17 @@ class Streams:
 
     `has_deletions` says whether the file recorded deletes outside the streams' rows, as it does from feature level 2
     on. `current_backup` says that a backup is at least as new as the file.
+    `last_position` is what the file states, or 0.
     """
 
     def __init__(
-        self, evidence: Evidence, names: Names, *, has_deletions: bool, current_backup: bool
+        self,
+        evidence: Evidence,
+        names: Names,
+        *,
+        has_deletions: bool,
+        current_backup: bool,
+        last_position: int,
     ) -> None:
         self._evidence = evidence
         self._execute, self._one = evidence.execute, evidence.one
@@ -79,6 +86,7 @@ class Streams:
         self._has_deletions = has_deletions
         self._current_backup = current_backup
         self._stale_pages: set[int] = set()
+        self._outdated = evidence.outdated_indexes(last_position)
         self.findings = Findings()
 
     def decide(self, tick: Callable[[], None]) -> None:
@@ -272,6 +280,8 @@ class Streams:
         for tree in EVENT_TREES:
             found = self._one(_WITNESSES[tree] + " ORDER BY version", stream.number, stream.visible_from)
             firsts[tree] = stream.version + 1 if found is None else min(found, stream.version + 1)
+        if not stream.certain:  # an outdated index knows nothing about the deletes that came after it
+            firsts |= dict.fromkeys(self._outdated, stream.version + 1)
         seen, confirmed = sorted(firsts.values())[:2]
         denying = [tree for tree, first in firsts.items() if first >= confirmed]
         return seen, confirmed, sum(map(self._evidence.is_readable, denying))
