@@ -12,8 +12,8 @@ from blockbuster import BlockBuster
 
 from shoal.testing.power_cut import scratch_root
 from tests.support.damage.cases import Case, draw, faults_of
-from tests.support.damage.harm import Harm
-from tests.support.damage.oracle import Oracle
+from tests.support.damage.harm import BLOCK, Harm
+from tests.support.damage.oracle import Oracle, state_of
 from tests.support.damage.past import Past, live
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
@@ -70,6 +70,8 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (7002, 7266),
         (7002, 7918),
         (107002, 107010),
+        (230000, 230648),
+        (231001, 231233),
         (20002, 20442),
         (31000, 31048),
         (41001, 41565),
@@ -77,9 +79,38 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (63000, 63024),
         (74001, 74125),
         (85002, 85210),
+        (85002, 85302),
         (96001, 96185),
+        (96002, 96190),
     ],
 )
 def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int, seed: int) -> None:
     case = draw(*aged(past), seed)
     assert faults_of(case, home) == [], str(case)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("emptied", "miscounted", "kept"), [(2, False, True), (2, True, False), (3, False, False)]
+)
+def test_counted_rows_outweigh_two_empty_indexes_but_not_three(
+    aged: Aged, home: Path, emptied: int, miscounted: bool, kept: bool
+) -> None:
+    past, oracle = aged(85002)
+    (name,) = (name for name in past.files if "second" in name and name.endswith(".db"))
+    blocks, data = state_of(past.files[name], b"").blocks, bytearray(past.files[name])
+    (empty,) = blocks["parked_replaying", "leaf"]
+    for count, index in enumerate(("event_by_stream", "event_by_type", "event_by_id")):
+        (block,) = blocks[index, "leaf"]
+        page = data[empty * BLOCK : (empty + 1) * BLOCK] if count < emptied else bytes(BLOCK)
+        data[block * BLOCK : (block + 1) * BLOCK] = page
+    files = {**past.files, name: bytes(data)}
+    hits = oracle.hits(files)
+    if miscounted:  # The count of a type follows its name.
+        (_, kind, events), [(start, _)] = state_of(past.files[name], b"").rows["type"][0]
+        data[data.index(kind.encode() + bytes([events]), start) + len(kind)] -= 1
+        files[name] = bytes(data)
+    assert faults_of(Case(past, Harm(files, stale={name}), hits, 0), home / "replaced") == []
+    # Unless it is told of the replaced pages, the check accepts no loss, and so shows whether there is one.
+    faults = faults_of(Case(past, Harm(files), hits, 0), home / "strict")
+    assert any("lost, although not hit" in fault for fault in faults) != kept

@@ -123,6 +123,10 @@ class Evidence:
         self.connection = apsw.Connection(str(path), vfs=vfs)
         self.execute: Callable[..., Any] = self.connection.execute
         self.gaps: defaultdict[str, list[Gap]] = defaultdict(list)
+        self.unlinked_pages: set[int] = set()
+        """The pages of streams that are not known to be free, but that the seemingly whole table does not lead to."""
+        self.counted_events = 0
+        """The number of event rows, according to the table of types."""
         try:
             self.execute(_SCRATCH).fetchall()
         except BaseException:
@@ -157,6 +161,17 @@ class Evidence:
         """Whether all of a table or index could be read, although it may disagree with another one."""
         return all(gap.reason == _LACKS_ROWS for gap in self.gaps[tree])
 
+    def outdated_indexes(self, last_position: int) -> set[str]:
+        """Return the whole indexes that end before the log does, unless a whole event table can explain that."""
+        if self.is_whole("event"):
+            return set()
+        sql = "SELECT 1 FROM {} WHERE position >= ?"
+        return {
+            tree
+            for tree in EVENT_TREES[1:]
+            if self.is_readable(tree) and not self.one(sql.format(tree.removeprefix("event_")), last_position)
+        }
+
     def read(self, file: SqliteFile, tick: Callable[[], None]) -> None:
         """Collect the rows of a damaged file."""
         for tree in _READ:
@@ -183,6 +198,10 @@ class Evidence:
         source = Source[item.origin.name]
         if item.origin is Origin.ORPHAN and self.is_whole(tree):
             source = Source.FREE
+            if tree == "stream":
+                self.unlinked_pages.add(item.page)
+        if tree == "type" and source is Source.TREE:
+            self.counted_events += item.values[2]
         if len(item.trees) > 1 and tree not in (
             "stream",
             "deletion",
