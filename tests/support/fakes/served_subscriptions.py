@@ -15,6 +15,7 @@ import msgspec
 from shoal.errors import NotFound, ShoalError
 from shoal.http import Connections, Service
 from shoal.security.tokens import TokenFile
+from shoal.server.features import FEATURES
 from shoal.store.api import SubscriptionCheck
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.testing.clock import FakeClock
@@ -205,7 +206,9 @@ async def subscription_node(data_dir: Path, values: Mapping[str, Any] | None = N
     node, scripted = MemoryNode(FakeClock()), ScriptedSubscriptions()
     scripted.stored["s"] = stored()
     node.store("main").subscriptions = cast("LocalSubscriptions", scripted)
-    service = Service(node, configured(data_dir, values), TokenFile(data_dir), now_ms=lambda: 0)
+    service = Service(
+        node, configured(data_dir, values), TokenFile(data_dir), now_ms=lambda: 0, features=FEATURES
+    )
     connections = Connections(service.handle, limit=9, header_timeout_s=9)
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
     async with aiohttp.ClientSession() as session:
