@@ -32,6 +32,10 @@ STREAM_WRITE_STOP: Final = ("shoal", "stream", "write", "stop")
 STREAM_WRITE_ERROR: Final = ("shoal", "stream", "write", "error")
 STREAM_READ_START: Final = ("shoal", "stream", "read", "start")
 STREAM_READ_STOP: Final = ("shoal", "stream", "read", "stop")
+APPEND_ENDED: Final = ("shoal", "append", "ended")
+"""Emitted once for an append, however many streams it writes to. `reason` is None if it succeeded."""
+STORE_READ: Final = ("shoal", "store", "read")
+"""Emitted for each page that is read across streams."""
 SUBSCRIPTION_CREATED: Final = ("shoal", "subscription", "created")
 SUBSCRIPTION_DELETED: Final = ("shoal", "subscription", "deleted")
 SUBSCRIPTION_EVENT_DELIVERED: Final = ("shoal", "subscription", "event_delivered")
@@ -53,11 +57,6 @@ TASK_RESTARTED: Final = ("shoal", "task", "restarted")
 TASK_FAILED: Final = ("shoal", "task", "failed")
 HANDLER_FAILED: Final = ("shoal", "telemetry", "handler", "failed")
 
-
-SAME_APPEND: Final = "same_append"
-"""An append emits a stop or error event for each of its streams. All but the first have this key in their metadata."""
-ALL_STREAMS: Final = "$all"
-"""The `stream_id` in the events of a read of the whole store."""
 
 STREAM_WRITE: Final = frozenset({STREAM_WRITE_START, STREAM_WRITE_STOP, STREAM_WRITE_ERROR})
 STREAM_READ: Final = frozenset({STREAM_READ_START, STREAM_READ_STOP})
@@ -82,6 +81,8 @@ EVENTS: Final[Mapping[EventName, Declared]] = {
     STREAM_WRITE_ERROR: Declared(("duration",), (*_STREAM, "reason"), logging.DEBUG),
     STREAM_READ_START: Declared(_TIME, (*_STREAM, "start_version", "count", "direction"), logging.DEBUG),
     STREAM_READ_STOP: Declared(("duration", "event_count"), _STREAM, logging.DEBUG),
+    APPEND_ENDED: Declared(("duration",), ("store_id", "reason"), logging.DEBUG),
+    STORE_READ: Declared(("duration", "event_count"), ("store_id",), logging.DEBUG),
     SUBSCRIPTION_CREATED: Declared(
         _TIME, (*_SUBSCRIPTION, "type", "selector", "subscription_name"), logging.INFO
     ),

@@ -205,8 +205,8 @@ class Metrics:
         self._append_durations = self._histograms["append_duration_seconds"]
         self._read_durations = self._histograms["read_duration_seconds"]
         self._handlers: dict[EventName, Callable[[Values, Values], None]] = {
-            telemetry.STREAM_WRITE_STOP: self._write_stop,
-            telemetry.STREAM_WRITE_ERROR: self._write_error,
+            telemetry.APPEND_ENDED: self._append_ended,
+            telemetry.STORE_READ: self._read_stop,
             telemetry.STREAM_READ_STOP: self._read_stop,
             telemetry.SNAPSHOT_CREATED: self._snapshot_created,
             telemetry.SNAPSHOT_READ: self._snapshot_read,
@@ -260,15 +260,11 @@ class Metrics:
     def _handle(self, event: EventName, measurements: Values, metadata: Values, _config: Any) -> None:
         self._handlers[event](measurements, metadata)
 
-    def _write_stop(self, measurements: Values, metadata: Values) -> None:
-        if telemetry.SAME_APPEND not in metadata:
+    def _append_ended(self, measurements: Values, metadata: Values) -> None:
+        if (reason := metadata["reason"]) is None:
             self._stores[metadata["store_id"]].appends_total += 1
             self._append_durations.observe_ns(measurements["duration"])
-
-    def _write_error(self, _measurements: Values, metadata: Values) -> None:
-        if telemetry.SAME_APPEND in metadata:
             return
-        reason = str(metadata["reason"])
         self._counts["append_errors_total", reason] += 1
         if reason in _CONFLICTS:
             self._counts["conflicts_total", metadata["store_id"]] += 1

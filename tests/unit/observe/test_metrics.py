@@ -55,20 +55,18 @@ def metrics() -> Iterator[Metrics]:
     made.detach()
 
 
-def write(store: str, count: int, duration_ns: int) -> None:
-    about = {"store_id": store, "stream_id": "s", "new_version": 0}
-    telemetry.emit(telemetry.STREAM_WRITE_STOP, {"duration": duration_ns, "event_count": count}, about)
+def write(store: str, duration_ns: int) -> None:
+    telemetry.emit(telemetry.APPEND_ENDED, {"duration": duration_ns}, {"store_id": store, "reason": None})
 
 
 def fail(reason: str) -> None:
-    about = {"store_id": "main", "stream_id": "s", "reason": reason}
-    telemetry.emit(telemetry.STREAM_WRITE_ERROR, {"duration": 1}, about)
+    telemetry.emit(telemetry.APPEND_ENDED, {"duration": 1}, {"store_id": "main", "reason": reason})
 
 
 def test_appends_are_counted_by_store(metrics: Metrics) -> None:
-    write("main", 3, 1)
-    write("main", 2, 1)
-    write("other", 1, 1)
+    write("main", 1)
+    write("main", 1)
+    write("other", 1)
     found = scrape(metrics)
     assert found["shoal_appends_total", (("store", "main"),)] == 2
     assert found["shoal_appends_total", (("store", "other"),)] == 1
@@ -76,7 +74,7 @@ def test_appends_are_counted_by_store(metrics: Metrics) -> None:
 
 def test_append_durations_fall_into_buckets(metrics: Metrics) -> None:
     for duration_ns in (90_000, 100_000, 1_500_000, 60_000_000_000):
-        write("main", 1, duration_ns)
+        write("main", duration_ns)
     found = scrape(metrics)
     name = "shoal_append_duration_seconds_bucket"
     assert found[name, (("le", "5e-05"),)] == 0
@@ -134,7 +132,7 @@ def test_numbers_of_a_subscription_have_its_store_and_its_name(metrics: Metrics)
 
 
 def test_the_openmetrics_format_has_the_same_samples(metrics: Metrics) -> None:
-    write("main", 3, 1)
+    write("main", 1)
     text, opened = scrape(metrics), scrape(metrics, open_metrics=True)
     assert {key: value for key, value in opened.items() if key[0].startswith("shoal_")} == {
         key: value for key, value in text.items() if key[0].startswith("shoal_")
@@ -142,7 +140,7 @@ def test_the_openmetrics_format_has_the_same_samples(metrics: Metrics) -> None:
 
 
 def test_without_names_no_store_or_subscription_is_revealed(metrics: Metrics) -> None:
-    write("hidden", 3, 1)
+    write("hidden", 1)
     found = scrape(metrics, names=False)
     assert found["shoal_stores", ()] == 2
     assert found["shoal_http_answers_total", (("status", "201"),)] == 4

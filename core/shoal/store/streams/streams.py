@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import TypeVar
 
 from shoal import telemetry
 from shoal.base.ids import pack
@@ -67,7 +66,7 @@ EVENT_OVERHEAD = 128
 
 _log = logging.getLogger("shoal.store")
 
-_Page = TypeVar("_Page", StreamPage, EventsPage)
+_APPEND_EVENTS = telemetry.STREAM_WRITE | {telemetry.APPEND_ENDED}
 
 
 class LocalStreams(InProcessStreams):
@@ -95,7 +94,7 @@ class LocalStreams(InProcessStreams):
             command = self._with_options(writes, condition, reuse_ids, skip_known=skip_known)
         else:
             command = Append(context.name, writes)
-        if telemetry.enabled_any(telemetry.STREAM_WRITE):
+        if telemetry.enabled_any(_APPEND_EVENTS):
             return self._append_observed(command, size)
         return context.submit(command, writes[0].stream_id, size)
 
@@ -288,19 +287,6 @@ class LocalStreams(InProcessStreams):
         if when is not None:
             await check_bounds(self, {"since": since, "until": until}, consistency)
             read = partial(stream_reads.read_page_within, context, *arguments, when=when, backward=backward)
-        return await self._read_observed(read, consistency, stream_id, start, count, direction)
-
-    async def _read_observed(
-        self,
-        read: Callable[[], Awaitable[_Page]],
-        consistency: Consistency | None,
-        stream_id: str,
-        start: int | None,
-        count: int,
-        direction: Direction,
-    ) -> _Page:
-        """Read a page, and emit the telemetry events of the read."""
-        context = self._context
         if not telemetry.enabled_any(telemetry.STREAM_READ):
             return await context.read_consistently(consistency, read)
         with telemetry.Span(
@@ -388,7 +374,11 @@ class LocalStreams(InProcessStreams):
         else:
             page_bytes = context.limits.page_bytes
             read = partial(store_reads.read_forward, context, selection, after or 0, count, page_bytes)
-        return await self._read_observed(read, consistency, telemetry.ALL_STREAMS, after, count, direction)
+        started_ns = time.monotonic_ns()
+        page = await context.read_consistently(consistency, read)
+        measured = {"duration": time.monotonic_ns() - started_ns, "event_count": len(page.events)}
+        telemetry.emit(telemetry.STORE_READ, measured, {"store_id": context.name})
+        return page
 
     async def find_event(
         self,
@@ -486,15 +476,16 @@ async def _observed(command: Append, submitted: Awaitable[AppendedMany], started
         _emit_failed(command, started_ns, "cancelled")
         raise
     duration = time.monotonic_ns() - started_ns
-    for write, result in zip(command.writes, appended.results):  # noqa: B905 - equal lengths; `strict` is slow
-        about = {"store_id": command.store, "stream_id": write.stream_id, "new_version": int(result)}
-        if write is not command.writes[0]:
-            about[telemetry.SAME_APPEND] = True
-        telemetry.emit(
-            telemetry.STREAM_WRITE_STOP,
-            {"duration": duration, "event_count": len(write.events) - result.skipped},
-            about,
-        )
+    telemetry.emit(
+        telemetry.APPEND_ENDED, {"duration": duration}, {"store_id": command.store, "reason": None}
+    )
+    if telemetry.enabled(telemetry.STREAM_WRITE_STOP):
+        for write, result in zip(command.writes, appended.results, strict=True):
+            telemetry.emit(
+                telemetry.STREAM_WRITE_STOP,
+                {"duration": duration, "event_count": len(write.events) - result.skipped},
+                {"store_id": command.store, "stream_id": write.stream_id, "new_version": int(result)},
+            )
     return appended
 
 
@@ -515,8 +506,12 @@ def _emit_started(command: Append) -> None:
 
 def _emit_failed(command: Append, started_ns: int, reason: str) -> None:
     duration = time.monotonic_ns() - started_ns
+    telemetry.emit(
+        telemetry.APPEND_ENDED, {"duration": duration}, {"store_id": command.store, "reason": reason}
+    )
     for write in command.writes:
-        about: dict[str, object] = {"store_id": command.store, "stream_id": write.stream_id, "reason": reason}
-        if write is not command.writes[0]:
-            about[telemetry.SAME_APPEND] = True
-        telemetry.emit(telemetry.STREAM_WRITE_ERROR, {"duration": duration}, about)
+        telemetry.emit(
+            telemetry.STREAM_WRITE_ERROR,
+            {"duration": duration},
+            {"store_id": command.store, "stream_id": write.stream_id, "reason": reason},
+        )

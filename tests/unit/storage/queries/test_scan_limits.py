@@ -156,16 +156,17 @@ def test_a_page_of_related_events_ends_at_its_limit(
     assert ([row[2] for row in rows], end) == (positions, reached)
 
 
-async def test_many_charts_at_once_take_few_readers(tmp_path: Path):
+async def test_many_charts_at_once_take_few_readers(tmp_path: Path, monkeypatch):
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         reader = store._context.reader
-        before = reader.reads
+        jobs, run = [], reader._await
+        monkeypatch.setattr(reader, "_await", lambda worker, job: jobs.append(job) or run(worker, job))
         charts = asyncio.gather(*(store.scans.series(ALL, Scope()) for _ in range(6)))
         await asyncio.sleep(0)
-        assert reader.reads - before == CONCURRENT_SCANS
+        assert len(jobs) == CONCURRENT_SCANS
         await charts
-        assert reader.reads - before == 6
+        assert len(jobs) == 6
 
 
 async def test_a_node_that_is_too_slow_for_all_events_responds_with_a_sample(tmp_path, monkeypatch):

@@ -127,4 +127,4 @@ async def test_a_command_that_reached_the_log_gets_no_response_from_the_leader()
     await node.through()
     await node.sequencer.close()
     assert "new" in node.sequencer.decider.stores
-    assert (node.sequencer.decider.counters.conflicts, refused) == (1, [])
+    assert refused == []

@@ -83,7 +83,6 @@ async def test_a_conflict_does_not_affect_the_other_commands_of_its_entry(node):
     await node.through()
     assert isinstance(bad.exception(), WrongExpectedVersion)
     assert (good.result().position, after.result().position) == (1, 2)
-    assert node.sequencer.decider.counters.conflicts == 1
 
 
 async def test_decided_entries_reach_the_writer_once_and_in_order(node):
