@@ -98,6 +98,7 @@ def test_every_event_listened_to_shows_up(metrics: Metrics) -> None:
     for event in metrics._handlers:
         declared = telemetry.EVENTS[event]
         telemetry.emit(event, dict.fromkeys(declared.measurements, 1), dict.fromkeys(declared.metadata, "x"))
+    write("x", 1)
     changed = {
         name for (name, labels), value in scrape(metrics).items() if before.get((name, labels)) != value
     }
