@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import Final, TypeVar
+
+V = TypeVar("V")
 
 _UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Matches control characters, Unicode line breaks, text direction overrides and surrogates."""
@@ -18,6 +20,11 @@ These include positions inside a cell, because a spreadsheet may split even a qu
 break.
 """
 _NUMBER: Final = re.compile(r"[+-]?\d+([.,]\d+)*")
+
+
+def plain_text(value: V) -> V | str:
+    """Convert a subclass of str, such as a StrEnum, to a plain str. Return any other value unchanged."""
+    return str.__str__(value) if isinstance(value, str) else value
 
 
 def escape_controls(text: str) -> str:

@@ -13,6 +13,7 @@ from shoal.errors import InvalidRequest, NotFound
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.event_json import ReadEvent
 from shoal.store.api import Causation
+from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.causation_walk import MAX_EVENTS, NO_CAUSE, Chain, Edge, Graph, TracedEvent
 from shoal.store.common.pages import follow
 from shoal.types import Consistency, Event
@@ -44,6 +45,7 @@ class _Trace(msgspec.Struct):
     root: str = ""
 
 
+@plain_arguments(Causation)
 class RemoteCausation(Causation):
     """`shoal.store.api.Causation` over HTTP."""
 

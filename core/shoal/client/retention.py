@@ -16,6 +16,7 @@ from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
 from shoal.model.machine.retention_policies import check_policy, with_archive, with_conflicts
 from shoal.store.api import Retention
+from shoal.store.common.arguments import plain_arguments
 from shoal.types import RetentionPlan, RetentionPolicy
 
 
@@ -42,6 +43,7 @@ def explain_missing_archives(archive: str | None) -> Iterator[None]:
         ) from error
 
 
+@plain_arguments(Retention)
 class RemoteRetention(Retention):
     """`shoal.store.api.Retention` over HTTP."""
 

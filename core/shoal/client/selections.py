@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 from urllib.parse import quote
 
+from shoal.base.text import plain_text
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.time.timestamps import as_sent, parse_timestamp
@@ -33,7 +34,8 @@ def stream_path(stream_id: str) -> str:
 
 def path_segment(name: Any, pointer: str = "name") -> str:
     """Percent-encode an id or a name for a URL path. Raises InvalidRequest if a path cannot contain it."""
-    check_stream_id(str(name) if isinstance(name, str) else name, UNLIMITED, pointer)  # accepts a StrEnum
+    name = plain_text(name)
+    check_stream_id(name, UNLIMITED, pointer)
     return quote(name, safe="")
 
 

@@ -15,9 +15,11 @@ from shoal.errors import InvalidRequest, NotFound
 from shoal.model import event_json
 from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.store.api import Snapshots
+from shoal.store.common.arguments import plain_arguments
 from shoal.types import Consistency, Snapshot
 
 
+@plain_arguments(Snapshots)
 class RemoteSnapshots(Snapshots):
     """`shoal.store.api.Snapshots` over HTTP."""
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from shoal.base.ids import EventIds, unpack
+from shoal.base.text import plain_text
 from shoal.client import wire
 from shoal.client.retention import explain_missing_archives
 from shoal.client.retry import Effect
@@ -45,7 +46,8 @@ from shoal.model.reads.query import (
 )
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.store.api import Streams
-from shoal.store.common.checks import check_each, check_flag, flag, plain_version, removal_flags
+from shoal.store.common.arguments import plain_arguments
+from shoal.store.common.checks import check_each, check_flag, flag, removal_flags
 from shoal.types import (
     ANY_VERSION,
     NO_STREAM,
@@ -72,6 +74,7 @@ _SCAVENGE_BATCH: Final = 100_000
 """The maximum number of events that one request removes, so that the node responds in time."""
 
 
+@plain_arguments(Streams)
 class RemoteStreams(Streams):
     """`shoal.store.api.Streams` over HTTP."""
 
@@ -122,10 +125,11 @@ class RemoteStreams(Streams):
         prepared: list[Write] = []
         reuse_ids: list[int | None] = []
         for index, write in enumerate(writes):
-            check_writable_stream_id(write.stream_id, UNLIMITED, f"/writes/{index}/stream_id")
+            stream_id = plain_text(write.stream_id)
+            check_writable_stream_id(stream_id, UNLIMITED, f"/writes/{index}/stream_id")
             events = self._prepare(write.events, f"/writes/{index}/events")
             expected = require_int(write.expected_version, f"/writes/{index}/expected_version")
-            prepared.append(Write(write.stream_id, expected, events))
+            prepared.append(Write(stream_id, expected, events))
             reuse_ids.append(_optional_int(write.reuse_ids, f"/writes/{index}/reuse_ids"))
         body = wire.append_many_body(prepared, condition, reuse_ids)
         check_flag("skip_known", skip_known)
@@ -415,7 +419,7 @@ def _removal_fields(
 ) -> dict[str, Any]:
     """Return the body fields that say which events a scavenge request removes. Raises InvalidRequest."""
     time = None if before is None else as_sent(parse_timestamp(before, "before"))
-    return {"before_version": plain_version(before_version), "before": time, "keep_versions": keep_versions}
+    return {"before_version": before_version, "before": time, "keep_versions": keep_versions}
 
 
 def _removal_options(

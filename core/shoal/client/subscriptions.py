@@ -18,6 +18,7 @@ from shoal.errors import AlreadyExists, Forbidden, InvalidRequest, NotFound, Sho
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.machine.commands import Definition
 from shoal.store.api import Consumer, Subscriptions
+from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_events
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.types import (
@@ -63,6 +64,7 @@ class _RetryDelay:
         await self._options.sleep(self._options.retry.pause_ms(self._failures, self._options.random) / 1000)
 
 
+@plain_arguments(Subscriptions)
 class RemoteSubscriptions(Subscriptions):
     """`shoal.store.api.Subscriptions` over HTTP."""
 

@@ -11,6 +11,7 @@ from typing import Literal, Self
 from shoal.errors import ShoalError
 from shoal.model.encoding.names import check_stream_id
 from shoal.store.api import Store, documented_by
+from shoal.store.common.arguments import plain_arguments
 from shoal.store.copies import LocalCopies
 from shoal.store.documents import PrivateDocument, RevisedDocuments
 from shoal.store.pipeline.context import StoreContext
@@ -27,6 +28,7 @@ from shoal.types import AggregateResult, Consistency, Moment
 
 
 @documented_by(Store)
+@plain_arguments(Store)
 class LocalStore:
     """A store in this process. Closing the store calls `on_close`, if the owner of the store has set it."""
 

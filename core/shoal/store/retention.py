@@ -27,7 +27,7 @@ from shoal.model.time.steady_time import waiting_reason
 from shoal.model.time.timestamps import EARLIEST_US, Exact
 from shoal.store.api import Retention
 from shoal.store.common.archives import ArchiveUnavailable
-from shoal.store.common.checks import plain_text
+from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.pages import first_survivor
 from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
@@ -66,6 +66,7 @@ class _Found(NamedTuple):
     recent: int
 
 
+@plain_arguments(Retention)
 class LocalRetention(Retention):
     """The retention policies of a store in this process, and the timer that enforces them."""
 
@@ -109,7 +110,7 @@ class LocalRetention(Retention):
         return plan
 
     async def get(self, name: str) -> RetentionPlan:
-        name = check_subscription_name(plain_text(name), self._context.limits)
+        check_subscription_name(name, self._context.limits)
         return await self._plan(policy_named(await self.list(), name))
 
     async def list(self) -> builtins.list[RetentionPolicy]:
@@ -117,7 +118,7 @@ class LocalRetention(Retention):
         return [*self._context.memory.state.policies]
 
     async def remove(self, name: str) -> None:
-        name = check_subscription_name(plain_text(name), self._context.limits)
+        check_subscription_name(name, self._context.limits)
         await self._context.submit(RemoveRetention(self._context.name, name), name, 0)
 
     async def _plan(self, policy: RetentionPolicy) -> RetentionPlan:

@@ -9,8 +9,6 @@ import pytest
 import shoal
 from shoal.errors import ConfigError, InvalidRequest
 from shoal.gateway import Gateway
-from shoal.testing.clock import FakeClock
-from shoal.testing.memory_store import MemoryStore
 from shoal.types import ANY_VERSION, EventFilter, NewEvent
 
 CALLS = {
@@ -119,10 +117,12 @@ async def test_none_as_the_type_of_a_subscription_matches_any_type(store):
     assert not await store.subscriptions.exists("sub")
 
 
-async def test_the_memory_store_accepts_enums_where_a_remote_store_does():
+async def test_enums_count_as_their_values(store):
     stream, one = StrEnum("Stream", ["a"]).a, IntEnum("Number", ["one"]).one
-    store = MemoryStore("main", FakeClock())
-    await store.streams.append("a", ANY_VERSION, [NewEvent("t", {}), NewEvent("t", {})])
+    named = NewEvent(stream, {}, tags=[stream], event_id=stream)
+    appended = await store.streams.append(stream, ANY_VERSION, [named, NewEvent("t", {})])
+    assert type(appended.stream_id) is str
+    assert [event.event_id for event in await store.streams.read_by_tags([stream])] == ["a"]
     await store.streams.append("a", one, [NewEvent("t", {})])
     await store.snapshots.save(stream, one, {})
     assert [event.version for event in await store.streams.read(stream, one, count=one)] == [1]

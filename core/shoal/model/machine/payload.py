@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import Any
 
 from shoal.base.ids import EventIds, pack
+from shoal.base.text import plain_text
 from shoal.errors import BodyTooLarge, InvalidRequest
 from shoal.model.encoding.cbor import decode_cbor
 from shoal.model.encoding.names import (
@@ -53,13 +54,13 @@ def prepare(event: NewEventLike, limits: Limits, event_id: bytes) -> ProposedEve
     if event.metadata is not None:
         metadata, metadata_type = encode_metadata(event.metadata, limits)
     return propose(
-        event.event_type,
+        plain_text(event.event_type),
         data,
         content_type,
         metadata,
         metadata_type,
-        event.tags,
-        event.event_id,
+        [*map(plain_text, event.tags)] if isinstance(event.tags, (list, tuple)) else event.tags,
+        plain_text(event.event_id),
         event_id,
         limits,
         event.occurred_at,

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.text import plain_text
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import SYSTEM_PREFIX, check_event_type, check_tags, check_text
@@ -164,8 +165,9 @@ def check_filter(selection: Any, limits: Limits, pointer: str = "") -> EventFilt
         raise InvalidRequest("tags_match must be 'any' or 'all'", pointer=f"{pointer}/tags_match")
     if type(selection.system) is not bool:
         raise InvalidRequest("`system` must be true or false", pointer=f"{pointer}/system")
-    if selection.stream_pattern is not None:
-        check_text(selection.stream_pattern, limits.stream_id_bytes, f"{pointer}/stream_pattern")
+    pattern = plain_text(selection.stream_pattern)
+    if pattern is not None:
+        check_text(pattern, limits.stream_id_bytes, f"{pointer}/stream_pattern")
     query = selection.query
     if query is not None:
         query = check_query(query, limits, f"{pointer}/query")
@@ -173,7 +175,16 @@ def check_filter(selection: Any, limits: Limits, pointer: str = "") -> EventFilt
         None if value is None else parse_timestamp(value, f"{pointer}/{name}")
         for name, value in (("since", selection.since), ("until", selection.until))
     )
-    return msgspec.structs.replace(selection, types=types, tags=tags, query=query, since=since, until=until)
+    return msgspec.structs.replace(
+        selection,
+        types=types,
+        tags=tags,
+        tags_match=plain_text(selection.tags_match),
+        stream_pattern=pattern,
+        query=query,
+        since=since,
+        until=until,
+    )
 
 
 def types_filter(types: Any, since: Any = None, until: Any = None) -> EventFilter:
@@ -236,7 +247,8 @@ def _check_item(item: Any, limits: Limits, pointer: str) -> QueryItem:
 def _check_alternatives(
     types: Any, tags: Any, limits: Limits, pointer: str
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    types = _sequence(types, f"{pointer}/types")
+    types = tuple(map(plain_text, _sequence(types, f"{pointer}/types")))
+    tags = tuple(map(plain_text, _sequence(tags, f"{pointer}/tags")))
     if len(types) > limits.query_items:
         raise InvalidRequest(
             f"{len(types)} types were given, but at most {limits.query_items} are allowed",
@@ -245,7 +257,7 @@ def _check_alternatives(
     for index, event_type in enumerate(types):
         check_event_type(event_type, limits, f"{pointer}/types/{index}")
     check_tags(tags, limits, f"{pointer}/tags")
-    return types, tuple(tags)
+    return types, tags
 
 
 def _compile_item(item: QueryItem) -> Matches:

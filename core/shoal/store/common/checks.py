@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, TypeVar, get_args
 
+from shoal.base.text import plain_text
 from shoal.errors import BodyTooLarge, InvalidRequest
 from shoal.model.encoding.names import check_stream_id, check_text
 from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, Appended, Consistency, Limits
@@ -130,7 +131,7 @@ def check_events(events: Any, limits: Limits) -> None:
         if len(event) != 2:
             raise InvalidRequest(f"{where} must be a stream id and a version", pointer=where)
         stream_id, version = event
-        check_stream_id(stream_id, limits, where)
+        check_stream_id(plain_text(stream_id), limits, where)
         check_range(where, plain_version(version), 0, MAX_VERSION)
 
 
@@ -139,11 +140,6 @@ def is_backward(direction: Any) -> bool:
     if direction not in ("forward", "backward"):
         raise InvalidRequest("direction must be forward or backward", pointer="direction")
     return bool(direction == "backward")
-
-
-def plain_text(value: V) -> V | str:
-    """Convert a subclass of str, such as a StrEnum, to a plain str. Return any other value unchanged."""
-    return str.__str__(value) if isinstance(value, str) else value
 
 
 def plain_version(value: V) -> V | int:

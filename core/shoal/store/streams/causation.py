@@ -18,6 +18,7 @@ from shoal.model.encoding.names import check_event_id, check_stream_id, check_te
 from shoal.model.reads.related_ids import CAUSATION, CORRELATION
 from shoal.model.rows import POSITION
 from shoal.store.api import Causation
+from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.causation_walk import (
     MAX_EVENTS,
     NO_CAUSE,
@@ -46,6 +47,7 @@ CONCURRENT_TRACES: Final = 2
 WAITING_TRACES: Final = 1_024
 
 
+@plain_arguments(Causation)
 class InProcessCausation(Causation):
     """Implements `shoal.store.api.Causation` in this process. Each result comes from one consistent view."""
 

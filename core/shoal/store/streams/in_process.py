@@ -6,6 +6,7 @@ from abc import abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
 
 from shoal.base.ids import EventIds
+from shoal.base.text import plain_text
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, NotFound, StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import SYSTEM_PREFIX, check_text
@@ -13,6 +14,7 @@ from shoal.model.machine import payload
 from shoal.model.machine.commands import Write
 from shoal.model.reads.query import query_filter
 from shoal.store.api import Streams
+from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import (
     check_each,
     check_range,
@@ -44,6 +46,7 @@ from shoal.types import (
 )
 
 
+@plain_arguments(Streams)
 class InProcessStreams(Streams):
     """The base class of the `Streams` implementations whose state is in this process."""
 
@@ -61,7 +64,7 @@ class InProcessStreams(Streams):
         skip_known: bool = False,
     ) -> Appended:
         proposed = payload.prepare_all(events, self._limits, self._ids)
-        write = Write(stream_id, plain_version(expected_version), proposed)
+        write = Write(stream_id, expected_version, proposed)
         appended = await self.append_proposed(
             [write], reuse_ids=() if reuse_ids is None else (reuse_ids,), skip_known=skip_known
         )
@@ -73,14 +76,14 @@ class InProcessStreams(Streams):
         check_each(writes, StreamWrite, "/writes")
         prepared = [
             Write(
-                write.stream_id,
+                plain_text(write.stream_id),
                 plain_version(write.expected_version),
                 payload.prepare_all(write.events, self._limits, self._ids, f"/writes/{number}/events"),
             )
             for number, write in enumerate(writes)
         ]
         return await self.append_proposed(
-            prepared, condition, [write.reuse_ids for write in writes], skip_known=skip_known
+            prepared, condition, [plain_version(write.reuse_ids) for write in writes], skip_known=skip_known
         )
 
     def tail(
@@ -123,7 +126,7 @@ class InProcessStreams(Streams):
     async def read_event(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Event:
-        check_range("version", plain_version(version), 0, MAX_VERSION)
+        check_range("version", version, 0, MAX_VERSION)
         page = await self.read_page(stream_id, version, 1, consistency=consistency)
         if not page.events or page.events[0].version != version:
             raise NotFound(
@@ -162,7 +165,6 @@ class InProcessStreams(Streams):
         check_text(pattern, self._limits.stream_id_bytes, "pattern")
         check_stream_texts(self._limits, start=start)
         require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
-        before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
         self._check_archive(archive)
         done: list[Scavenged] = []

@@ -18,11 +18,13 @@ from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
 from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.model.machine.commands import DeleteSnapshots, SaveSnapshot
 from shoal.store.api import Snapshots
-from shoal.store.common.checks import check_range, plain_text, plain_version
+from shoal.store.common.arguments import plain_arguments
+from shoal.store.common.checks import check_range
 from shoal.store.pipeline.context import StoreContext
 from shoal.types import MAX_VERSION, Consistency, Limits, Snapshot
 
 
+@plain_arguments(Snapshots)
 class InProcessSnapshots(Snapshots):
     """The snapshot operations that the local store and the in-memory fake share."""
 
@@ -43,7 +45,6 @@ class InProcessSnapshots(Snapshots):
     async def save(
         self, stream_id: str, version: int, data: Any, metadata: Mapping[str, Any] | None = None
     ) -> None:
-        stream_id = plain_text(stream_id)
         check_writable_stream_id(stream_id, self._limits)
         version = _checked(version)
         raw, content_type = encode_value(data, self._limits, "/data")
@@ -103,14 +104,12 @@ class InProcessSnapshots(Snapshots):
         return bool(await self._find(stream_id, _checked(version), consistency, latest=False))
 
     async def _delete(self, stream_id: str, version: int | None) -> None:
-        stream_id = plain_text(stream_id)
         check_writable_stream_id(stream_id, self._limits)
         await self._submit(DeleteSnapshots(self._store, stream_id, version), 0)
 
     async def _find(
         self, stream_id: str, version: int | None, consistency: Consistency | None, *, latest: bool
     ) -> builtins.list[Snapshot]:
-        stream_id = plain_text(stream_id)
         check_stream_id(stream_id, self._limits)
         return await self._read(stream_id, version, consistency, latest=latest)
 
@@ -159,13 +158,11 @@ class LocalSnapshots(InProcessSnapshots):
         This method does not await the read barrier, so the result may be stale.
         """
         context = self._context
-        stream_id = plain_text(stream_id)
         check_stream_id(stream_id, context.limits)
         return await context.read_applied(context.queries.snapshot_sizes, stream_id)
 
 
 def _checked(version: int) -> int:
-    """Return the version as a plain int. Raises InvalidRequest."""
-    version = plain_version(version)
+    """Return the version if it is valid. Raises InvalidRequest."""
     check_range("version", version, 0, MAX_VERSION)
     return version

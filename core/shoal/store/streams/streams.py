@@ -24,6 +24,8 @@ from shoal.model.machine.retention_policies import archives_of, check_archive
 from shoal.model.machine.sizes import entry_bytes, proposed_bytes
 from shoal.model.reads.query import check_condition, check_filter, compile_within_stream, scope_of
 from shoal.model.time.timestamps import beginning_of, between, parse_timestamp
+from shoal.store.api import Streams
+from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.causation_walk import only_row
 from shoal.store.common.checks import (
     check_event_count,
@@ -35,7 +37,6 @@ from shoal.store.common.checks import (
     flag,
     is_backward,
     page_size,
-    plain_version,
     removal_flags,
 )
 from shoal.store.common.time_bounds import check_bounds
@@ -69,6 +70,7 @@ _log = logging.getLogger("shoal.store")
 _APPEND_EVENTS = telemetry.STREAM_WRITE | {telemetry.APPEND_ENDED}
 
 
+@plain_arguments(Streams)
 class LocalStreams(InProcessStreams):
     """The streams of a store in this process. `shoal.store.api.Streams` describes the operations."""
 
@@ -173,7 +175,6 @@ class LocalStreams(InProcessStreams):
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
     ) -> None:
         check_writable_stream_id(stream_id, self._context.limits)
-        expected_version = plain_version(expected_version)
         check_expected_version(expected_version)
         hard = flag("hard", hard)
         context = self._context
@@ -214,7 +215,6 @@ class LocalStreams(InProcessStreams):
     ) -> Scavenged:
         context = self._context
         check_stream_id(stream_id, context.limits)
-        before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
         require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
         self._check_archive(archive)
@@ -278,7 +278,6 @@ class LocalStreams(InProcessStreams):
         check_stream_id(stream_id, context.limits)
         backward = is_backward(direction)
         if start is not None:
-            start = plain_version(start)
             check_range("from", start, 0, MAX_VERSION)
         count = page_size("limit", count, context.limits)
         when = between(since, until)

@@ -48,6 +48,7 @@ from shoal.model.machine.subscriptions import (
 from shoal.model.rows import Row
 from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.api import Subscriptions
+from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_events, check_range, page_size
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.store.pipeline.context import StoreContext
@@ -91,6 +92,7 @@ If one cleanup leaves n dispatchers, the next cleanup runs when there are 2 * n 
 _FIXED_FIELDS = ("type", "selector", "start_from")
 
 
+@plain_arguments(Subscriptions)
 class LocalSubscriptions(Subscriptions):
     """The subscriptions of a store on this node."""
 
