@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import re
+from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Any, ClassVar, Final, Literal, Self
+from typing import Any, ClassVar, Final, Literal, Protocol, Self, TypeVar, overload
 from uuid import UUID
 
 import msgspec
+
+from shoal.errors import EventsLost, InvalidRequest
 
 NO_STREAM: Final = -1
 ANY_VERSION: Final = -2
@@ -60,13 +64,68 @@ def decode_payload(raw: bytes, content_type: str | None) -> Any:
     return raw
 
 
+PYDANTIC_ADVICE: Final = (
+    'store `model.model_dump(mode="json")`, and read it with `Model.model_validate(event.data)`'
+)
+_T = TypeVar("_T")
+
+
+def _data_as(holder: Event | Snapshot, kind: Any, name: str) -> Any:
+    """Decode the data of an event or snapshot as `kind`. `name` says in an error which of the two it is."""
+    try:
+        if holder.content_type in {None, JSON}:
+            return _decode_json(holder.data_raw, type=kind, dec_hook=_refuse_class)
+        value = decode_payload(holder.data_raw, holder.content_type)
+        return msgspec.convert(value, kind, str_keys=True, dec_hook=_refuse_class)
+    except (msgspec.ValidationError, TypeError) as error:
+        advice = "Pass a type that fits, or read `data` and convert it"
+        if holder.content_type not in {None, JSON, CBOR}:
+            advice = f"It is {holder.content_type}, so read its bytes from `data`"
+        # msgspec gives the place only in its message, as in "... - at `$.lines[0].price`".
+        place = re.search(r"`\$((?:\.[^.\[`]+|\[\d+\])*)[^`]*`$", str(error))
+        missing = re.match(r"Object missing required field `([^`]*)`", str(error))
+        steps = re.findall(r"[^.\[\]]+", place[1] if place else "") + ([missing[1]] if missing else [])
+        raise InvalidRequest(
+            f"the data of {name} at version {holder.version} of stream {holder.stream_id!r} cannot be read as "
+            f"{kind.__name__ if isinstance(kind, type) else kind}: {error}. {advice}",
+            pointer="/".join(["/data", *steps]),
+            stream_id=holder.stream_id,
+            version=holder.version,
+        ) from error
+
+
+def _refuse_class(kind: type, value: Any) -> Any:
+    """Explain why a class that msgspec does not know cannot be read. msgspec adds the field to the message."""
+    if isinstance(value, kind):
+        return value
+    if hasattr(kind, "model_validate"):
+        raise TypeError(f"{kind.__name__} is a pydantic model: {PYDANTIC_ADVICE}")
+    raise TypeError(f"{kind.__name__} is not a dataclass, a msgspec.Struct or a supported type of field")
+
+
+def _payload_field(name: str, raw: bytes, content_type: str) -> dict[str, Any]:
+    """Return a payload as the field that a JSON response has for it."""
+    return {name: _decode_json(raw)} if content_type == JSON else {f"{name}_base64": b64encode(raw).decode()}
+
+
+class Dataclass(Protocol):
+    """An instance of any dataclass."""
+
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+
+Metadata = Mapping[str, Any] | Dataclass | msgspec.Struct | msgspec.Raw
+"""The metadata of an event or snapshot: a mapping, a dataclass, a `msgspec.Struct`, or JSON text in a `msgspec.Raw`."""
+
+
 class NewEvent(msgspec.Struct, frozen=True, gc=False):
     """An event to append.
 
     - `event_type`: the name of what happened, such as `user_created`.
-    - `data`: any JSON value, or `bytes`, which are stored unchanged. Use `Decimal` for numbers that a float would
-      round, and `msgspec.Raw` for text that is already JSON.
-    - `metadata`: a mapping, or its JSON text in a `msgspec.Raw`.
+    - `data`: any JSON value, a dataclass, a `msgspec.Struct`, or `bytes`, which are stored unchanged. Use `Decimal` for
+      numbers that a float would round, and read them with `Event.data_as`. Use `msgspec.Raw` for text that is already
+      JSON. Times, UUIDs, enums and sets are accepted inside a dataclass or Struct.
+    - `metadata`: a mapping, a dataclass or a Struct, or its JSON text in a `msgspec.Raw`.
     - `tags`: strings by which reads, conditions and subscriptions can select the event.
     - `event_id`: the id by which a retried append is recognised (default: a new UUIDv7).
     - `data_content_type`: the media type if `data` is bytes (default: application/octet-stream).
@@ -75,7 +134,7 @@ class NewEvent(msgspec.Struct, frozen=True, gc=False):
 
     event_type: str
     data: Any
-    metadata: Mapping[str, Any] | msgspec.Raw | None = None
+    metadata: Metadata | None = None
     tags: Sequence[str] | None = None
     event_id: str | None = None
     data_content_type: str | None = None
@@ -142,10 +201,59 @@ class Event(_Clocked):  # noqa: PLW1641 - events are mutable, so they are not ha
 
     @property
     def data(self) -> Any:
-        """The payload, which is decoded on first use. It is bytes unless its media type is JSON or CBOR."""
+        """The payload, which is decoded on first use. It is bytes unless its media type is JSON or CBOR.
+
+        A JSON number with a fraction or an exponent becomes a float, which rounds it to about 16 digits. For exact
+        numbers, call `data_as` with a type that declares them as `Decimal`, such as `dict[str, Decimal]`.
+        """
         if self._data is msgspec.UNSET:
             self._data = decode_payload(self.data_raw, self.content_type)
         return self._data
+
+    @overload
+    def data_as(self, kind: type[_T]) -> _T: ...
+    @overload
+    def data_as(self, kind: object) -> Any: ...
+    def data_as(self, kind: object) -> Any:
+        """Return the payload as a new instance of `kind`: a dataclass, a `msgspec.Struct`, or a type like `list[int]`.
+
+        A field that is declared as `Decimal` has all the digits that were stored. Raises InvalidRequest, which names
+        the event and the field, if the data does not fit, and EventsLost if the event is a placeholder.
+        """
+        if self.lost:
+            raise EventsLost(
+                self.stream_id,
+                self.version,
+                f"version {self.version} of stream {self.stream_id!r} was lost to damage, and its placeholder has no "
+                "data: check `event.lost` first, or run `shoal salvage` with a backup that has the event",
+            )
+        return _data_as(self, kind, f"the event {self.event_type!r}")
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the event as HTTP returns it in JSON, for example for a web framework or a data frame.
+
+        Numbers are rounded as in `data`. A payload that is not JSON is in `data_base64` or `metadata_base64`.
+        `clock_time` is present only if it differs from `timestamp`, and `lost` only if it is true.
+        """
+        fields = {
+            "stream_id": self.stream_id,
+            "version": self.version,
+            "position": self.position,
+            "epoch_us": self.epoch_us,
+            "timestamp": self.timestamp,
+            "event_id": self.event_id,
+            "event_type": self.event_type,
+            "data_content_type": self.data_content_type,
+            "metadata_content_type": self.metadata_content_type,
+            "tags": self.tags,
+            **_payload_field("data", self.data_raw, self.data_content_type),
+            **_payload_field("metadata", self.metadata_raw or b"{}", self.metadata_content_type),
+        }
+        if self.clock_us != self.epoch_us:
+            fields["clock_time"] = self.clock_time
+        if self.lost:
+            fields["lost"] = True
+        return fields
 
     @property
     def metadata(self) -> dict[str, Any]:
@@ -364,8 +472,16 @@ class Snapshot(msgspec.Struct, frozen=True):
 
     @property
     def data(self) -> Any:
-        """The decoded state."""
+        """The decoded state. Its fractions are floats, which round: `data_as` reads them as exact `Decimal`s."""
         return decode_payload(self.data_raw, self.content_type)
+
+    @overload
+    def data_as(self, kind: type[_T]) -> _T: ...
+    @overload
+    def data_as(self, kind: object) -> Any: ...
+    def data_as(self, kind: object) -> Any:
+        """Return the state as a new instance of `kind`, like `Event.data_as`."""
+        return _data_as(self, kind, "the snapshot")
 
     @property
     def metadata(self) -> dict[str, Any]:
@@ -547,6 +663,10 @@ class Delivered(Event):
     lease: str = ""
     attempt: int = 1
 
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields of `Event.to_dict`, with `lease` and `attempt`."""
+        return super().to_dict() | {"lease": self.lease, "attempt": self.attempt}
+
     @classmethod
     def of_rows(cls, rows: Sequence[tuple[Any, ...]], leases: Sequence[str]) -> list[Self]:
         """Create a first-attempt delivery for each stored row. This is faster than calling `of_row` for each."""
@@ -570,6 +690,11 @@ class ParkedEvent(Event):
     reason: str = ""
     attempts: int = 0
     replaying: bool = False
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields of `Event.to_dict`, with `reason`, `attempts` and `replaying`."""
+        own = {"reason": self.reason, "attempts": self.attempts, "replaying": self.replaying}
+        return super().to_dict() | own
 
 
 class ParkedPage(msgspec.Struct, frozen=True):

@@ -7,13 +7,15 @@ metadata contains binary data. Fields that older nodes omit have defaults here.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from datetime import datetime
+from decimal import Decimal, InvalidOperation
 from typing import Any, TypeVar
 
 import msgspec
 from msgspec import Raw
 
-from shoal.base.decimals import exact_value
+from shoal.base.decimals import exact_value, read_number
 from shoal.base.ids import unpack
 from shoal.client.selections import UNLIMITED
 from shoal.errors import InternalError, InvalidRequest
@@ -266,11 +268,13 @@ def snapshot_body(
 
 def plain_body(fields: dict[str, Any]) -> bytes:
     """Encode a JSON body without event payloads. Raises InvalidRequest for values that JSON cannot express."""
+    encoded = {}
     for name, value in fields.items():
-        _, content_type = encode_value(value, UNLIMITED, f"/{name}")
+        raw, content_type = encode_value(value, UNLIMITED, f"/{name}")
         if content_type is not None:
             raise InvalidRequest(f"/{name} must not contain bytes", pointer=f"/{name}")
-    return _encode(fields)
+        encoded[name] = Raw(raw)
+    return _encode(encoded)
 
 
 def _has_binary_metadata(events: Sequence[ProposedEvent]) -> bool:
@@ -305,4 +309,18 @@ def _event(event: ProposedEvent, *, cbor: bool) -> dict[str, Any]:
 
 
 def _value(raw: bytes, content_type: str | None, *, cbor: bool) -> Any:
-    return exact_value(raw, content_type) if cbor else Raw(raw)
+    if not cbor:
+        return Raw(raw)
+    return _decode_as_written(raw) if content_type is None else exact_value(raw, content_type)
+
+
+def _number_as_written(text: str) -> float | Decimal:
+    """Parse a number so that the node, which turns CBOR back into JSON, stores the same digits: 1.10 stays 1.10."""
+    number = read_number(text)
+    if _encode(number) != text.encode():
+        with suppress(InvalidOperation):  # the exponent has more digits than a Decimal holds
+            return Decimal(text)
+    return number
+
+
+_decode_as_written = msgspec.json.Decoder(float_hook=_number_as_written).decode

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from decimal import Decimal
 from itertools import chain
 from math import isfinite
@@ -17,8 +18,9 @@ from shoal.base.decimals import read_number as read_number  # noqa: PLC0414 - a 
 from shoal.base.tagged import Overwrite, Sum
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.cbor import GREATEST_INTEGER, LEAST_INTEGER, MAX_CONTAINERS, MAX_DIGITS
+from shoal.model.encoding.records import is_record, members_of, refusal, scalar_of
 from shoal.model.encoding.strict_json import check_json
-from shoal.types import BINARY, CBOR, Limits
+from shoal.types import BINARY, CBOR, PYDANTIC_ADVICE, Limits, Metadata
 
 flatten = chain.from_iterable
 
@@ -47,15 +49,16 @@ def encode_value(value: Any, limits: Limits, pointer: str = "") -> tuple[bytes, 
     """Encode a Python value. Return the bytes to store and their content type, where None means JSON.
 
     `bytes` are stored unchanged. A value that contains `bytes` is stored as CBOR. The accepted types are None, bool,
-    int, float, Decimal, str, bytes, list, tuple, mappings with str keys, Sum and Overwrite. `msgspec.Raw` is taken as
-    already encoded JSON, and its numbers keep all their digits.
+    int, float, Decimal, str, bytes, list, tuple, mappings with str keys, Sum, Overwrite, numpy's numbers and booleans,
+    dataclasses and Structs. The last two become JSON, whatever they contain. `msgspec.Raw` is taken as already encoded
+    JSON, and its numbers keep all their digits.
     """
     if (
         type(value) is dict
         and _FLAT.issuperset(map(type, value.values()))
         and _TEXT.issuperset(map(type, value))
     ):
-        raw = _encode_json(value, pointer)
+        raw = _encode_json(value, limits, pointer)
         if not _null(raw) or _all_finite(value.values()):
             return raw, None
     if isinstance(value, BYTES):
@@ -64,7 +67,7 @@ def encode_value(value: Any, limits: Limits, pointer: str = "") -> tuple[bytes, 
         check_json(bytes(value), limits, pointer)
         return bytes(value), None
     if _is_plain(value, limits.depth):
-        return _encode_json(value, pointer), None
+        return _encode_json(value, limits, pointer), None
     return _encode_rich(value, limits, pointer)
 
 
@@ -112,7 +115,7 @@ def _all_finite(members: Iterable[Any]) -> bool:
 
 
 def encode_metadata(
-    metadata: Mapping[str, Any] | msgspec.Raw | None, limits: Limits, pointer: str = "/metadata"
+    metadata: Metadata | None, limits: Limits, pointer: str = "/metadata"
 ) -> tuple[bytes | None, str | None]:
     """Encode metadata, and return (bytes, content type). Return (None, None) if the metadata is missing or empty."""
     if metadata is None:
@@ -122,12 +125,19 @@ def encode_metadata(
         if not isinstance(members, dict):
             raise InvalidRequest("metadata must be a JSON object", pointer=pointer)
         return (bytes(metadata), None) if members else (None, None)
-    if not isinstance(metadata, Mapping):
-        raise InvalidRequest(f"metadata must be a mapping, not {type(metadata).__name__}", pointer=pointer)
-    return encode_value(metadata, limits, pointer) if metadata else (None, None)
+    if isinstance(metadata, Mapping):
+        return encode_value(metadata, limits, pointer) if metadata else (None, None)
+    if not (is_record(metadata) and isinstance(members_of(metadata), dict)):
+        raise InvalidRequest(
+            f"metadata must be a mapping, or a dataclass or Struct with named fields, not {type(metadata).__name__}"
+            + (f": {PYDANTIC_ADVICE}" if hasattr(metadata, "model_dump") else ""),
+            pointer=pointer,
+        )
+    raw, content_type = encode_value(metadata, limits, pointer)
+    return (None, None) if raw == b"{}" else (raw, content_type)
 
 
-def _encode_json(value: Any, pointer: str) -> bytes:
+def _encode_json(value: Any, limits: Limits, pointer: str) -> bytes:
     try:
         raw = _encode(value)
         if len(raw) > MAX_DIGITS and _unreadable(raw):
@@ -141,7 +151,9 @@ def _encode_json(value: Any, pointer: str) -> bytes:
         reason = "nested too deeply"
     else:
         return raw
-    raise InvalidRequest(reason, pointer=pointer)
+    with suppress(RecursionError):
+        _Plain().of(value, limits.depth, pointer)  # msgspec does not name the field, but this refusal does
+    raise refusal(reason, pointer)
 
 
 def _is_plain(value: Any, depth: int) -> bool:
@@ -183,66 +195,92 @@ def _encode_rich(value: Any, limits: Limits, pointer: str) -> tuple[bytes, str |
     try:
         value = plain.of(value, limits.depth, pointer)
     except RecursionError:
-        raise InvalidRequest("nested too deeply", pointer=pointer) from None
+        raise refusal("nested too deeply", pointer) from None
     if not plain.binary:
-        return _encode_json(value, pointer), None
+        return _encode_json(value, limits, pointer), None
     import cbor2  # imported late, because it is rarely needed and would take memory in an idle node
 
     return cbor2.dumps(value, canonical=True), CBOR
 
 
 class _Plain:
-    """Converts a value into dict, list, str, int, float, bool, None and bytes, or refuses it."""
+    """Converts a value into dict, list, str, int, float, Decimal, bool, None and bytes, or refuses it.
+
+    `typed` is true inside a dataclass or Struct. Only there are times, UUIDs and the like accepted, because only a
+    declared type can turn their JSON back into what was appended.
+    """
 
     def __init__(self) -> None:
         self.binary = False
         self._containers = 0
 
-    def of(self, value: Any, depth: int, pointer: str) -> Any:
+    def of(self, value: Any, depth: int, pointer: str, typed: bool = False) -> Any:  # noqa: FBT001, FBT002
         if value is None or isinstance(value, bool):
             return value
         if isinstance(value, (str, int, float, Decimal)):
-            return self._scalar(value, pointer)
-        if isinstance(value, BYTES):
+            return _scalar(value, pointer)
+        if isinstance(value, BYTES) and not typed:
             self.binary = True
             return bytes(value)
-        self._containers += 1
-        if depth <= 0 or self._containers > MAX_CONTAINERS:
-            raise InvalidRequest(
-                "the value is nested too deeply, or is contained in itself", pointer=pointer[:200]
-            )
-        if isinstance(value, (list, tuple)):
-            return [self.of(item, depth - 1, f"{pointer}/{index}") for index, item in enumerate(value)]
         if isinstance(value, (Sum, Overwrite)):
             value = {"$sum" if isinstance(value, Sum) else "$overwrite": value.value}
+        elif not isinstance(value, (list, tuple, Mapping)):
+            if is_record(value):
+                value, typed = members_of(value), True
+            elif not (typed and isinstance(value, (set, frozenset))):
+                return self.of(scalar_of(value, pointer, typed=typed), depth, pointer)
+        self._containers += 1
+        if depth <= 0 or self._containers > MAX_CONTAINERS:
+            raise refusal("the value is nested too deeply, or is contained in itself", pointer[:200])
         if isinstance(value, Mapping):
-            return self._mapping(value, depth, pointer)
-        raise InvalidRequest(f"{type(value).__name__} is not a JSON value; convert it first", pointer=pointer)
+            return self._mapping(value, depth, pointer, typed)
+        items = [self.of(item, depth - 1, f"{pointer}/{index}", typed) for index, item in enumerate(value)]
+        return items if isinstance(value, (list, tuple)) else _sorted(items)
 
-    def _scalar(self, value: str | float | Decimal, pointer: str) -> str | float | Decimal:
-        """The value as a plain type. A member of a str or int Enum becomes its value."""
-        if isinstance(value, str):
-            return _plain_text(value, pointer)
-        if isinstance(value, int):
-            if not LEAST_INTEGER <= value <= GREATEST_INTEGER:
-                raise InvalidRequest(_UNREADABLE, pointer=pointer)
-            return int(value)
-        if (isinstance(value, Decimal) and value.is_nan()) or not isfinite(value):
-            raise InvalidRequest(f"{value} is not a finite number", pointer=pointer)
-        if isinstance(value, float):
-            return float(value)
-        if len(value.as_tuple().digits) > MAX_DIGITS:
-            raise InvalidRequest(_UNREADABLE, pointer=pointer)
-        return Decimal(value)
-
-    def _mapping(self, value: Mapping[Any, Any], depth: int, pointer: str) -> dict[str, Any]:
+    def _mapping(self, value: Mapping[Any, Any], depth: int, pointer: str, typed: bool) -> dict[str, Any]:  # noqa: FBT001
         members: dict[str, Any] = {}
         for key, member in value.items():
-            if not isinstance(key, str):
-                raise InvalidRequest(f"the key {key!r:.80} must be a str", pointer=pointer)
-            name = _plain_text(key, pointer)
-            members[name] = self.of(member, depth - 1, f"{pointer}/{escape_key(name)}")
+            if isinstance(key, str):
+                name = _plain_text(key, pointer)
+            elif typed:
+                name = self._typed_key(key, depth, pointer)
+            else:
+                raise refusal(f"the key {key!r:.80} must be a str", pointer)
+            if typed and name in members:
+                raise refusal(f"two keys would both be stored as {name!r:.80}", pointer)
+            members[name] = self.of(member, depth - 1, f"{pointer}/{escape_key(name)}", typed)
         return members
+
+    def _typed_key(self, key: Any, depth: int, pointer: str) -> str:
+        plain = self.of(key, depth, pointer, typed=True)
+        if type(plain) not in {str, int, float, Decimal}:
+            raise refusal(f"the key {key!r:.80} must be a str, a number, a time, a UUID or an enum", pointer)
+        return plain if type(plain) is str else _encode(plain).decode()
+
+
+def _sorted(items: list[Any]) -> list[Any]:
+    """Sort the items of a set, so that an append which another process repeats has the same content."""
+    try:
+        return sorted(items)
+    except TypeError:
+        return sorted(items, key=_encode)
+
+
+def _scalar(value: str | float | Decimal, pointer: str) -> str | float | Decimal:
+    """The value as a plain type. A member of a str or int Enum becomes its value."""
+    if isinstance(value, str):
+        return _plain_text(value, pointer)
+    if isinstance(value, int):
+        if not LEAST_INTEGER <= value <= GREATEST_INTEGER:
+            raise refusal(_UNREADABLE, pointer)
+        return int(value)
+    if (isinstance(value, Decimal) and value.is_nan()) or not isfinite(value):
+        raise refusal(f"{value!s:.80} is not a finite number", pointer)
+    if isinstance(value, float):
+        return float(value)
+    if len(value.as_tuple().digits) > MAX_DIGITS:
+        raise refusal(_UNREADABLE, pointer)
+    return Decimal(value)
 
 
 def _plain_text(value: str, pointer: str) -> str:
@@ -250,7 +288,7 @@ def _plain_text(value: str, pointer: str) -> str:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise InvalidRequest(_SURROGATE, pointer=pointer) from None
+        raise refusal(_SURROGATE, pointer) from None
     return text
 
 

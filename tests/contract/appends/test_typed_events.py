@@ -1,0 +1,74 @@
+"""Dataclasses and Structs are read back as they were appended, in every kind of store."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import Enum
+from uuid import UUID
+
+import msgspec
+import pytest
+
+from shoal import NO_STREAM, NewEvent
+from shoal.errors import InvalidRequest
+from shoal.store.api import Store
+
+
+class Method(Enum):
+    CARD = "card"
+
+
+class Line(msgspec.Struct):
+    price: Decimal
+
+
+@dataclass
+class Paid:
+    lines: list[Line]
+    at: datetime
+    order: UUID
+    method: Method
+    receipt: bytes
+    serial: int
+
+
+PRICES = ("12345678901234567.89", "1.10", "1E+3", "1E-400", "0.00", "7")
+PAID = Paid(
+    [Line(Decimal(price)) for price in PRICES],
+    datetime(2026, 3, 1, 12, 0, 0, 5, UTC),
+    UUID(int=7),
+    Method.CARD,
+    b"\xff\0",
+    2**70,
+)
+
+
+@pytest.mark.parametrize("metadata", [None, {"signature": b"\xff"}], ids=["json", "cbor"])
+async def test_events_and_snapshots_keep_every_digit(any_store: Store, metadata: dict[str, bytes]) -> None:
+    await any_store.streams.append("order", NO_STREAM, [NewEvent("paid", PAID, metadata)])
+    await any_store.snapshots.save("order", 0, PAID, metadata)
+    for read in (*await any_store.streams.read("order"), await any_store.snapshots.load("order")):
+        assert repr(read.data_as(Paid)) == repr(PAID)  # equality would ignore trailing zeros
+        assert read.content_type is None
+        assert read.data["lines"][1] == {"price": 1.1}
+
+
+async def test_metadata_may_be_typed(any_store: Store) -> None:
+    line = Line(Decimal("2.50"))
+    events = [NewEvent("paid", {}, line), NewEvent("paid", {}, {"signature": b"\xff"})]
+    await any_store.streams.append("order", NO_STREAM, events)
+    await any_store.snapshots.save("order", 0, {}, line)
+    assert (await any_store.streams.read("order"))[0].metadata_raw == b'{"price":2.50}'
+    assert (await any_store.snapshots.load("order")).metadata_raw == b'{"price":2.50}'
+
+
+async def test_a_refusal_names_the_field_and_stores_nothing(any_store: Store) -> None:
+    wrong = replace(PAID, lines=[Line(Decimal("NaN"))])
+    with pytest.raises(InvalidRequest, match="/data/lines/0/price") as refused:
+        await any_store.streams.append("order", NO_STREAM, [NewEvent("paid", PAID), NewEvent("paid", wrong)])
+    assert refused.value.pointer == "/events/1/data/lines/0/price"
+    with pytest.raises(InvalidRequest, match="/data/lines/0/price"):
+        await any_store.snapshots.save("order", 0, wrong)
+    assert not await any_store.streams.exists("order")
