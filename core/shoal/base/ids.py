@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Callable
 from struct import Struct
+from uuid import UUID
 
 from shoal.base.processes import own
 
@@ -76,3 +77,8 @@ def unpack(stored: bytes | str) -> str:
         return stored
     digits = stored.hex()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
+
+
+def is_uuid(value: object) -> bool:
+    """Whether `value` is a UUID object. The model cannot import `uuid`, which also reads clocks and random numbers."""
+    return isinstance(value, UUID)

@@ -12,17 +12,17 @@ from base64 import b64encode
 from datetime import UTC, date, datetime, time, timedelta
 from enum import Enum
 from typing import Any
-from uuid import UUID
 
 import msgspec
 from msgspec import UNSET
 
 from shoal.base.decimals import read_number
+from shoal.base.ids import is_uuid
 from shoal.errors import InvalidRequest
 from shoal.types import PYDANTIC_ADVICE
 
 _MINUTE = timedelta(minutes=1)
-_NEED_A_TYPE = (date, time, timedelta, UUID, Enum, set, frozenset)
+_NEED_A_TYPE = (date, time, timedelta, Enum, set, frozenset)
 
 
 def refusal(reason: str, pointer: str) -> InvalidRequest:
@@ -72,7 +72,7 @@ def scalar_of(value: Any, pointer: str, *, typed: bool) -> Any:
             return value.value
         if isinstance(value, (date, time)):
             return _time_text(value, pointer)
-        if isinstance(value, UUID) or type(value) is timedelta:
+        if is_uuid(value) or type(value) is timedelta:
             return msgspec.to_builtins(value)
         if isinstance(value, (bytes, bytearray, memoryview)):
             return b64encode(bytes(value)).decode()
@@ -99,7 +99,7 @@ def _advice(value: Any, *, typed: bool) -> str:
         return PYDANTIC_ADVICE
     if isinstance(value, Enum) and typed:
         return "give the enum values that are all str or all int"
-    if isinstance(value, _NEED_A_TYPE) and not typed:
+    if not typed and (isinstance(value, _NEED_A_TYPE) or is_uuid(value)):
         return "convert it first, or make it a field of a dataclass or msgspec.Struct"
     if getattr(value, "ndim", 0) and hasattr(value, "tolist"):
         return "convert it with `tolist()`"
