@@ -1,15 +1,18 @@
 """Notifies registered objects after a fork, because the child inherits their open files but not their threads.
 
-Register an object with the function `own`. The object's `inherited` method then runs first thing in each child.
+Register an object with the function `own`. The object's `inherited` method then runs first thing in each child. A fork
+from C, as in uWSGI, skips Python's hooks, so whatever a child may call begins with `notice_fork`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
+from collections.abc import Callable
 from typing import Protocol
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
-from shoal.errors import OtherProcess
+from shoal.errors import InvalidRequest, OtherProcess
 
 
 class ForkAware(Protocol):
@@ -19,12 +22,15 @@ class ForkAware(Protocol):
         """Called in the child process after a fork. This method must neither block nor raise."""
 
 
-_registered: WeakSet[ForkAware] = WeakSet()
+_registered: WeakKeyDictionary[ForkAware, int] = WeakKeyDictionary()
+"""Maps each object to the id of the process that it knows itself to be in."""
+_pid = os.getpid()
 
 
 def own(instance: ForkAware) -> None:
     """Register `instance`, so that its `inherited` method is called in every child process forked later."""
-    _registered.add(instance)
+    notice_fork()
+    _registered[instance] = os.getpid()
 
 
 def inherited_error(what: str) -> OtherProcess:
@@ -35,9 +41,56 @@ def inherited_error(what: str) -> OtherProcess:
     )
 
 
-def _notify_registered() -> None:
-    for instance in list(_registered):
-        instance.inherited()
+def notice_fork() -> None:
+    """Notify the registered objects if this process is a child that has not yet done so."""
+    global _pid  # noqa: PLW0603 - a fact about the whole process
+    if (pid := os.getpid()) == _pid:
+        return
+    for reference in _registered.keyrefs():
+        if (instance := reference()) is not None and _registered[instance] != pid:
+            instance.inherited()
+            _registered[instance] = pid
+    _pid = pid
 
 
-os.register_at_fork(after_in_child=_notify_registered)
+class Home:
+    """The process and the event loop that `what` belongs to, which are the current ones."""
+
+    def __init__(self, what: str) -> None:
+        self.loop = asyncio.get_running_loop()
+        self._what = what
+        self._pid = os.getpid()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a forked child."""
+        notice_fork()
+        return self._pid != _pid
+
+    def require(self) -> None:
+        """Raise OtherProcess in a forked child, and InvalidRequest on another event loop."""
+        if self._pid != os.getpid():
+            notice_fork()
+            raise inherited_error(self._what)
+        try:
+            running = asyncio.get_running_loop()
+        except RuntimeError:  # plain attributes may be read without a loop
+            return
+        if running is not self.loop:
+            raise InvalidRequest(
+                f"{self._what} belongs to another event loop, so this call did nothing: open or connect a store in "
+                "each loop, or use shoal.sync, which any thread may call"
+            )
+
+    def call_soon(self, callback: Callable[[], object]) -> bool:
+        """Schedule `callback` from any thread, signal handler or finalizer. Return False if the loop is gone."""
+        if self.is_inherited:
+            return False
+        try:
+            self.loop.call_soon_threadsafe(callback)
+        except RuntimeError:  # the loop is closed
+            return False
+        return True
+
+
+os.register_at_fork(after_in_child=notice_fork)

@@ -479,7 +479,7 @@ class Consumer(Protocol):
     """One consumer of a subscription, as returned by `Subscriptions.subscribe`.
 
     `async with` creates the subscription if it does not exist, and releases the leased events on exit. `async for`
-    yields events indefinitely. Delivery is at least once: an event that is not acknowledged is delivered again, to this
+    yields events until `stop`. Delivery is at least once: an event that is not acknowledged is delivered again, to this
     consumer or to another.
     """
 
@@ -524,7 +524,15 @@ class Consumer(Protocol):
 
         An event is acknowledged when the handler returns. If the handler raises an exception, the event is retried,
         with the exception as the reason. The lease is extended while the handler runs, but for at most `max_work_ms`,
-        so that other consumers get the event if the handler hangs.
+        so that other consumers get the event if the handler hangs. After a reset of the subscription, `run` drops the
+        events that it had fetched as soon as it learns of the reset, and continues from the new position.
+        """
+
+    def stop(self) -> None:
+        """Ask the consumer to stop, and return at once. Any thread, handler or signal handler may call this method.
+
+        The handlers that are running finish, and the pending acks are sent. Then `run` returns, or the iteration ends.
+        If the acks cannot be sent, that error is raised instead. A stopped consumer stays stopped.
         """
 
 

@@ -8,9 +8,10 @@ from concurrent.futures import Future
 from functools import partial
 from inspect import iscoroutine, iscoroutinefunction
 from queue import SimpleQueue
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, cast
 
 from shoal.store import api
+from shoal.store.consumer.consumer import PullingConsumer
 from shoal.sync.loop import LoopCall, LoopThread
 from shoal.types import Delivered, NackAction
 
@@ -56,7 +57,10 @@ class Consumer(Iterator[Delivered]):
         self._loop.call_to_close(self._consumer.__aexit__(*exc))
 
     def __next__(self) -> Delivered:
-        return self._loop.call(self._next())
+        try:
+            return self._loop.call(self._next())
+        except StopAsyncIteration:
+            raise StopIteration from None
 
     async def _next(self) -> Delivered:
         return await anext(self._consumer)
@@ -75,13 +79,16 @@ class Consumer(Iterator[Delivered]):
     def flush(self) -> None:
         self._loop.call(self._consumer.flush())
 
+    def stop(self) -> None:
+        self._consumer.stop()
+
     def run(self, handler: Callable[[Delivered], None], *, max_work_ms: int = api.MAX_WORK_MS) -> None:
         """Call `handler`, a plain function, for each event. The calls run in this thread, one at a time.
 
         An event is acknowledged when the handler returns, and retried if the handler raises an exception. The lease is
-        extended while the handler runs, for at most `max_work_ms`. `pool_size` has no effect. The method runs until the
-        store raises an error or the thread is interrupted, for example by Ctrl-C. Raises TypeError if `handler` is an
-        `async def` function.
+        extended while the handler runs, for at most `max_work_ms`. `pool_size` has no effect. The method runs until
+        `stop` is called, the store raises an error, or the thread is interrupted, for example by Ctrl-C. Raises
+        TypeError if `handler` is an `async def` function.
         """
         if iscoroutinefunction(handler) or iscoroutinefunction(getattr(handler, "__call__", None)):  # noqa: B004 - this inspects `__call__`, and is not a test for callables
             raise TypeError(_NOT_PLAIN)
@@ -105,4 +112,5 @@ class Consumer(Iterator[Delivered]):
         self._loop.run_while(call, work)
 
     async def _run(self, handler: Callable[[Delivered], Any], max_work_ms: int) -> None:
-        await self._consumer.run(handler, max_work_ms=max_work_ms)
+        # With more workers, events would queue for this thread, and be handled even after a stop or a reset.
+        await cast("PullingConsumer", self._consumer).run_workers(handler, max_work_ms, 1)

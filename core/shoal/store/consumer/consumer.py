@@ -11,7 +11,10 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, Literal, Self, TypeVar
 
-from shoal.base.futures import cancel_and_wait
+from msgspec.structs import replace
+
+from shoal.base.futures import cancel_and_wait, resolve
+from shoal.base.processes import Home
 from shoal.errors import LeaseExpired, NotFound, ShoalError, ShuttingDown
 from shoal.store.api import MAX_WORK_MS, Consumer, Subscriptions
 from shoal.store.consumer.worker_pool import Handler, Pool, nack_reason
@@ -144,6 +147,8 @@ class PullingConsumer(Consumer):
       yet yielded stay in the buffer or are delivered again.
     - If an `on_attempt` callback is given, calls that fail with a temporary error are retried instead.
     - The `keep_alive` function runs in the background during the `async with` block.
+    - After a lease is refused, as happens after a reset, the buffered events are checked with the store before any more
+      are handed out. The same happens when the result of `resets` changes, which lets a store report a reset at once.
     - Entering twice, iterating outside of `async with`, or iterating in two tasks raises RuntimeError.
     """
 
@@ -158,6 +163,7 @@ class PullingConsumer(Consumer):
         now_ms: Callable[[], int],
         on_attempt: OnAttempt | None = None,
         keep_alive: KeepAlive | None = None,
+        resets: Callable[[], int] = int,
     ) -> None:
         self.name = name
         self.consumer = consumer
@@ -177,6 +183,13 @@ class PullingConsumer(Consumer):
         self._current: Delivered | None = None
         self._last_lease = ""
         self._pulling: asyncio.Task[tuple[list[Delivered], int]] | None = None
+        self._resets = resets
+        self._refusals = 0
+        self._checked = (0, 0)
+        """The value of `_doubts` when the store last confirmed the leases of the buffered events."""
+        self._home: Home | None = None
+        self._woken: asyncio.Future[None] | None = None
+        self.is_stopped = False
 
     # -- beginning and end -----------------------------------------------------------------------
 
@@ -189,13 +202,16 @@ class PullingConsumer(Consumer):
             raise RuntimeError("a consumer can only be entered once; call subscribe again")
         self._options = (await self._create()).options
         self._sizer = BatchSizer(self._options)
-        self._state = "entered"
+        self._state, self._home = "entered", Home("this consumer")
         if self._keep_alive is not None:
             sending = self._keep_alive(self.name, self.consumer)
             self._keep_alive_task = asyncio.create_task(sending, name=f"keep-alive {self.name}")
         return self
 
     async def __aexit__(self, *exc: object) -> None:
+        if self._home is not None and self._home.is_inherited:
+            return  # the parent process is still consuming
+        self._require_home()
         self._state = "left"
         error = exc[1] if len(exc) > 1 else None
         try:
@@ -204,6 +220,19 @@ class PullingConsumer(Consumer):
             # If an exception ended the `async with` block, do not hide it behind an error from the cleanup.
             if error is None:
                 raise
+
+    def stop(self) -> None:
+        self.is_stopped = True
+        if self._home is not None:
+            self._home.call_soon(self._wake)
+
+    def _wake(self, _pull: object = None) -> None:
+        if self._woken is not None:
+            resolve(self._woken, None)
+
+    def _require_home(self) -> None:
+        if self._home is not None:
+            self._home.require()
 
     async def _leave(self, failure: Exception | None) -> None:
         """Send the pending acks and leave the subscription. Every step is tried even if an earlier step failed."""
@@ -231,18 +260,20 @@ class PullingConsumer(Consumer):
     async def __anext__(self) -> Delivered:
         self._begin_iterating()
         try:
-            now_ms = self._now_ms()
-            if self._acks.due(now_ms):
+            if self._acks.due(self._now_ms()):
                 await self.flush()
+            if not self._buffer or self.is_overdue:
                 await self._fill()
-            elif not self._buffer or self._sizer.may_have_expired(now_ms):
-                await self._fill()
+            if self.is_stopped:
+                await self.flush()
+                raise StopAsyncIteration
             self._current = self._buffer.popleft()
             return self._current
         finally:
             self._iterating = False
 
     def _begin_iterating(self) -> None:
+        self._require_home()
         if self._state != "entered":
             raise RuntimeError(
                 _LEFT
@@ -254,7 +285,7 @@ class PullingConsumer(Consumer):
         self._iterating = True
 
     async def _fill(self) -> None:
-        """Wait until the buffer contains events whose leases this consumer still holds."""
+        """Wait until the buffer contains events whose leases this consumer still holds, or until `stop`."""
         if self._buffer and self.is_overdue:
             leases = [event.lease for event in self._buffer]
             try:
@@ -264,7 +295,7 @@ class PullingConsumer(Consumer):
                 # lost. If the subscription was deleted, the next pull will raise.
                 lost = set(leases)
             self._buffer = deque(event for event in self._buffer if event.lease not in lost)
-        while not self._buffer:
+        while not self._buffer and not self.is_stopped:
             await self.flush()
             await self._fetch()
 
@@ -275,8 +306,14 @@ class PullingConsumer(Consumer):
         """
         if self._pulling is None:
             self._sizer.consumed(self._now_ms())
+            self._checked = self._doubts
             self._pulling = asyncio.create_task(self._pull(), name=f"pull {self.name}")
-        await asyncio.wait([self._pulling])
+            self._pulling.add_done_callback(self._wake)
+        while not self._pulling.done():
+            self._woken = asyncio.get_running_loop().create_future()
+            if self.is_stopped:
+                return
+            await self._woken
         done, self._pulling = self._pulling, None
         if done.cancelled():  # another task has closed the consumer
             raise RuntimeError(_LEFT)
@@ -293,12 +330,13 @@ class PullingConsumer(Consumer):
         return await self._retrying(pull), self._now_ms()
 
     async def _retrying(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Make a call and retry it while errors are temporary. While the consumer is closing, try only once."""
+        """Make a call and retry it while errors are temporary. After `stop` or while closing, try only once."""
         while True:
             try:
                 result = await call()
             except ShoalError as error:
-                if self._on_attempt is None or not error.retryable or self._state == "left":
+                ending = self._state == "left" or self.is_stopped
+                if self._on_attempt is None or not error.retryable or ending:
                     raise
                 await self._on_attempt(error)
             else:
@@ -307,7 +345,11 @@ class PullingConsumer(Consumer):
                 return result
 
     async def _ack_leases(self, leases: list[str]) -> int:
-        checkpoint = await self._retrying(partial(self._subscriptions.ack_leases, self.name, leases))
+        try:
+            checkpoint = await self._retrying(partial(self._subscriptions.ack_leases, self.name, leases))
+        except LeaseExpired:
+            self._refusals += 1
+            raise
         self._sizer.renewed(self._now_ms())
         return checkpoint
 
@@ -343,6 +385,7 @@ class PullingConsumer(Consumer):
                 partial(self._subscriptions.nack, self.name, [event.lease], action, delay_ms, reason)
             )
         except LeaseExpired as error:
+            self._refusals += 1
             expired = error
         if held:
             self._buffer = deque(each for each in self._buffer if each.lease not in held)
@@ -363,18 +406,33 @@ class PullingConsumer(Consumer):
 
     async def extend(self, event: Delivered) -> None:
         self._check_not_left()
-        if await self.extend_leases([event.lease]):
+        if await self._extend([event.lease]):
+            self._refusals += 1
             raise LeaseExpired(
                 f"event {event.version} of {event.stream_id!r} was delivered again", leases=[event.lease]
             )
 
     @property
+    def _doubts(self) -> tuple[int, int]:
+        """A value that changes with each sign that the subscription may have been reset."""
+        return self._refusals, self._resets()
+
+    @property
     def is_overdue(self) -> bool:
-        """Whether the leases may have expired, because the store has received no ack or extension in time."""
-        return self._sizer.may_have_expired(self._now_ms())
+        """Whether the leases may have ended, through a reset or for lack of a timely ack or extension."""
+        return self._checked != self._doubts or self._sizer.may_have_expired(self._now_ms())
 
     async def extend_leases(self, leases: Sequence[str]) -> set[str]:
-        """Extend `leases`, and return those that were lost because their events were delivered again."""
+        """Extend the batch's remaining `leases`, and return those that were lost."""
+        lost = set[str]()
+        while True:
+            doubts = self._doubts
+            lost |= await self._extend([lease for lease in leases if lease not in lost])
+            if doubts == self._doubts:
+                self._checked = doubts
+                return lost
+
+    async def _extend(self, leases: Sequence[str]) -> set[str]:
         kept, lost = list(leases), set[str]()
         while kept:
             try:
@@ -393,9 +451,11 @@ class PullingConsumer(Consumer):
 
     async def flush(self) -> None:
         # If sending fails, the acks stay queued, unless the error is LeaseExpired.
+        self._require_home()
         await self._acks.flush()
 
     def _check_not_left(self) -> None:
+        self._require_home()
         if self._state == "left":
             raise RuntimeError(
                 "this consumer was left when its `async with` block ended, and its leases were released"
@@ -404,6 +464,10 @@ class PullingConsumer(Consumer):
     # -- a pool of workers -----------------------------------------------------------------------
 
     async def run(self, handler: Handler, *, max_work_ms: int = MAX_WORK_MS) -> None:
+        await self.run_workers(handler, max_work_ms, self._options.pool_size)
+
+    async def run_workers(self, handler: Handler, max_work_ms: int, workers: int) -> None:
+        """Like `run`, with this number of workers instead of the subscription's `pool_size`."""
         if not callable(handler):
             raise TypeError(f"the handler must be an `async def` function, not {type(handler).__name__}")
         if not isinstance(max_work_ms, int | float):
@@ -412,15 +476,18 @@ class PullingConsumer(Consumer):
         # while a slow handler runs.
         self._begin_iterating()
         try:
-            pool = Pool(self, handler, self._options, max_work_ms, self._now_ms, self._store_id)
-            self._sizer.least = self._options.pool_size
-            while True:
+            options = replace(self._options, pool_size=workers)
+            pool = Pool(self, handler, options, max_work_ms, self._now_ms, self._store_id)
+            self._sizer.least = workers
+            while not self.is_stopped:
                 # Ignore LeaseExpired: it only means that some acks came too late and their events were redelivered.
                 with suppress(LeaseExpired):
                     await self._fill()
                 events = list(self._buffer)
                 self._buffer.clear()
                 await pool.handle(events)
+            with suppress(LeaseExpired):
+                await self.flush()
         finally:
             self._sizer.least = 1
             self._iterating = False

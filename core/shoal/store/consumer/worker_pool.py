@@ -29,10 +29,11 @@ class Settler(Protocol):
     """The operations that a worker pool needs from its consumer to ack, nack and extend leases."""
 
     name: str
+    is_stopped: bool
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the leases may have expired, because they were not renewed in time by an ack or an extension."""
+        """Whether the leases may have ended, through a reset or for lack of a timely ack or extension."""
 
     async def ack(self, event: Delivered) -> None: ...
     async def nack(self, event: Delivered, *, reason: str) -> None: ...
@@ -80,7 +81,7 @@ class Pool:
             telemetry.emit(telemetry.EMITTER_POOL_CREATED, measured, about)
 
     async def handle(self, events: Sequence[Delivered]) -> None:
-        """Process all events. If a worker raises an error, the others finish first."""
+        """Process the events until the consumer is stopped. If a worker raises an error, the others finish first."""
         count = self._options.pool_size
         parts: list[list[Delivered]] = [[] for _ in range(count)]
         for event in events:
@@ -118,7 +119,7 @@ class Pool:
 
     async def _work(self, worker: _Worker) -> None:
         held: set[str] = set()
-        while worker.events:
+        while worker.events and not self._settler.is_stopped:
             event = worker.events[0]
             worker.since_ms = self._now_ms()
             # Extend the leases now if the periodic extension is late, as when a handler has blocked the event loop.
@@ -126,7 +127,7 @@ class Pool:
                 await self._extend()
             # Skip the event if its lease was lost. In an ordered subscription, also skip it if an earlier event of its
             # stream failed.
-            passed = event.lease in self._lost or event.stream_id in held
+            passed = event.lease in self._lost or event.stream_id in held or self._settler.is_stopped
             if not passed and not await self._handle(event) and self._options.ordered:
                 held.add(event.stream_id)
             worker.events.popleft()
@@ -170,7 +171,7 @@ class Pool:
         except LeaseExpired:
             _log.warning(
                 "subscription %r: the lease on %s@%d or an earlier event expired, so that event was redelivered. "
-                "If handlers need more than %d ms, increase max_work_ms; "
+                "This is normal after a reset. If handlers need more than %d ms, increase max_work_ms; "
                 "if they block the event loop, use asyncio.to_thread",
                 *(self._settler.name, escape_controls(event.stream_id), event.version, self._max_work_ms),
             )
