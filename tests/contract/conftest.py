@@ -10,17 +10,15 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
 from pathlib import Path
-from typing import Any
 
 import pytest
 import pytest_asyncio
 
 import shoal
-from shoal.base.clock import WallReading
+from shoal.base.clock import SystemClock
 from shoal.config import Config, HttpConfig, StorageConfig
 from shoal.server.shoald import Shoald
 from shoal.store.api import Store
-from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
 from shoal.types import Limits
 from tests.support.servers.jetstream_cluster import jetstream_cluster
@@ -91,17 +89,9 @@ def http(shoald: Shoald, name: str) -> Store:
     return shoal.connect(*shoald.urls, store=name)
 
 
-class TickingClock(FakeClock):
-    """A fake clock that advances each time it is read."""
-
-    def wall(self) -> WallReading:
-        self.advance(1)
-        return super().wall()
-
-
-def memory(_shoald: Shoald, name: str) -> Any:
-    """Returns the in-memory store from `shoal.testing`. It does not support subscriptions."""
-    return MemoryStore(name, TickingClock())
+def memory(_shoald: Shoald, name: str) -> Store:
+    """The in-memory store of `shoal.testing`. It gets the real clock, because these tests wait for real timeouts."""
+    return MemoryStore(name, SystemClock())
 
 
 def small_pages(shoald: Shoald, name: str) -> Store:
@@ -114,7 +104,7 @@ def jetstream(shoald: Shoald, name: str) -> Store:
     return http(shoald, name)
 
 
-FACTORIES = (embedded, http, small_pages, pytest.param(jetstream, marks=pytest.mark.soak))
+FACTORIES = (embedded, memory, http, small_pages, pytest.param(jetstream, marks=pytest.mark.soak))
 _SERVERS = {small_pages: "small_page_shoald", jetstream: "jetstream_follower"}
 
 
@@ -127,12 +117,6 @@ def served(request: pytest.FixtureRequest) -> tuple[StoreFactory, Shoald]:
     return request.param, request.getfixturevalue(_SERVERS.get(request.param, "shoald"))
 
 
-@pytest.fixture(params=(*FACTORIES, memory), ids=lambda factory: factory.__name__)
-def any_served(request: pytest.FixtureRequest) -> tuple[StoreFactory, Shoald]:
-    """Like the `served` fixture, but also runs the test against the in-memory fake store."""
-    return request.param, request.getfixturevalue(_SERVERS.get(request.param, "shoald"))
-
-
 @pytest_asyncio.fixture(loop_scope="session")
 async def store(served: tuple[StoreFactory, Shoald]) -> AsyncIterator[Store]:
     """An empty store."""
@@ -140,11 +124,10 @@ async def store(served: tuple[StoreFactory, Shoald]) -> AsyncIterator[Store]:
         yield made
 
 
-@pytest_asyncio.fixture(loop_scope="session")
-async def any_store(any_served: tuple[StoreFactory, Shoald]) -> AsyncIterator[Store]:
-    """An empty store of each implementation, including the in-memory fake."""
-    async with _new_store(*any_served) as made:
-        yield made
+@pytest.fixture
+def any_store(store: Store) -> Store:
+    """Another name for `store`."""
+    return store
 
 
 @asynccontextmanager

@@ -48,10 +48,6 @@ class LocalStore:
         self.retention = LocalRetention(context, self.streams)
         self.documents = RevisedDocuments(context)
         self.copies = LocalCopies(context, self.documents)
-        self.require_history = context.require_history
-        self.require_reached = context.require_reached
-        self.wait_for = context.wait_for
-        self.read_barrier = context.read_barrier
 
     @property
     def head(self) -> int:
@@ -81,6 +77,22 @@ class LocalStore:
     @property
     def history(self) -> str:
         return self._context.history()
+
+    async def require_history(self, history: str) -> None:
+        """Raise OtherHistory if `history` is not the id of this store's event log."""
+        await self._context.require_history(history)
+
+    async def require_reached(self, position: int, pointer: str) -> None:
+        """Raise InvalidRequest if `position` is beyond the last event."""
+        await self._context.require_reached(position, pointer)
+
+    async def wait_for(self, position: int, timeout_ms: int) -> None:
+        """Wait until the store's last position is at least `position`. Raises Timeout."""
+        await self._context.wait_for(position, timeout_ms)
+
+    async def read_barrier(self, consistency: Consistency | None) -> None:
+        """Wait until this node has applied what a read of this consistency must see."""
+        await self._context.read_barrier(consistency)
 
     async def wait_written(self) -> None:
         """Wait until the database has the applied events, so that they can be freed, or until the store's timeout.

@@ -73,7 +73,7 @@ class LocalRetention(Retention):
     def __init__(self, context: StoreContext, streams: LocalStreams) -> None:
         self._context = context
         self._streams = streams
-        self._loop = asyncio.get_running_loop()
+        self._loop = context.loop
         self._evaluation: asyncio.Task[None] | None = None
         self._took_s = 0.0
         self._held: dict[str, float] = {}
@@ -228,8 +228,7 @@ class LocalRetention(Retention):
         if not (context.is_open and context.leadership.serves and context.memory.state.policies):
             self._timer = self._loop.call_later(INTERVAL_S, self._poll)
             return
-        self._log_wait()
-        self._evaluation = self._loop.create_task(self._remove_old())
+        self._evaluation = self._loop.create_task(self.enforce())
         self._evaluation.add_done_callback(self._on_evaluated)
 
     def _log_wait(self) -> None:
@@ -256,8 +255,9 @@ class LocalRetention(Retention):
         pause_s = max(INTERVAL_S, min(PAUSE_MAX_S, PAUSE_FACTOR * self._took_s))
         self._timer = self._loop.call_later(pause_s, self._poll)
 
-    async def _remove_old(self) -> None:
+    async def enforce(self) -> None:
         """Enforce the policies. Events that a subscription still needs are removed only if the disk is full."""
+        self._log_wait()
         began = self._loop.time()
         if not await self._remove_surplus(force=False) and self._context.sequencer.disk_full is not None:
             await self._remove_surplus(force=True)
@@ -297,9 +297,13 @@ class LocalRetention(Retention):
                         self._held[stream_id] = now_s + HELD_S
         return removed
 
+    def stop_timer(self) -> None:
+        """Cancel the next automatic call of `enforce`."""
+        self._timer.cancel()
+
     async def close(self) -> None:
         """Stop the automatic removal."""
-        self._timer.cancel()
+        self.stop_timer()
         if self._evaluation is not None:
             self._evaluation.cancel()
             await asyncio.wait([self._evaluation])

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
+from weakref import WeakMethod
 
 from shoal.base.clock import Quality, WallReading
 
@@ -17,6 +19,7 @@ class FakeClock:
         self.quality: Quality = quality
         self._epoch_us = epoch_us
         self._monotonic_us = monotonic_ms * 1000
+        self._watchers: list[WeakMethod[Callable[[], None]]] = []
 
     def monotonic_ms(self) -> int:
         """Milliseconds advanced so far."""
@@ -36,6 +39,13 @@ class FakeClock:
             raise ValueError("cannot advance by a negative time; use set_wall to set the wall clock back")
         self._monotonic_us += round(ms * 1000)
         self._epoch_us += round(ms * 1000)
+        for watcher in self._watchers:
+            if (method := watcher()) is not None:
+                method()
+
+    def watch(self, method: Callable[[], None]) -> None:
+        """Call a bound method after each `advance`, for as long as its object exists."""
+        self._watchers = [*(each for each in self._watchers if each() is not None), WeakMethod(method)]
 
     def set_wall(self, epoch_us: int, quality: Quality | None = None) -> None:
         """Set the wall clock to `epoch_us`, to simulate a jump caused by NTP, an operator or a dead battery."""

@@ -92,7 +92,7 @@ async def test_nothing_is_removed_until_the_disk_works_again(tmp_path: Path, fau
             usb.path.mkdir()
         node.sequencer.disk_full = DiskFull()
         for _ in range(2):  # with a full disk, the second run falls back to forced removal
-            await store.retention._remove_old()
+            await store.retention.enforce()
         node.sequencer.disk_full = None
         with pytest.raises(Unavailable, match=why):
             await store.streams.scavenge("s", keep_versions=1, require_snapshot=False, force=True)
@@ -105,7 +105,7 @@ async def test_nothing_is_removed_until_the_disk_works_again(tmp_path: Path, fau
             assert not [*usb.path.iterdir()]
         usb.fault = "share"
         disk(usb.path)
-        await store.retention._remove_old()
+        await store.retention.enforce()
         assert await first_version(store) == 19
         assert archived(usb.path) == stored[:19]
         assert await node.archive_problems() == []

@@ -37,7 +37,7 @@ async def until_first(node: Node, version: int, stream: str = "s") -> None:
 async def evaluations(node: Node, count: int = 3) -> None:
     """Waits until the policies have been evaluated `count` more times."""
     left, policies, done = [count], node.store("main").retention, asyncio.Event()
-    evaluate = type(policies)._remove_old
+    evaluate = type(policies).enforce
 
     async def counting() -> None:
         await evaluate(policies)
@@ -45,7 +45,7 @@ async def evaluations(node: Node, count: int = 3) -> None:
         if left[0] <= 0:
             done.set()
 
-    policies._remove_old = counting  # type: ignore[method-assign]
+    policies.enforce = counting  # type: ignore[method-assign]
     async with asyncio.timeout(20):
         await done.wait()
 

@@ -234,7 +234,7 @@ class _Years:
 
     async def grow_old(self) -> None:
         await self.consume()
-        await self.do(self.main.retention._remove_old(), removes=True)
+        await self.do(self.main.retention.enforce(), removes=True)
         assert len(await self.main.streams.read("logs")) == 10
         await self.work(20, "reborn", "trimmed")
 

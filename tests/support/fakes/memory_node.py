@@ -82,15 +82,16 @@ class MemoryNode:
 
     async def verify(self) -> Verification:
         """Count the stores, streams and events. No problems are reported, because there is no disk to check."""
-        memories = [store._memory for store in self.stores.values()]
+        stores = self.stores.values()
+        pages = [await store.streams.list_page(count=store.limits.page_events) for store in stores]
         return Verification(
-            stores=len(memories),
-            streams=sum(len(memory.heads) for memory in memories),
-            events=sum(len(memory.rows) for memory in memories),
+            stores=len(stores),
+            streams=sum(len(page.streams) for page in pages),
+            events=sum(store.head for store in stores),
         )
 
     async def count_lags(self) -> None:
-        """Do nothing, because there are no subscriptions."""
+        """Do nothing, because `stats` reports no lags."""
 
     def stats(self) -> dict[str, float]:
         """Return one gauge for each store."""

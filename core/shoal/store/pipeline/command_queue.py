@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable
 
 from shoal.base.clock import Clock
 from shoal.errors import NoLeader, ShoalError, ShuttingDown, Timeout, TooBusy
 from shoal.model.machine.commands import Append, Settle
+from shoal.store.common.loop import Loop
 from shoal.store.common.ports import Consensus
 from shoal.store.pipeline.condition_search import Conditions
 from shoal.store.pipeline.decider import Counters
@@ -34,6 +34,7 @@ class CommandQueue:
         forwarding: Forwarding,
         counters: Counters,
         wake: Callable[[], None],
+        loop: Loop,
     ) -> None:
         self._consensus = consensus
         self._clock = clock
@@ -42,7 +43,7 @@ class CommandQueue:
         self._forwarding = forwarding
         self._counters = counters
         self._wake = wake
-        self._loop = asyncio.get_running_loop()
+        self._loop = loop
 
     def put(self, pending: Pending, lane_limit: int) -> None:
         """Queue a command. Raises TooBusy."""

@@ -16,6 +16,7 @@ from msgspec import structs
 from shoal.errors import InternalError, NotFound, ShoalError, Timeout
 from shoal.model.machine.commands import Append, Command
 from shoal.model.reads.query import check_reached
+from shoal.store.common.loop import Loop
 from shoal.store.common.ports import Consensus, Fetcher, Search
 from shoal.store.pipeline.lanes import Checked, Lanes, Pending
 from shoal.store.state.memory import StoreMemory
@@ -44,6 +45,7 @@ class Conditions:
         lanes: Lanes,
         wake: Callable[[], None],
         until_applied: Callable[[int, int], Awaitable[None]],
+        loop: Loop,
     ) -> None:
         self._consensus = consensus
         self._stores = stores
@@ -51,7 +53,7 @@ class Conditions:
         self._lanes = lanes
         self._wake = wake
         self._until_applied = until_applied
-        self._loop = asyncio.get_running_loop()
+        self._loop = loop
         self._tasks: set[asyncio.Task[None]] = set()
 
     def enqueue(self, pending: Pending, limit: int) -> None:

@@ -93,6 +93,7 @@ class StoreContext:
     ) -> None:
         self.name = name
         self.sequencer = sequencer
+        self.loop = sequencer.loop
         self.reader = reader
         self.queries = queries
         self.ids = ids

@@ -289,7 +289,6 @@ class FromFollowers:
         self._clock = clock
         self._queue = queue
         self._accepted = AcceptedCommands()
-        self._loop = asyncio.get_running_loop()
         self.refuse: Callable[[str, Refused], object] = lambda _node_id, _refused: None
 
     def take(self, sender: str, forward: Forward) -> None:
@@ -298,7 +297,7 @@ class FromFollowers:
             return  # the follower will learn of the new term, and forward the commands again
         now_ms = self._clock.monotonic_ms()
         for item in self._accepted.fresh(sender, forward):
-            future: asyncio.Future[Any] = self._loop.create_future()
+            future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
             origin = ForwardedFrom(sender, item.number, forward.term)
             future.add_done_callback(partial(self._respond, origin))
             pending = Pending(

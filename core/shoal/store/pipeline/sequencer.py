@@ -26,6 +26,7 @@ from shoal.model.machine.commands import (
 )
 from shoal.model.time.event_time import EventTime
 from shoal.raft.messages import Entry
+from shoal.store.common.loop import Loop
 from shoal.store.common.ports import Applier, Consensus, Fetcher, Proposed, ReadSet, Superseded
 from shoal.store.pipeline.command_queue import SWEEP_MS, CommandQueue, unknown_outcome
 from shoal.store.pipeline.condition_search import Conditions, look_up
@@ -93,6 +94,7 @@ class Sequencer:
         event_time: EventTime,
         forwarding: Forwarding,
         failed: Callable[[BaseException], None],
+        loop: Loop | None = None,
     ) -> None:
         self._consensus = consensus
         self._applier = applier
@@ -101,7 +103,7 @@ class Sequencer:
         self._event_time = event_time
         self._forwarding = forwarding
         self._failed = failed
-        self._loop = asyncio.get_running_loop()
+        self.loop: Loop = loop or asyncio.get_running_loop()
         self.decider = Decider(applier)
         """The in-memory state machine: the state of each store, plus the last applied index and term."""
         self._turn_scheduled = self._sweeping = self._flush_scheduled = False
@@ -113,9 +115,11 @@ class Sequencer:
         self._moved = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         lanes = Lanes()
-        conditions = Conditions(consensus, self.decider.stores, fetcher, lanes, self._wake, self.wait_applied)
+        conditions = Conditions(
+            consensus, self.decider.stores, fetcher, lanes, self._wake, self.wait_applied, self.loop
+        )
         self._queue = CommandQueue(
-            consensus, clock, lanes, conditions, forwarding, self.decider.counters, self._wake
+            consensus, clock, lanes, conditions, forwarding, self.decider.counters, self._wake, self.loop
         )
         self.followers = FromFollowers(consensus, clock, self._queue_forwarded)
         """Accepts the commands that followers forward."""
@@ -158,7 +162,7 @@ class Sequencer:
             raise NotFound(f"store {store!r} does not exist", store=store)
         if self.disk_full is not None and self._consensus.serves:
             self._require_space(command)
-        future: asyncio.Future[Any] = self._loop.create_future()
+        future: asyncio.Future[Any] = self.loop.create_future()
         self._queue.put(
             Pending(command, size, self._clock.monotonic_ms() + timeout_ms, future, lane), lane_limit
         )
@@ -189,7 +193,7 @@ class Sequencer:
     def _wake(self) -> None:
         if not self._turn_scheduled and self._in_flight is None:
             self._turn_scheduled = True
-            self._loop.call_soon(self._turn)
+            self.loop.call_soon(self._turn)
 
     def resume(self) -> None:
         """Resume processing. Called when the writer thread has caught up, or when the leader may have changed."""
@@ -198,7 +202,7 @@ class Sequencer:
     def _keep_sweeping(self) -> None:
         if not self._sweeping:
             self._sweeping = True
-            self._loop.call_later(SWEEP_MS / 1_000, self._sweep)
+            self.loop.call_later(SWEEP_MS / 1_000, self._sweep)
 
     def expire(self, now: float) -> None:
         """Fail the commands whose deadline has passed. A command that was already proposed may still be applied."""
@@ -212,7 +216,7 @@ class Sequencer:
         self._queue.retry(now)
         self._sweeping = self._busy
         if self._sweeping:
-            self._loop.call_later(SWEEP_MS / 1_000, self._sweep)
+            self.loop.call_later(SWEEP_MS / 1_000, self._sweep)
         else:
             self._idle.set()
 
@@ -244,7 +248,7 @@ class Sequencer:
             # Flush later, so that one flush covers several entries. Even under load, a follower is idle after every
             # entry. Waking the writer thread each time would double the follower's CPU time.
             self._flush_scheduled = True
-            self._loop.call_later(FOLLOWER_FLUSH_MS / 1_000, self._flush_late)
+            self.loop.call_later(FOLLOWER_FLUSH_MS / 1_000, self._flush_late)
 
     def _flush_late(self) -> None:
         self._flush_scheduled = False
@@ -332,7 +336,7 @@ class Sequencer:
         in_flight.proposed = Proposed(entry.index, entry.term)
         if [c for c in decidable.proposal.commands if isinstance(c, Append) and c.condition is not None]:
             in_flight.searching = True
-            task = self._loop.create_task(self._search(in_flight))
+            task = self.loop.create_task(self._search(in_flight))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         if needs:

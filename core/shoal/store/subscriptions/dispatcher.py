@@ -19,6 +19,7 @@ from shoal.model.machine.commands import ExtendLeases, Settle
 from shoal.model.machine.feature_levels import EXTENSIONS_SHARED
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState, subscription_not_found
 from shoal.model.rows import POSITION, VERSION, Row
+from shoal.store.common.loop import Timer
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES, AckWriter
 from shoal.store.subscriptions.open_calls import OpenCall, OpenCalls
@@ -58,13 +59,13 @@ class Dispatcher:
         self._selector = selector
         self._name = state.name
         self._lock = asyncio.Lock()
-        self._loop = asyncio.get_running_loop()
+        self._loop = context.loop
         self._calls = OpenCalls()
         self._keep_alives: Counter[str] = Counter()
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: Timer | None = None
         self._timer_ms: int | None = None
         self._end_error: ShoalError | None = None
-        self._lazy_timer: asyncio.TimerHandle | None = None
+        self._lazy_timer: Timer | None = None
         self._logged_overdue = False
         self._blocked_wanted = False
         self._parking_wanted = False

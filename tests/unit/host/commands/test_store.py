@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from shoal.testing.memory_store import MemoryStreams
+from shoal.store.streams.streams import LocalStreams
 from tests.support.fixtures.cli import Shell
 
 
@@ -76,13 +76,13 @@ def test_read_uses_the_requested_consistency(
     shoal: Shell, monkeypatch: pytest.MonkeyPatch, consistency: str
 ) -> None:
     asked = []
-    read_page = MemoryStreams.read_page
+    read_page = LocalStreams.read_page
 
     async def noted(self: Any, *arguments: Any, **options: Any) -> Any:
         asked.append(options["consistency"])
         return await read_page(self, *arguments, **options)
 
-    monkeypatch.setattr(MemoryStreams, "read_page", noted)
+    monkeypatch.setattr(LocalStreams, "read_page", noted)
     monkeypatch.setattr("shoal_host.commands.events.read.PAGE", 2)
     assert len(shoal.json("read", "count-1", "--consistency", consistency)["events"]) == 5
     assert asked == [consistency] * 3

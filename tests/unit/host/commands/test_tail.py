@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from shoal.testing.memory_store import MemoryStreams
+from shoal.store.streams.streams import LocalStreams
 from tests.support.fixtures.cli import Shell
 
 
@@ -17,12 +17,12 @@ def test_the_last_events_may_fill_several_pages(monkeypatch, stream, last, first
     shoal("append", "s", "t", "-", stdin="{}\n" * 7)
 
     def shorten(method: str) -> None:
-        read = getattr(MemoryStreams, method)
+        read = getattr(LocalStreams, method)
 
         async def short_page(self, what, start, count, *rest, **options):
             return await read(self, what, start, min(count, 2), *rest, **options)
 
-        monkeypatch.setattr(MemoryStreams, method, short_page)
+        monkeypatch.setattr(LocalStreams, method, short_page)
 
     shorten("read_events")
     shorten("read_page")

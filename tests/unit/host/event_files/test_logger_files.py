@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.testing.memory_store import MemoryStreams
+from shoal.store.streams.streams import LocalStreams
 from shoal.types import NewEvent
 from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.lines import Lines
@@ -265,7 +265,7 @@ def days(*numbers: int) -> str:
 def test_overlapping_downloads_store_each_row_once(
     send: Importer, monkeypatch: pytest.MonkeyPatch, skips_known: bool
 ) -> None:
-    append = MemoryStreams.append
+    append = LocalStreams.append
 
     async def at_level_2(*arguments: Any, skip_known: bool, **given: Any) -> Any:
         if skip_known:
@@ -273,7 +273,7 @@ def test_overlapping_downloads_store_each_row_once(
         return await append(*arguments, **given)
 
     if not skips_known:
-        monkeypatch.setattr(MemoryStreams, "append", at_level_2)
+        monkeypatch.setattr(LocalStreams, "append", at_level_2)
     send(days(3, 4, 5, 3), *TYPED)
     assert "version 6, position 7 (3 of 6 already there)" in send(
         days(6, 5, 5, 4, 3, 2), *TYPED, "--batch", "4"
@@ -288,7 +288,7 @@ def test_timestamps_are_not_dropped_for_a_node_that_does_not_support_them(
     async def of_first_release(*_arguments: Any, **_given: Any) -> Any:
         raise InvalidRequest("unknown field", pointer="/events/0/occurred_at")
 
-    monkeypatch.setattr(MemoryStreams, "append", of_first_release)
+    monkeypatch.setattr(LocalStreams, "append", of_first_release)
     assert "update every node, then run `shoal cluster confirm`" in send(CLEAN, *TYPED, code=2)
 
 

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from shoal.store.streams.streams import LocalStreams
 from shoal.testing.clock import FakeClock
-from shoal.testing.memory_store import MemoryStore, MemoryStreams
+from shoal.testing.memory_store import MemoryStore
 from shoal_host.arguments.options import Environment
 from shoal_host.group import main
 
@@ -60,16 +61,16 @@ def test_the_same_file_again_stores_nothing_and_reports_duplicates(shoal: Shell)
 def test_after_an_interruption_the_rest_is_stored(
     shoal: Shell, monkeypatch: pytest.MonkeyPatch, batch: str
 ) -> None:
-    append, calls = MemoryStreams.append, []
+    append, calls = LocalStreams.append, []
 
-    async def interrupted(self: MemoryStreams, *arguments: Any, **given: Any) -> Any:
+    async def interrupted(self: LocalStreams, *arguments: Any, **given: Any) -> Any:
         calls.append(arguments)
         if len(calls) == 3:
             raise KeyboardInterrupt
         return await append(self, *arguments, **given)
 
     with monkeypatch.context() as patched:
-        patched.setattr(MemoryStreams, "append", interrupted)
+        patched.setattr(LocalStreams, "append", interrupted)
         ended = shoal("--batch", "3", code=130)["error"]
     assert (ended["appended"], len(shoal.stored())) == (6, 6)
     again = shoal("--batch", batch, "--expected-version", "exists")
