@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, Self, TypeVar, TypeVarTuple
 
 from shoal.base.clock import Clock
 from shoal.testing.clock import FakeClock
@@ -29,6 +29,33 @@ class _Timer:
     def cancel(self) -> None:
         if self in self._timers:
             self._timers.remove(self)
+
+
+class _Outcome(asyncio.Future[Any]):
+    """The future of a command that a callback has submitted, such as one that stores acks. No task awaits it.
+
+    Its own callbacks go to `owner`, because they would be lost if the event loop closed first.
+    """
+
+    def __init__(self, owner: ClockLoop) -> None:
+        super().__init__()
+        self._owner = owner
+        self._waiting: list[Callable[[Self], object]] = []
+
+    def add_done_callback(self, fn: Callable[[Self], object], /, **_: object) -> None:
+        self._waiting.append(fn)
+
+    def set_result(self, result: Any, /) -> None:
+        super().set_result(result)
+        self._notify()
+
+    def set_exception(self, exception: type | BaseException, /) -> None:
+        super().set_exception(exception)
+        self._notify()
+
+    def _notify(self) -> None:
+        for callback in self._waiting:
+            self._owner.call_soon(callback, self)
 
 
 class ClockLoop:
@@ -63,7 +90,7 @@ class ClockLoop:
 
     def create_future(self) -> asyncio.Future[Any]:
         self.follow()
-        return asyncio.get_running_loop().create_future()
+        return _Outcome(self) if self._running else asyncio.get_running_loop().create_future()
 
     def create_task(self, work: Coroutine[Any, Any, T], /) -> asyncio.Task[T]:
         return asyncio.create_task(work)
@@ -79,7 +106,13 @@ class ClockLoop:
             self.moved()
             self._run_soon()
 
-    def run_due(self) -> None:
+    def catch_up(self) -> None:
+        """If a timer is due, run it now. Otherwise queued commands stay queued, so that writers can conflict."""
+        now_ms = self._clock.monotonic_ms()
+        if any(timer.due_ms <= now_ms for timer in self._timers):
+            self._run_due()
+
+    def _run_due(self) -> None:
         """Run the callbacks and timers that are due, including those that they schedule."""
         if self._running:
             return
@@ -107,14 +140,14 @@ class ClockLoop:
             self._run_soon()
 
     def _run_soon(self) -> None:
-        """Have the event loop call `run_due`. Any thread may call this, since any thread may advance the clock."""
+        """Have the event loop call `_run_due`. Any thread may call this, since any thread may advance the clock."""
         if (host := self._host) is not None:
             with suppress(RuntimeError):  # The event loop is closed, so the next one does the work.
                 host.call_soon_threadsafe(self._run_on, host)
 
     def _run_on(self, host: asyncio.AbstractEventLoop) -> None:
         if host is self._host:
-            self.run_due()
+            self._run_due()
 
     def _set_alarm(self) -> None:
         """Wait for the next timer in real time, unless the clock reports when it advances."""

@@ -132,7 +132,7 @@ class _Context(StoreContext):
         return super().memory
 
     async def read_applied(self, query: Callable[..., T], *arguments: Any) -> T:
-        self._clock_loop.run_due()
+        self._clock_loop.catch_up()
         return await super().read_applied(query, *arguments)
 
     async def read_barrier(self, consistency: Consistency | None) -> None:
@@ -146,7 +146,7 @@ class _Context(StoreContext):
         return await super().read_consistently(consistency, read, in_memory=in_memory)
 
     async def _catch_up(self) -> None:
-        self._clock_loop.run_due()
+        self._clock_loop.catch_up()
         if (now_s := self.loop.time()) - self._enforced_s >= INTERVAL_S:
             self._enforced_s = now_s
             await self._retention.enforce()
