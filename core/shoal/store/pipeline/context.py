@@ -15,6 +15,7 @@ from shoal.model.reads.query import check_reached
 from shoal.model.time.steady_time import ClockState
 from shoal.store.common.archives import Archives
 from shoal.store.common.checks import check_consistency, check_history
+from shoal.store.common.loop import Loop
 from shoal.store.common.ports import Queries, Reader
 from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.pipeline.sequencer import Sequencer
@@ -93,7 +94,6 @@ class StoreContext:
     ) -> None:
         self.name = name
         self.sequencer = sequencer
-        self.loop = sequencer.loop
         self.reader = reader
         self.queries = queries
         self.ids = ids
@@ -136,6 +136,11 @@ class StoreContext:
         if memory is None or self._closed:
             raise self.closed_error()
         return memory
+
+    @property
+    def loop(self) -> Loop:
+        """Schedules the store's callbacks and timers."""
+        return self.sequencer.loop
 
     @property
     def is_open(self) -> bool:

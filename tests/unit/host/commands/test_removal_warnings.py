@@ -59,6 +59,7 @@ def test_an_overruled_or_replacing_policy_is_reported_without_a_prompt(shoal: Sh
 
 
 def test_the_list_shows_which_policies_are_overruled_or_waiting_for_the_clock(shoal: Shell) -> None:
+    shoal.clock.set_wall(shoal.clock.wall().epoch_us + 3_600_000_000)
     shoal("retention", "set", "*", "--max-age", "12h")
     listed = shoal("retention", "list")
     assert "12 hours" in listed.stdout
