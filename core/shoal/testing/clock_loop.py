@@ -40,7 +40,7 @@ class _Outcome(asyncio.Future[Any]):
     def __init__(self, owner: ClockLoop) -> None:
         super().__init__()
         self._owner = owner
-        self._waiting: list[Callable[[Self], object]] = []
+        self._waiting: list[Callable[[Any], object]] = []
 
     def add_done_callback(self, fn: Callable[[Self], object], /, **_: object) -> None:
         self._waiting.append(fn)

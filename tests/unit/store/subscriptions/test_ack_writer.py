@@ -27,6 +27,10 @@ class Leaderless:
     memory = SimpleNamespace(deletes=0)
     leadership = SimpleNamespace(term=1)
 
+    @property
+    def loop(self):
+        return asyncio.get_running_loop()
+
     def now_ms(self) -> int:
         return 0
 
