@@ -18,6 +18,7 @@
     ├── NotFound                  not-found
     ├── AlreadyExists             already-exists
     ├── LeaseExpired              lease-expired
+    ├── EventParked               event-parked           a subscription has set aside an event that is waited for
     ├── Unauthorized              unauthorized
     ├── Forbidden                 forbidden
     ├── EnrolmentRefused          enrolment-refused      a node was refused a certificate
@@ -326,6 +327,24 @@ class LeaseExpired(ShoalError):
     title = "The lease has expired"
 
 
+class EventParked(ShoalError):
+    """A subscription has parked an event that the call waits for. `position` and `reason` describe the first one."""
+
+    code = "event-parked"
+    title = "The subscription has parked an event"
+
+    def __init__(self, subscription: str, position: int, reason: str) -> None:
+        super().__init__(
+            f"subscription {subscription!r} has parked the event at position {position} ({reason!r}): correct the "
+            "cause and replay the parked events, or skip them",
+            subscription=subscription,
+            position=position,
+            reason=reason,
+        )
+        self.position = position
+        self.reason = reason
+
+
 class Unauthorized(ShoalError):
     """The request has no token, or its token is unknown."""
 
@@ -488,6 +507,16 @@ class InternalError(ShoalError):
 
     code = "internal-error"
     title = "Internal error"
+
+
+def not_processed(name: str, position: int, timeout_ms: int) -> Timeout:
+    """Return the error for a subscription that has not reached a position in time."""
+    return Timeout(
+        f"subscription {name!r} has not processed the events up to position {position} within {timeout_ms} ms: "
+        "check that its consumer is running, or wait longer",
+        subscription=name,
+        position=position,
+    )
 
 
 def _tree(root: type[ShoalError]) -> Iterator[type[ShoalError]]:

@@ -31,6 +31,12 @@ class Checkpoint(msgspec.Struct, frozen=True):
     checkpoint: int
 
 
+class Processed(msgspec.Struct, frozen=True):
+    """Whether the subscription has processed its events up to the position. If not, the wait has ended first."""
+
+    processed: bool
+
+
 class Replayed(msgspec.Struct, frozen=True):
     """How many parked events will be delivered again."""
 

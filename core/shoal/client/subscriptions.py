@@ -14,14 +14,24 @@ from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, path_segment, require_int
 from shoal.client.transport import HttpTransport, Options, Request
-from shoal.errors import AlreadyExists, Forbidden, InvalidRequest, NotFound, ShoalError
+from shoal.errors import (
+    AlreadyExists,
+    Forbidden,
+    InvalidRequest,
+    NotFound,
+    ShoalError,
+    Timeout,
+    Unavailable,
+    not_processed,
+)
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.machine.commands import Definition
 from shoal.store.api import Consumer, Subscriptions
 from shoal.store.common.arguments import plain_arguments
-from shoal.store.common.checks import check_events
+from shoal.store.common.checks import check_events, check_range
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.types import (
+    MAX_VERSION,
     Beginning,
     Delivered,
     NackAction,
@@ -36,6 +46,9 @@ PULL_SLICE_MS = 1_000
 
 A longer wait is split into several polls, so that the client soon notices a failed node.
 """
+
+WAIT_SLICE_MS = 10_000
+"""The maximum duration of one request of `wait_for` when the client knows one node."""
 
 FIRST_KEEP_ALIVE_MS = 1_000
 KEEP_ALIVE_MS = 30_000
@@ -300,6 +313,44 @@ class RemoteSubscriptions(Subscriptions):
             "POST", f"{_path(name)}/reset", Effect.ONCE, {"to": to}, needs_history=_is_position(to)
         )
         return await self._subscription(request)
+
+    async def wait_for(self, name: str, position: int, timeout_ms: int = 30_000) -> None:
+        check_range("position", position, 0, MAX_VERSION)
+        check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
+        options = self._transport.options
+        left_ms, deadline_ms = timeout_ms, options.clock.monotonic_ms() + timeout_ms
+        while True:
+            slice_ms = min(left_ms, PULL_SLICE_MS if self._transport.has_several_nodes else WAIT_SLICE_MS)
+            try:
+                # The limit keeps the retries of one request from outlasting the caller's timeout by much.
+                async with asyncio.timeout((left_ms + options.attempt_ms) / 1_000):
+                    if await self._processed(name, position, slice_ms):
+                        return
+                failure: ShoalError = not_processed(name, position, timeout_ms)
+            except (Unavailable, TimeoutError) as error:
+                failure = Timeout(
+                    f"the progress of subscription {name!r} is unknown after {timeout_ms} ms: "
+                    f"{str(error) or 'no leader responded'}"
+                )
+                await options.sleep(min(left_ms, options.retry.base_ms) / 1_000)
+            left_ms = deadline_ms - options.clock.monotonic_ms()
+            if left_ms <= 0:
+                raise failure
+
+    async def _processed(self, name: str, position: int, wait_ms: int) -> bool:
+        body = wire.plain_body({"position": position, "wait_ms": wait_ms})
+        request = Request(
+            "POST", f"{_path(name)}/wait", Effect.KEYED, body=body, wait_ms=wait_ms, needs_history=True
+        )
+        try:
+            return (await self._transport.fetch(request, response_json.Processed)).processed
+        except NotFound as error:
+            if "subscription" in error.facts:
+                raise
+            await self.get(name)  # raises NotFound if it is the store that is missing
+            raise InvalidRequest(
+                "the node runs an earlier release of shoal, which cannot wait for a subscription: upgrade all nodes"
+            ) from error
 
     async def stats(self, name: str) -> SubscriptionStats:
         return await self._transport.fetch(Request("GET", f"{_path(name)}/stats"), SubscriptionStats)

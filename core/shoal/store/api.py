@@ -646,6 +646,13 @@ class Subscriptions(Protocol):
     async def reset(self, name: str, to: Beginning | int) -> Subscription:
         """Restart delivery after position `to`. All leases end, and the parked events after `to` are unparked."""
 
+    async def wait_for(self, name: str, position: int, timeout_ms: int = 30_000) -> None:
+        """Wait until the subscription has acknowledged or skipped each of its events up to `position`.
+
+        The event at `position` need not match the selector. Raises EventParked if one of the events is parked, Timeout,
+        NotFound, and InvalidRequest if `position` is beyond the store's last position.
+        """
+
     async def stats(self, name: str) -> SubscriptionStats:
         """Return the progress of a subscription: checkpoint, lag, events in flight, parked events and consumers."""
 

@@ -43,6 +43,7 @@ _EXIT_CODES: Final[tuple[tuple[type[errors.ShoalError], int], ...]] = (
     (errors.AlreadyExists, CONFLICT),
     (errors.Ambiguous, CONFLICT),
     (errors.LeaseExpired, CONFLICT),
+    (errors.EventParked, CONFLICT),
     (errors.OtherHistory, CONFLICT),
     (errors.StreamNotFound, NOT_FOUND),
     (errors.StreamTombstoned, NOT_FOUND),

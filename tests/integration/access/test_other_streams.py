@@ -153,6 +153,7 @@ REQUESTS: dict[str, list[Request]] = {
     "POST /subscriptions/{name}/nack": bodies(LEASES | {"action": "park"}),
     "POST /subscriptions/{name}/extend": bodies(LEASES),
     "POST /subscriptions/{name}/attend": bodies({"consumer": "default"}),
+    "POST /subscriptions/{name}/wait": bodies({"position": 0}),
     "POST /subscriptions/{name}/leave": bodies({"consumer": "default"}),
     "POST /subscriptions/{name}/reset": bodies({"to": "beginning"}),
 }

@@ -31,6 +31,7 @@ USES: list[tuple[str, str, Any, str]] = [
     ("POST", "/parked/skip", None, "append"),
     ("POST", "/reset", {"to": "end"}, "append"),
     ("GET", "/stats", None, "read"),
+    ("POST", "/wait", {"position": 1}, "read"),
 ]
 """Every route of an existing subscription, and the role that it requires."""
 RANK = {"read": 1, "append": 2, "admin": 3}

@@ -11,8 +11,11 @@ import pytest
 import pytest_asyncio
 from msgspec import structs
 
+import shoal
+from shoal.errors import Timeout
 from shoal.http.protocol import cancellation
 from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until
+from tests.support.fixtures.consumers import leases, pull
 from tests.support.fixtures.tokens import add, bearer
 from tests.support.simulation.seeds import quick_first
 
@@ -244,3 +247,28 @@ async def test_a_waiting_pull_reads_only_the_subscription_that_was_checked(
     monkeypatch.setattr(cancellation, "run", later)
     pulled = await node.call("POST", f"{ONE}/pull", {"wait_ms": 100}, headers=bearer(text))
     assert (pulled.status, pulled.code) == (403, "forbidden")
+
+
+@pytest.mark.slow
+async def test_a_wait_through_a_follower_outlasts_a_change_of_leader(cluster: InProcessCluster) -> None:
+    """The new leader records the replayed event as parked while it is in flight, which must not fail the wait."""
+    leader = await cluster.grow()
+    await leader.http.append("orders", 1)
+    async with shoal.connect(*cluster.up["n2"].shoald.urls) as store:
+        subscriptions = store.subscriptions
+        await subscriptions.create("all", None, "sub")
+        await subscriptions.nack("sub", leases(await pull(store, 1)), "park")
+        await subscriptions.replay_parked("sub")
+        waits = [
+            asyncio.create_task(each.subscriptions.wait_for("sub", 1, timeout_ms=60_000))
+            for each in (store, *(cluster.up[name].node.node.store("main") for name in ("n2", "n3")))
+        ]
+        await stays_open(leader, waits[0])
+        await cluster.stop("n1")
+        await cluster.leader()
+        held = leases(await pull(store, 1))
+        with pytest.raises(Timeout):
+            await subscriptions.wait_for("sub", 1, timeout_ms=100)
+        assert not any(each.done() for each in waits)
+        await subscriptions.ack_leases("sub", held)
+        await asyncio.gather(*waits)

@@ -184,6 +184,13 @@ class ScriptedSubscriptions:
         self._record("reset", name, to)
         return await self.get(name)
 
+    async def processed(
+        self, name: str, position: int, wait_ms: int, check: SubscriptionCheck | None
+    ) -> bool:
+        await self._run_check(name, check)
+        self._record("processed", name, position, wait_ms)
+        return True
+
     async def stats(self, name: str) -> SubscriptionStats:
         self._record("stats", name)
         return STATS

@@ -472,3 +472,17 @@ def test_an_option_from_a_later_release_is_ignored() -> None:
     """Nodes are upgraded before their clients, so a client must tolerate fields that it does not know."""
     document = json.dumps({**DOCUMENT, "of_a_later_release": True}).encode()
     assert wire.decode(document, wire.ReadSubscription).subscription() == SUBSCRIPTION
+
+
+async def test_a_wait_outlasts_more_failures_than_a_call_retries(clients):
+    script = [hang_up, hang_up, json_response({"processed": False}), json_response({"processed": True})]
+    async with ScriptedNode(*script) as node:
+        await clients.connect(node, retry=RetryPolicy(attempts=1)).wait_for("sub", 7)
+        assert [(path, body["position"]) for _, path, body in sent(node)] == [("/sub/wait", 7)] * 4
+    assert clients.pauses.ms == [100, 100]
+
+
+async def test_a_wait_says_that_a_node_without_its_route_must_be_upgraded(clients):
+    async with ScriptedNode(problem(404, "not-found"), FOUND) as node:
+        with pytest.raises(InvalidRequest, match="upgrade all nodes"):
+            await clients.connect(node).wait_for("sub", 7)

@@ -211,6 +211,13 @@ class SentReset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     to: _Start
 
 
+class SentWait(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Waits up to `wait_ms` until the subscription has acknowledged or skipped each of its events up to `position`."""
+
+    position: Position
+    wait_ms: _Wait = 0
+
+
 class SentKeepAlive(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A consumer's keep-alive request. The server holds the request open for `wait_ms`."""
 

@@ -27,6 +27,7 @@ STATUS: Final[dict[str, int]] = {
     "event-deleted": 409,
     "already-exists": 409,
     "lease-expired": 409,
+    "event-parked": 409,
     "other-history": 409,
     "ambiguous": 409,
     "beginning-removed": 409,

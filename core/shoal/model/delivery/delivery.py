@@ -163,6 +163,10 @@ class Delivery:
         self._split_ranges()
         return {item.position for item in self._window}
 
+    def holds(self, position: int) -> bool:
+        """Whether the event at `position` is tracked individually, as every replayed event is until it is settled."""
+        return self._window.get(position) is not None
+
     def is_settled(self, position: int) -> bool:
         """Whether the event at `position` is acknowledged, skipped or parked, even if not yet durably."""
         self._split_ranges()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import Any
 
 from shoal import telemetry
@@ -40,7 +40,8 @@ _log = logging.getLogger(__name__)
 class Dispatcher:
     """Delivers one subscription's events to its consumers.
 
-    `resumed` is true if a previous leader may already have delivered some of the events.
+    `resumed` is true if a previous leader may already have delivered some of the events. `is_awaited` returns
+    whether a call waits for the subscription's progress, in which case no ack is lazy.
     """
 
     def __init__(
@@ -53,7 +54,9 @@ class Dispatcher:
         resumed: bool,
         blocked: dict[str, int],
         extended: dict[int, int],
+        is_awaited: Callable[[], bool],
     ) -> None:
+        self._is_awaited = is_awaited
         self._context = context
         self._wakeups = wakeups
         self._selector = selector
@@ -464,7 +467,7 @@ class Dispatcher:
 
     @property
     def _is_lazy(self) -> bool:
-        return self.delivery.options.ack_durability == "lazy"
+        return self.delivery.options.ack_durability == "lazy" and not self._is_awaited()
 
     async def ack(self, tokens: Sequence[str]) -> int:
         """Acknowledge leased events, and return the checkpoint.
@@ -665,6 +668,11 @@ class Dispatcher:
         else:  # pause after an error such as a full disk, or consumers would retry in a tight loop
             self._loop.call_later(PAUSE_S, self._wake)
         self._set_timer()
+
+    async def store_lazy_acks(self) -> None:
+        """Replicate the acks that `ack_durability` has postponed. Raises the error if replication fails."""
+        if self._lazy_timer is not None:
+            await self._store_changes()
 
     async def flush(self) -> None:
         """Wait until the subscription's pending changes are replicated. Raises the error if replication fails."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from array import array
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -65,7 +65,7 @@ class Lag:
     def events(self) -> int:
         """An upper bound on the number of unsettled events. Events not yet checked count as matching the filter."""
         return self.uncounted + sum(
-            block.matches if block.positions is None else len(self._unsettled(block.positions))
+            block.matches if block.positions is None else len([*self._unsettled(block.positions)])
             for block in self._blocks
         )
 
@@ -80,9 +80,9 @@ class Lag:
         while self._blocks:
             first = self._blocks[0]
             if first.high > self.reached and first.matches:
-                left = [first.low] if first.positions is None else self._unsettled(first.positions)
-                if left:
-                    self.reached = max(self.reached, left[0] - 1)
+                left = first.low if first.positions is None else next(self._unsettled(first.positions), None)
+                if left is not None:
+                    self.reached = max(self.reached, left - 1)
                     return
             del self._blocks[0]
         self.reached = self._searched
@@ -113,6 +113,20 @@ class Lag:
         if limit is None or through == head:
             self.count_newest()
 
+    @property
+    def knows_next(self) -> bool:
+        """Whether the event after `reached` is known to be one that the subscription has yet to process."""
+        return bool(self._blocks) and not self._needs_search(self._blocks[0])
+
+    async def search_next(self) -> None:
+        """Run one database search for the first unsettled event, which may advance `reached`. Raises Timeout."""
+        async with self._lock:
+            if not self._blocks and self.uncounted:
+                self._append(await self._search(self._searched + 1, self._context.memory.state.position))
+            elif self._blocks and self._needs_search(block := self._blocks[0]):
+                self._replace(block, await self._search(max(block.low, self.reached + 1), block.high))
+            self.advance(self.reached, self._settled)
+
     def count_newest(self) -> None:
         """Count the events that were appended since the last count, if they are few and all still in memory."""
         memory = self._context.memory
@@ -120,9 +134,9 @@ class Lag:
         if self._searched >= memory.base and 0 < self.uncounted <= few and not self._lock.locked():
             self._append(self._search_tail(self._searched + 1, memory.state.position))
 
-    def _unsettled(self, positions: Sequence[int]) -> list[int]:
+    def _unsettled(self, positions: Sequence[int]) -> Iterator[int]:
         settled = set(self._settled)
-        return [each for each in positions[bisect_right(positions, self.reached) :] if each not in settled]
+        return (each for each in positions[bisect_right(positions, self.reached) :] if each not in settled)
 
     def _is_reached(self, block: _Block) -> bool:
         return block is self._blocks[0] or (len(self._settled) > 0 and block.low <= self._settled[-1])

@@ -15,16 +15,19 @@ from typing import Any
 from shoal import telemetry
 from shoal.errors import (
     DatabaseCorrupt,
+    EventParked,
     InvalidRequest,
     NoLeader,
     NotFound,
     ShoalError,
     StreamNotFound,
     StreamTombstoned,
+    not_processed,
 )
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.delivery.lease_tokens import read_lease
 from shoal.model.delivery.selectors import compile_selector
+from shoal.model.delivery.settlement import NODE_STOPPED
 from shoal.model.encoding.names import check_subscription_name, check_text
 from shoal.model.machine.commands import (
     ChangeSubscription,
@@ -46,8 +49,8 @@ from shoal.model.machine.subscriptions import (
     subscription_not_found,
 )
 from shoal.model.rows import Row
-from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.api import Subscriptions
+from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_events, check_range, page_size
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
@@ -59,6 +62,7 @@ from shoal.store.subscriptions.dispatcher import REPLAY_ROWS, Dispatcher, blocke
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.lease_extensions import LeaseExtensions
 from shoal.store.subscriptions.output_progress import OutputProgress
+from shoal.store.subscriptions.waiters import Waiters, parked_through
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import (
     MAX_VERSION,
@@ -105,6 +109,7 @@ class LocalSubscriptions(Subscriptions):
         self._dispatchers: dict[str, Dispatcher] = {}
         self._counts: dict[str, tuple[int, int]] = {}
         self._lags: dict[str, Lag] = {}
+        self._waiters = Waiters()
         self._closed = False
         self._drop_at = IDLE_DISPATCHERS
         memory = context.memory
@@ -124,6 +129,7 @@ class LocalSubscriptions(Subscriptions):
         for lag in self._lags.values():
             if selects_stream(lag.selector, stream_id):
                 lag.invalidate()
+        self._waiters.wake_all()
 
     def changed(self, change: SubscriptionChange) -> None:
         """Update the local state after a subscription was changed or deleted."""
@@ -135,7 +141,9 @@ class LocalSubscriptions(Subscriptions):
             dispatcher = self._dispatchers.pop(change.name, None)
             if dispatcher is not None:
                 dispatcher.end()
+            self._waiters.wake(change.name)
             return
+        self._waiters.wake(change.state.name, parked=bool(change.park))
         self._extensions.changed(change)
         self.outputs.changed(change)
         if change.state.name in self._dispatchers:
@@ -464,6 +472,7 @@ class LocalSubscriptions(Subscriptions):
         for dispatcher in self._dispatchers.values():
             dispatcher.end(_not_leading(self._context))
         self._dispatchers.clear()
+        self._waiters.wake_all()
         if leading:
             self._resumed = set(self._context.memory.subscriptions)
 
@@ -497,6 +506,7 @@ class LocalSubscriptions(Subscriptions):
                 resumed=resumed,
                 blocked=blocked,
                 extended=self._extensions.deadlines(state),
+                is_awaited=partial(self._waiters.has, name),
             )
         return self._dispatchers[name]
 
@@ -574,6 +584,55 @@ class LocalSubscriptions(Subscriptions):
         return await dispatcher.skip_parked(after, through)
 
     # -- progress --------------------------------------------------------------------------------
+
+    async def wait_for(self, name: str, position: int, timeout_ms: int = 30_000) -> None:
+        if not await self.processed(name, position, timeout_ms):
+            raise not_processed(name, position, timeout_ms)
+
+    async def processed(self, name: str, position: int, timeout_ms: int, check: Check | None = None) -> bool:
+        """Like `wait_for`, but returns whether the events were processed in time."""
+        check_range("position", position, 0, MAX_VERSION)
+        check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
+        created_us = (await self._require_current(name, check)).created_us
+        await self._context.require_reached(position, "position")
+        with self._waiters.join(name, timeout_ms) as waiter:
+            if name in self._dispatchers:
+                await self._dispatchers[name].store_lazy_acks()
+            searches = 0
+            while not self._closed:
+                lag = self._lag(self._require_same(name, created_us))
+                reached = lag.reached >= position
+                if not reached and not lag.knows_next:
+                    searches += 1
+                    if searches > COUNTING_STEPS and waiter.is_overdue:
+                        return False
+                    await lag.search_next()
+                    continue
+                if reached or waiter.check_parked:
+                    waiter.check_parked = False
+                    pending = await self._has_replays(name, created_us, position)
+                    waiter.check_parked |= pending
+                    # A reset during the query has discarded both the progress and the parked events.
+                    if reached and not pending and self._state(name).generation == lag.generation:
+                        return True
+                if not await waiter.wait():
+                    return False
+        raise self._context.closed_error()
+
+    async def _has_replays(self, name: str, created_us: int, position: int) -> bool:
+        """Return whether a parked event up to `position` may be in delivery. Raises EventParked if one is not."""
+        context = self._context
+        first, replaying = await context.read_applied(parked_through, context.queries, name, position)
+        events = [] if first is None else (await self.parked_page(name, first - 1, 1)).events
+        self._require_same(name, created_us)
+        if events and (event := events[0]).position == first and not event.replaying:
+            # A new leader records a replayed event as parked while it delivers it, in case the event crashes the node.
+            # Only that leader can tell such an event from one that is parked for good.
+            dispatcher = self._dispatchers.get(name)
+            in_flight = dispatcher is not None and dispatcher.delivery.holds(first)
+            if not in_flight and (context.leadership.serves or event.reason != NODE_STOPPED):
+                raise EventParked(name, first, event.reason)
+        return replaying or first is not None
 
     async def stats(self, name: str) -> SubscriptionStats:
         return await self._stats(name, 1)
@@ -670,6 +729,7 @@ class LocalSubscriptions(Subscriptions):
     async def close(self) -> None:
         """Replicate pending acks and stop. Waiting consumers get an error saying the store is closed or dropped."""
         self._closed = True
+        self._waiters.wake_all()
         dispatchers = list(self._dispatchers.values())
         for outcome in await asyncio.gather(
             *(dispatcher.close() for dispatcher in dispatchers), return_exceptions=True

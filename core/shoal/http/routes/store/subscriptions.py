@@ -14,6 +14,7 @@ from msgspec import UNSET
 from shoal.errors import (
     AlreadyExists,
     BodyTooLarge,
+    EventParked,
     Forbidden,
     InvalidRequest,
     LeaseExpired,
@@ -30,7 +31,7 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import LARGE_BYTES, LargeResponse
 from shoal.http.protocol.params import NoQuery, ReadQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
-from shoal.response_json import AllStats, Attended, Checkpoint, Replayed, Skipped
+from shoal.response_json import AllStats, Attended, Checkpoint, Processed, Replayed, Skipped
 from shoal.store.api import SubscriptionCheck
 from shoal.store.common.read_memory import charged_to
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
@@ -380,6 +381,25 @@ async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
 async def stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with the progress of a subscription and its consumers."""
     return call.respond_with_data(await (await _own(call)).stats(call.subscription))
+
+
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/wait",
+    "read",
+    "Wait until a subscription has processed the events up to a position",
+    Response("Whether the events are processed", Processed),
+    Body(bodies.SentWait, max_bytes=FREE_BYTES),
+    problems=(NotFound, EventParked),
+    by_leader=True,
+)
+async def wait(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Respond as soon as the events are processed, or after `wait_ms`."""
+    sent = await call.decoded(bodies.SentWait)
+    waiting = call.store.subscriptions.processed(
+        call.subscription, sent.position, sent.wait_ms, _check_of(call)
+    )
+    return call.respond(Processed(await cancellation.run(call, waiting, default=False)))
 
 
 async def own_names(call: Call) -> set[str]:

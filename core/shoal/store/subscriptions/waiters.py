@@ -1,0 +1,82 @@
+"""Wakes the calls that wait for a subscription to make progress, and finds the parked events that concern them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from shoal.store.common.ports import Queries
+
+
+class Waiter:
+    """One call that waits for a subscription. It waits for at most `timeout_ms` in total."""
+
+    def __init__(self, timeout_ms: int) -> None:
+        self.changed = asyncio.Event()
+        self.check_parked = True
+        """Whether the subscription may have parked an event that the call waits for."""
+        self._loop = asyncio.get_running_loop()
+        self._deadline_s = self._loop.time() + timeout_ms / 1_000
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the timeout has passed."""
+        return self._loop.time() >= self._deadline_s
+
+    async def wait(self) -> bool:
+        """Wait until the subscription has changed since the previous wait. Returns False on timeout."""
+        if self.is_overdue:
+            return False
+        try:
+            async with asyncio.timeout_at(self._deadline_s):
+                await self.changed.wait()
+        except TimeoutError:
+            return False
+        self.changed.clear()
+        return True
+
+
+class Waiters:
+    """The calls that wait for the subscriptions of one store."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[str, set[Waiter]] = {}
+
+    def has(self, name: str) -> bool:
+        """Whether a call waits for this subscription."""
+        return name in self._waiting
+
+    @contextmanager
+    def join(self, name: str, timeout_ms: int) -> Iterator[Waiter]:
+        """Register a waiter for the duration of the block."""
+        waiter, waiting = Waiter(timeout_ms), self._waiting.setdefault(name, set())
+        waiting.add(waiter)
+        try:
+            yield waiter
+        finally:
+            waiting.remove(waiter)
+            if not waiting:
+                del self._waiting[name]
+
+    def wake(self, name: str, *, parked: bool = False) -> None:
+        """Wake the waiters of one subscription. `parked` says that it has parked events."""
+        for waiter in self._waiting.get(name, ()):
+            waiter.check_parked |= parked
+            waiter.changed.set()
+
+    def wake_all(self) -> None:
+        """Wake the waiters of every subscription."""
+        for name in self._waiting:
+            self.wake(name)
+
+
+def parked_through(connection: Any, queries: Queries, name: str, position: int) -> tuple[int | None, bool]:
+    """Return the position of the first parked event up to `position`, and whether such an event is being replayed.
+
+    The first result leaves out the events that are being replayed.
+    """
+    parked = queries.parked_positions(connection, name, 0, 1, position)
+    replaying = queries.replaying(connection, name, 0, 1)
+    return next(iter(parked), None), any(at <= position for at, _, _ in replaying)
