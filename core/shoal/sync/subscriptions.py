@@ -113,7 +113,7 @@ class Subscriptions:
     def reset(self, name: str, to: Beginning | int) -> Subscription:
         return self._loop.call(self._subscriptions.reset(name, to))
 
-    def wait_for(self, name: str, position: int, timeout_ms: int = WAIT_FOR_MS) -> None:
+    def wait_for(self, name: str, position: int, timeout_ms: int = 30000) -> None:
         self._loop.call(self._subscriptions.wait_for(name, position, timeout_ms))
 
     def stats(self, name: str) -> SubscriptionStats:

@@ -49,8 +49,8 @@ from shoal.model.machine.subscriptions import (
     subscription_not_found,
 )
 from shoal.model.rows import Row
-from shoal.store.api import Subscriptions
 from shoal.store.api import SubscriptionCheck as Check
+from shoal.store.api import Subscriptions
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_events, check_range, page_size
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name

@@ -42,7 +42,16 @@ def dispatcher() -> Dispatcher:
     state = SubscriptionState("s", 1, Definition("all", b"null", "beginning"), SubscriptionOptions(), 0, 0, 0)
     context: Any = Leaderless()
     selector = compile_selector(state.definition)
-    return Dispatcher(context, WakeupIndex(), state, selector, resumed=False, blocked={}, extended={}, is_awaited=lambda: False)
+    return Dispatcher(
+        context,
+        WakeupIndex(),
+        state,
+        selector,
+        resumed=False,
+        blocked={},
+        extended={},
+        is_awaited=lambda: False,
+    )
 
 
 async def test_a_waiting_caller_gets_the_replication_error() -> None:
