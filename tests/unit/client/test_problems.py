@@ -17,6 +17,7 @@ MADE_WITH = {
     errors.OtherHistory: lambda: errors.OtherHistory("a1", "b2"),
     errors.BeginningRemoved: lambda: errors.BeginningRemoved("s", 3),
     errors.EventsLost: lambda: errors.EventsLost("s", 3),
+    errors.EventParked: lambda: errors.EventParked("sub", 7, "no stock"),
     errors.StreamNotFound: lambda: errors.StreamNotFound("s"),
     errors.StreamTombstoned: lambda: errors.StreamTombstoned("s"),
     errors.ConfigError: lambda: errors.ConfigError("data_dir", "is a file"),

@@ -31,7 +31,7 @@ logging.getLogger("shoal.client.subscriptions").addHandler(logging.NullHandler()
 
 @click.command(
     epilog=examples(
-        "shoal subscribe kitchen-projection board-kitchen",
+        "shoal subscribe kitchen-display board-kitchen",
         "shoal subscribe alarms --type alarm-raised --from end",
         'shoal subscribe hot --payload \'{"celsius": {"$gt": 30}}\' --json | jq .data',
         "shoal subscribe alarms",

@@ -217,7 +217,7 @@ def reset(target: Target, name: str, to: Any, *, as_json: bool) -> None:
     """Move the checkpoint of the subscription NAME.
 
     TO is `beginning`, `end` or a position. All events after TO are delivered again. Any of them that were parked are no
-    longer parked.
+    longer parked. If you also discard the results of the consumers, stop the consumers first.
     """
     changed = with_store(target, lambda store: store.subscriptions.reset(name, to))
     print_result(

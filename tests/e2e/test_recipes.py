@@ -1,0 +1,173 @@
+"""The manual's programs, as written, give their results despite a line that fails, a kill, and lost responses."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import sqlite3
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing, suppress
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+import shoal.sync
+from shoal import ANY_VERSION, NewEvent
+from shoal.errors import OtherHistory
+from tests.e2e.test_manual import DEFAULT_URL, PYTHON, Block, activated, assert_printed, output_of
+from tests.support.processes import recipe_faults
+from tests.support.processes.shoald import Shoald
+
+RECIPES = [block for block in PYTHON if block.page in {"event-sourcing", "recipes"}]
+"""The programs that may be run again. The other examples append again in each run."""
+OPENING = re.compile(rf'\.open\("main", [^)]*\)|\.connect\("{DEFAULT_URL}"\)')
+SAMPLE_STEP = 13
+
+
+def page_of(block: Block) -> str:
+    return block.page
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "step", [pytest.param(SAMPLE_STEP, marks=pytest.mark.slow), pytest.param(1, marks=pytest.mark.soak)]
+)
+@pytest.mark.parametrize("fault", ["raise", "kill"])
+@pytest.mark.parametrize("block", RECIPES, ids=page_of)
+def test_a_recipe_survives_a_fault_at_any_line(block: Block, fault: str, step: int, tmp_path: Path) -> None:
+    (tmp_path / "recipe.py").write_text(block.text)
+    command = [sys.executable, "-P", recipe_faults.__file__, "recipe.py", fault, str(step)]
+    results = json.loads(subprocess.check_output(command, cwd=tmp_path, env=activated()))
+    assert results
+    for line, printed in results.items():
+        assert_printed(block.expected_output, f"after a fault in line {line}: {printed}")
+
+
+@asynccontextmanager
+async def losing_first_responses(url: str, lost: set[tuple[bytes, bytes]]) -> AsyncIterator[str]:
+    """Yield the URL of a proxy that hangs up instead of passing on the first response to each distinct request."""
+
+    async def serve(from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
+        from_node, to_node = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
+        request = bytearray()
+
+        async def forward() -> None:
+            with suppress(ConnectionError), closing(to_node):
+                while data := await from_client.read(65_536):
+                    request.extend(data)
+                    to_node.write(data)
+
+        forwarding = tasks.create_task(forward())
+        with suppress(ConnectionError), closing(to_client):
+            while data := await from_node.read(65_536):
+                key = (bytes(request.partition(b"\r\n")[0]), bytes(request.partition(b"\r\n\r\n")[2]))
+                if request and key not in lost:
+                    lost.add(key)
+                    break
+                request.clear()
+                to_client.write(data)
+        await forwarding
+
+    async with asyncio.TaskGroup() as tasks:
+        server = await asyncio.start_server(lambda *ends: tasks.create_task(serve(*ends)), "127.0.0.1", 0)
+        with closing(server):
+            yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+
+@pytest.mark.parametrize(
+    "block",
+    [
+        pytest.param(
+            block,
+            marks=pytest.mark.slow
+            if block in RECIPES and "subscribe(" not in block.text
+            else pytest.mark.soak,
+        )
+        for block in PYTHON
+        if OPENING.search(block.text)
+    ],
+    ids=page_of,
+)
+async def test_a_program_survives_the_loss_of_each_first_response(block: Block, tmp_path: Path) -> None:
+    node, lost = Shoald(tmp_path / "data"), set[tuple[bytes, bytes]]()
+    try:
+        await node.start()
+        async with losing_first_responses(node.url, lost) as url:
+            text = OPENING.sub(f'.connect("{url}")', block.text)
+            assert_printed(block.expected_output, await output_of(sys.executable, "-c", text, cwd=tmp_path))
+    finally:
+        await node.close()
+    assert lost
+
+
+# -- what the manual says about its projection -------------------------------------------------------
+
+
+@pytest.fixture
+def recipe() -> SimpleNamespace:
+    """The definitions of the manual's projection."""
+    (block,) = [block for block in RECIPES if "def project(" in block.text]
+    names: dict[str, object] = {}
+    exec(block.text.partition("\nwith shoal")[0], names)  # noqa: S102 - the manual's own text
+    return SimpleNamespace(**names)
+
+
+@pytest.fixture
+def database(recipe: SimpleNamespace) -> Iterator[sqlite3.Connection]:
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.executescript(recipe.SCHEMA)
+        yield connection
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[shoal.sync.Store]:
+    with shoal.sync.open("main", data_dir=tmp_path / "first") as opened:
+        deposit(opened, 1, 2, 4)
+        yield opened
+
+
+def deposit(store: shoal.sync.Store, *cents: int) -> None:
+    store.streams.append("account-1", ANY_VERSION, [NewEvent("deposited", {"cents": each}) for each in cents])
+
+
+def balances(database: sqlite3.Connection) -> list[int]:
+    return [cents for (cents,) in database.execute("SELECT cents FROM balances")]
+
+
+def test_the_projection_refuses_another_history_until_it_is_cleared(recipe, database, store, tmp_path):
+    recipe.project(store, database)
+    with shoal.sync.open("main", data_dir=tmp_path / "second") as other:
+        deposit(other, 10, 20, 40, 80)
+        with pytest.raises(OtherHistory):
+            recipe.project(other, database)
+        recipe.clear(database)
+        recipe.project(other, database)
+    assert balances(database) == [150]
+
+
+def test_the_projection_stops_at_removed_and_lost_events(recipe, database, store):
+    placeholder = msgspec.structs.replace(store.streams.read_event("account-1", 0), lost=True)
+    with pytest.raises(RuntimeError, match="removed or lost"):
+        recipe.apply(database, placeholder)
+    store.streams.scavenge("account-1", keep_versions=1, require_snapshot=False)
+    with pytest.raises(RuntimeError, match="version 0 of account-1 was removed"):
+        recipe.project(store, database)
+    assert balances(database) == []
+
+
+def test_a_projection_that_is_cleared_while_it_runs_stops_and_is_then_rebuilt_whole(recipe, database, store):
+    def tail(*arguments, **named):
+        for event in store.streams.tail(*arguments, **named):
+            yield event
+            recipe.clear(database)
+
+    with pytest.raises(RuntimeError, match="cleared this projection"):
+        recipe.project(SimpleNamespace(history=store.history, streams=SimpleNamespace(tail=tail)), database)
+    assert balances(database) == []
+    recipe.project(store, database)
+    assert balances(database) == [7]
