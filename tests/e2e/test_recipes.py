@@ -19,6 +19,7 @@ import pytest
 import shoal.sync
 from shoal import ANY_VERSION, NewEvent
 from shoal.errors import OtherHistory
+from shoal.types import LOST_MARK
 from tests.e2e.test_manual import DEFAULT_URL, PYTHON, Block, activated, assert_printed, output_of
 from tests.support.processes import recipe_faults
 from tests.support.processes.shoald import Shoald
@@ -151,7 +152,7 @@ def test_the_projection_refuses_another_history_until_it_is_cleared(recipe, data
 
 
 def test_the_projection_stops_at_removed_and_lost_events(recipe, database, store):
-    placeholder = msgspec.structs.replace(store.streams.read_event("account-1", 0), lost=True)
+    placeholder = msgspec.structs.replace(store.streams.read_event("account-1", 0), metadata_type=LOST_MARK)
     with pytest.raises(RuntimeError, match="removed or lost"):
         recipe.apply(database, placeholder)
     store.streams.scavenge("account-1", keep_versions=1, require_snapshot=False)

@@ -84,6 +84,7 @@ class RemoteSubscriptions(Subscriptions):
     def __init__(self, transport: HttpTransport, store_id: str) -> None:
         self._transport = transport
         self._store_id = store_id
+        self._resets = 0
 
     def subscribe(
         self,
@@ -108,6 +109,7 @@ class RemoteSubscriptions(Subscriptions):
             now_ms=self._transport.options.clock.monotonic_ms,
             on_attempt=_RetryDelay(self._transport.options).on_attempt,
             keep_alive=self._keep_alive,
+            resets=lambda: self._resets,
         )
 
     async def _keep_alive(self, name: str, consumer: str) -> None:
@@ -312,7 +314,10 @@ class RemoteSubscriptions(Subscriptions):
         request = _with_body(
             "POST", f"{_path(name)}/reset", Effect.ONCE, {"to": to}, needs_history=_is_position(to)
         )
-        return await self._subscription(request)
+        try:
+            return await self._subscription(request)
+        finally:  # Even a call that fails may have reset the subscription.
+            self._resets += 1
 
     async def wait_for(self, name: str, position: int, timeout_ms: int = 30_000) -> None:
         check_range("position", position, 0, MAX_VERSION)

@@ -682,11 +682,7 @@ class Subscriptions(Protocol):
         """
 
     async def skip_parked(self, name: str, *, position: int | None = None) -> int:
-        """Discard parked events from the subscription without delivering them, and return how many.
-
-        By default all parked events are skipped. Pass `position` to skip a single event. Events that are being replayed
-        are not skipped.
-        """
+        """Discard all parked events, or the one at `position`, except those being replayed. Returns how many."""
 
 
 class Retention(Protocol):
@@ -790,10 +786,7 @@ class Store(Protocol):
 
 
 def documented_by(interface: type) -> Callable[[_Class], _Class]:
-    """Return a class decorator that copies missing docstrings from `interface`.
-
-    Use it for a class that implements the interface but cannot inherit from it.
-    """
+    """Return a decorator that copies missing docstrings from `interface` to a class that cannot inherit from it."""
 
     def decorate(cls: _Class) -> _Class:
         for name, member in vars(cls).items():

@@ -273,3 +273,11 @@ async def test_a_plain_function_handles_events(blocking):
     handled, reached = await blocking(script)
     assert handled == [0, 1, 2]
     assert reached == 2
+
+
+async def test_a_reset_through_the_same_store_drops_the_buffered_events_at_once(store):
+    await append(store, *range(5))
+    async with store.subscriptions.subscribe("all", None, "sub") as consumer:
+        assert (await anext(consumer)).position == 1
+        await store.subscriptions.reset("sub", 3)
+        assert (await anext(consumer)).position == 4

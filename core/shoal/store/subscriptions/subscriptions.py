@@ -355,7 +355,13 @@ class LocalSubscriptions(Subscriptions):
             unique_consumer_name() if consumer is None else consumer,
             now_ms=self._context.now_ms,
             store_id=self._context.name,
+            resets=partial(self._generation, name),
         )
+
+    def _generation(self, name: str) -> int:
+        """Return a number that each reset changes, or 0 if the subscription or the store is gone."""
+        state = self._context.memory.subscriptions.get(name) if self._context.is_open else None
+        return 0 if state is None else state.generation
 
     async def pull(
         self, name: str, count: int = 100, wait_ms: int = 0, consumer: str = "default"
