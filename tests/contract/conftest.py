@@ -133,6 +133,9 @@ def any_store(store: Store) -> Store:
 @asynccontextmanager
 async def _new_store(factory: StoreFactory, shoald: Shoald) -> AsyncIterator[Store]:
     name = next(names)
+    if factory is memory:
+        yield memory(shoald, name)
+        return
     await shoald._node.create_store(name)
     made = factory(shoald, name)
     async with AsyncExitStack() as stack:

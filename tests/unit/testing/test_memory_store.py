@@ -17,6 +17,7 @@ from shoal import ANY_VERSION, NO_STREAM, NewEvent
 from shoal.errors import InvalidRequest, OtherHistory, WrongExpectedVersion
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
+from shoal.types import Condition, Query, QueryItem, StreamWrite
 
 HOUR_MS = 3_600_000
 
@@ -124,10 +125,16 @@ async def test_the_next_call_sees_what_a_timer_has_done(store, clock):
 
 
 async def test_advancing_the_clock_does_not_fail_a_queued_append(store, clock):
-    appending = asyncio.create_task(append(store))
+    await append(store)
+    writes, condition = (
+        [StreamWrite("b", NO_STREAM, [NewEvent("new", {})])],
+        Condition(Query([QueryItem(["new"])])),
+    )
+    appending = asyncio.create_task(store.streams.append_many(writes, condition))
     await asyncio.sleep(0)
     clock.advance(HOUR_MS)
-    await appending
+    await versions(store)
+    assert (await appending).position == 2
 
 
 async def test_retention_by_count_is_enforced_every_ten_seconds(store, clock):
