@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Final, Literal, Protocol, Self, TypeVar, overl
 from uuid import UUID
 
 import msgspec
+from msgspec import inspect
 
 from shoal.errors import EventsLost, InvalidRequest
 
@@ -73,6 +74,7 @@ _T = TypeVar("_T")
 def _data_as(holder: Event | Snapshot, kind: Any, name: str) -> Any:
     """Decode the data of an event or snapshot as `kind`. `name` says in an error which of the two it is."""
     try:
+        _prepare_field_names(kind)
         if holder.content_type in {None, JSON}:
             return _decode_json(holder.data_raw, type=kind, dec_hook=_refuse_class)
         value = decode_payload(holder.data_raw, holder.content_type)
@@ -83,7 +85,10 @@ def _data_as(holder: Event | Snapshot, kind: Any, name: str) -> Any:
             advice = f"It is {holder.content_type}, so read its bytes from `data`"
         # msgspec gives the place only in its message, as in "... - at `$.lines[0].price`".
         place = re.search(r"`\$((?:\.[^.\[`]+|\[\d+\])*)[^`]*`$", str(error))
-        missing = re.match(r"Object missing required field `([^`]*)`", str(error))
+        # It does not name the keys of a dict, so the pointer ends at the dict.
+        missing = "[...]" not in str(error) and re.match(
+            r"Object missing required field `([^`]*)`", str(error)
+        )
         steps = re.findall(r"[^.\[\]]+", place[1] if place else "") + ([missing[1]] if missing else [])
         raise InvalidRequest(
             f"the data of {name} at version {holder.version} of stream {holder.stream_id!r} cannot be read as "
@@ -92,6 +97,26 @@ def _data_as(holder: Event | Snapshot, kind: Any, name: str) -> Any:
             stream_id=holder.stream_id,
             version=holder.version,
         ) from error
+
+
+@lru_cache(maxsize=256)
+def _prepare_field_names(kind: Any) -> None:
+    """Encode each field name in `kind` once, which makes Python keep its UTF-8 form.
+
+    Without that form, msgspec 0.22 overlooks a dataclass field whose name is not ASCII, and returns its default.
+    """
+    seen: dict[int, Any] = {}
+    waiting: list[Any] = [inspect.type_info(kind)]
+    while waiting:
+        part = waiting.pop()
+        if isinstance(part, inspect.Field):
+            msgspec.json.encode(part.name)
+            waiting.append(part.type)
+        elif isinstance(part, tuple):
+            waiting += part
+        elif isinstance(part, inspect.Type) and id(part) not in seen:
+            seen[id(part)] = part
+            waiting += msgspec.structs.astuple(part)
 
 
 def _refuse_class(kind: type, value: Any) -> Any:

@@ -7,6 +7,7 @@ import csv
 import errno
 import json
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from decimal import Decimal
 from io import BytesIO
 from pathlib import Path
@@ -116,6 +117,19 @@ async def test_everything_survives_and_nothing_is_stored_twice(
     for each in (new, old):
         assert "0 events were stored, 7 were" in await each.shoal("import", tmp_path / name)
     assert await new.content() == await old.content()
+
+
+async def test_typed_data_keeps_its_digits(old: Board, new: Board, file: Path) -> None:
+    @dataclass
+    class Paid:
+        amounts: list[Decimal]
+        receipt: bytes
+
+    paid = Paid([Decimal("12345678901234567.890"), Decimal("1E+3")], b"\xff")
+    await old.add("s", NewEvent("paid", paid), NewEvent("paid", paid, {"signature": b"\xff"}))
+    await old.shoal("export", file)
+    await new.shoal("import", file)
+    assert [repr(event.data_as(Paid)) for event in await new.store.streams.read("s")] == [repr(paid)] * 2
 
 
 @pytest.mark.parametrize("start", ["{", '{"more": "[{", ', "{\n"])
