@@ -114,13 +114,20 @@ def _fields(cls: type) -> Iterator[str]:
         yield from (f"{name}: {kind}" for name, kind in annotations.items())
 
 
+def _parameters(member: Any) -> str:
+    """Return the names of a method's parameters in parentheses, or nothing for a property."""
+    if isinstance(member, property):
+        return ""
+    return f"({', '.join([*inspect.signature(member).parameters][1:])})"
+
+
 def _value(cls: type) -> str:
-    """Render a class as Markdown: its definition with its fields, followed by a list of its properties."""
+    """Render a class as Markdown: its definition with its fields, followed by a list of its own members."""
     body = "\n".join(f"    {field}" for field in _fields(cls))
     properties = [
-        f"- `{name}`: {' '.join(inspect.getdoc(member).split())}\n"
+        f"- `{name}{_parameters(member)}`: {' '.join(inspect.getdoc(member).split())}\n"
         for name, member in _public_members(cls)
-        if isinstance(member, property) and name in vars(cls)
+        if name in vars(cls)
     ]
     entry = _entry(cls.__name__, f"class {cls.__name__}:\n{body}", cls)
     return entry + "\n" + "".join(properties) if properties else entry

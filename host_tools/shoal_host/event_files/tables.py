@@ -19,7 +19,7 @@ import msgspec
 from shoal.errors import InvalidRequest
 from shoal.model.time.timestamps import EARLIEST_US, LATEST_US
 from shoal.system.text_files import not_utf8
-from shoal.types import JSON, NewEvent, timestamp
+from shoal.types import JSON, Metadata, NewEvent, timestamp
 from shoal_host.event_files.cells import number_reader, shown
 from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, unescape_formulas
 from shoal_host.event_files.layout import Layout, TableOptions, cleaned, find_columns, find_layout, fitted
@@ -372,14 +372,14 @@ class _Table:
         return found
 
 
-def _members(metadata: Mapping[str, Any] | msgspec.Raw | None) -> Mapping[str, Any]:
+def _members(metadata: Metadata | None) -> Mapping[str, Any]:
     """Return the metadata as a mapping, decoding raw JSON if necessary."""
     if isinstance(metadata, msgspec.Raw):
         return msgspec.json.decode(metadata, type=dict[str, Any])
-    return metadata or {}
+    return metadata if isinstance(metadata, Mapping) else {}
 
 
-def _with_time(metadata: Mapping[str, Any] | msgspec.Raw | None, time: str) -> msgspec.Raw:
+def _with_time(metadata: Metadata | None, time: str) -> msgspec.Raw:
     """Add an `occurred_at` key to `metadata` (raw JSON or None), without re-encoding the existing keys."""
     others = bytes(metadata).strip()[1:-1].strip() if isinstance(metadata, msgspec.Raw) else b""
     return msgspec.Raw(b"{" + others + b"," * bool(others) + _encode({OCCURRED_AT: time})[1:])

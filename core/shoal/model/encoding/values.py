@@ -125,7 +125,7 @@ def encode_metadata(
         if not isinstance(members, dict):
             raise InvalidRequest("metadata must be a JSON object", pointer=pointer)
         return (bytes(metadata), None) if members else (None, None)
-    if isinstance(metadata, Mapping):
+    if isinstance(metadata, (dict, Mapping)):
         return encode_value(metadata, limits, pointer) if metadata else (None, None)
     if not (is_record(metadata) and isinstance(members_of(metadata), dict)):
         raise InvalidRequest(
@@ -215,27 +215,29 @@ class _Plain:
         self._containers = 0
 
     def of(self, value: Any, depth: int, pointer: str, typed: bool = False) -> Any:  # noqa: FBT001, FBT002
-        if value is None or isinstance(value, bool):
-            return value
-        if isinstance(value, (str, int, float, Decimal)):
-            return _scalar(value, pointer)
-        if isinstance(value, BYTES) and not typed:
-            self.binary = True
-            return bytes(value)
-        if isinstance(value, (Sum, Overwrite)):
-            value = {"$sum" if isinstance(value, Sum) else "$overwrite": value.value}
-        elif not isinstance(value, (list, tuple, Mapping)):
-            if is_record(value):
-                value, typed = members_of(value), True
-            elif not (typed and isinstance(value, (set, frozenset))):
-                return self.of(scalar_of(value, pointer, typed=typed), depth, pointer)
+        if type(value) not in _CONTAINERS:
+            if value is None or isinstance(value, bool):
+                return value
+            if isinstance(value, (str, int, float, Decimal)):
+                return _scalar(value, pointer)
+            if isinstance(value, BYTES) and not typed:
+                self.binary = True
+                return bytes(value)
+            if isinstance(value, (Sum, Overwrite)):
+                value = {"$sum" if isinstance(value, Sum) else "$overwrite": value.value}
+            elif not isinstance(value, (list, tuple, Mapping)):
+                if is_record(value):
+                    value, typed = members_of(value), True
+                elif not (typed and isinstance(value, (set, frozenset))):
+                    return self.of(scalar_of(value, pointer, typed=typed), depth, pointer)
         self._containers += 1
         if depth <= 0 or self._containers > MAX_CONTAINERS:
             raise refusal("the value is nested too deeply, or is contained in itself", pointer[:200])
-        if isinstance(value, Mapping):
+        ordered = isinstance(value, (list, tuple))
+        if not ordered and isinstance(value, (dict, Mapping)):  # the test for dict is much faster
             return self._mapping(value, depth, pointer, typed)
         items = [self.of(item, depth - 1, f"{pointer}/{index}", typed) for index, item in enumerate(value)]
-        return items if isinstance(value, (list, tuple)) else _sorted(items)
+        return items if ordered else _sorted(items)
 
     def _mapping(self, value: Mapping[Any, Any], depth: int, pointer: str, typed: bool) -> dict[str, Any]:  # noqa: FBT001
         members: dict[str, Any] = {}
