@@ -319,7 +319,8 @@ def _number_as_written(text: str) -> float | Decimal:
     number = read_number(text)
     if _encode(number) != text.encode():
         with suppress(InvalidOperation):  # the exponent has more digits than a Decimal holds
-            return Decimal(text)
+            if str(written := Decimal(text)) == text:
+                return written
     return number
 
 

@@ -151,8 +151,14 @@ def _encode_json(value: Any, limits: Limits, pointer: str) -> bytes:
         reason = "nested too deeply"
     else:
         return raw
-    with suppress(RecursionError):
-        _Plain().of(value, limits.depth, pointer)  # msgspec does not name the field, but this refusal does
+    try:
+        with suppress(RecursionError):
+            _Plain().of(
+                value, limits.depth, pointer
+            )  # msgspec does not name the field, but this refusal does
+    except InvalidRequest as error:
+        # Programs may compare `pointer`, which has always been that of the whole value here.
+        raise InvalidRequest(error.detail, pointer=pointer) from None
     raise refusal(reason, pointer)
 
 

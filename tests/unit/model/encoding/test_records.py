@@ -123,8 +123,6 @@ def test_a_record_beside_bytes_is_read_from_cbor() -> None:
         (Box(Box), "/data/v", "not the class"),
         (Box(Model()), "/data/v", "model_dump"),
         ({"at": date(2026, 1, 1)}, "/data/at", "a field of a dataclass"),
-        ({"note": "\ud800"}, "/data/note", "surrogate"),
-        ({"n": [10**5000]}, "/data/n/0", "more digits"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -155,6 +153,12 @@ def test_the_numbers_and_booleans_of_numpy_are_accepted(monkeypatch: pytest.Monk
     for refused in (scalar("f", float("nan")), scalar("m", 5)):  # "m" is a duration, whose item has no unit
         with pytest.raises(InvalidRequest, match="/data/a"):
             stored({"a": refused})
+
+
+def test_text_and_integers_that_cannot_be_stored_are_named_in_plain_data_too() -> None:
+    for member in ("\ud800", 10**5000):
+        with pytest.raises(InvalidRequest, match="'/data/a'"):
+            stored({"a": member})
 
 
 def test_a_record_that_contains_itself_is_refused() -> None:
