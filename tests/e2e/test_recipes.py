@@ -90,16 +90,21 @@ async def losing_first_responses(url: str, lost: set[tuple[bytes, bytes]]) -> As
             else pytest.mark.soak,
         )
         for block in PYTHON
-        if OPENING.search(block.text)
+        # The reference shows single calls, some of which rightly report a lost response as an unknown outcome.
+        if OPENING.search(block.text) and block.page != "python"
     ],
     ids=page_of,
 )
-async def test_a_program_survives_the_loss_of_each_first_response(block: Block, tmp_path: Path) -> None:
+async def test_a_program_survives_the_loss_of_each_first_response(
+    block: Block, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Each lost batch of a subscription is redelivered after 30 seconds.
+    monkeypatch.setattr("tests.e2e.test_manual.PATIENCE_S", 110)
     node, lost = Shoald(tmp_path / "data"), set[tuple[bytes, bytes]]()
     try:
         await node.start()
         async with losing_first_responses(node.url, lost) as url:
-            text = OPENING.sub(f'.connect("{url}")', block.text)
+            text = OPENING.sub(f'.connect("{url}")', block.text).replace(DEFAULT_URL, url)
             assert_printed(block.expected_output, await output_of(sys.executable, "-c", text, cwd=tmp_path))
     finally:
         await node.close()
