@@ -34,28 +34,15 @@ class _Timer:
 class _Outcome(asyncio.Future[Any]):
     """The future of a command that a callback has submitted, such as one that stores acks. No task awaits it.
 
-    Its own callbacks go to `owner`, because they would be lost if the event loop closed first.
+    Its own callbacks go to `waiting`, because they would be lost if the event loop closed first.
     """
 
-    def __init__(self, owner: ClockLoop) -> None:
+    def __init__(self, waiting: dict[Callable[[], object], _Outcome]) -> None:
         super().__init__()
-        self._owner = owner
-        self._waiting: list[Callable[[Any], object]] = []
+        self._waiting = waiting
 
     def add_done_callback(self, fn: Callable[[Self], object], /, **_: object) -> None:
-        self._waiting.append(fn)
-
-    def set_result(self, result: Any, /) -> None:
-        super().set_result(result)
-        self._notify()
-
-    def set_exception(self, exception: type | BaseException, /) -> None:
-        super().set_exception(exception)
-        self._notify()
-
-    def _notify(self) -> None:
-        for callback in self._waiting:
-            self._owner.call_soon(callback, self)
+        self._waiting[partial(fn, self)] = self
 
 
 class ClockLoop:
@@ -69,6 +56,7 @@ class ClockLoop:
         self._clock = clock
         self._ready: deque[Callable[[], object]] = deque()
         self._timers: list[_Timer] = []
+        self._waiting: dict[Callable[[], object], _Outcome] = {}
         self._host: asyncio.AbstractEventLoop | None = None
         self._alarm: asyncio.TimerHandle | None = None
         self._running = False
@@ -90,7 +78,7 @@ class ClockLoop:
 
     def create_future(self) -> asyncio.Future[Any]:
         self.follow()
-        return _Outcome(self) if self._running else asyncio.get_running_loop().create_future()
+        return _Outcome(self._waiting) if self._running else asyncio.get_running_loop().create_future()
 
     def create_task(self, work: Coroutine[Any, Any, T], /) -> asyncio.Task[T]:
         return asyncio.create_task(work)
@@ -128,6 +116,10 @@ class ClockLoop:
     def _take(self, now_ms: int) -> Callable[[], object] | None:
         if self._ready:
             return self._ready.popleft()
+        for callback, outcome in self._waiting.items():
+            if outcome.done():
+                del self._waiting[callback]
+                return callback
         timer = min(self._timers, key=attrgetter("due_ms"), default=None)
         if timer is None or timer.due_ms > now_ms:
             return None
