@@ -79,6 +79,13 @@ SETS: Final = (
         {"SHOAL_SIM_SEEDS": "160"},
     ),
     LongSet(
+        "alike",
+        1,
+        "22,500 random calls of embedded, remote and in-memory stores",
+        ("tests/contract/clients/test_stores_alike.py",),
+        expected_s=60,
+    ),
+    LongSet(
         "installs",
         1,
         "900 power cuts while a copy is installed",

@@ -6,7 +6,7 @@ from typing import TypeVar
 
 import msgspec
 
-from shoal.client.selections import UNLIMITED, path_segment, require_int
+from shoal.client.selections import UNLIMITED, id_segment, require_int
 from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
@@ -75,7 +75,7 @@ class RemoteCausation(Causation):
     async def get_correlated(
         self, correlation_id: str, *, count: int | None = None, consistency: Consistency | None = None
     ) -> list[Event]:
-        path = f"/correlations/{path_segment(correlation_id, 'correlation_id')}"
+        path = f"/correlations/{id_segment(correlation_id, 'correlation_id')}"
         return await self._pages(Request("GET", path, consistency=consistency), count)
 
     async def get_chain(
@@ -127,5 +127,5 @@ def _of_event(event_id: str, part: str, stream_id: str | None, consistency: Cons
         check_stream_id(stream_id, UNLIMITED, "stream")
         params["stream"] = stream_id
     return Request(
-        "GET", f"/events/{path_segment(event_id, 'event_id')}/{part}", params=params, consistency=consistency
+        "GET", f"/events/{id_segment(event_id, 'event_id')}/{part}", params=params, consistency=consistency
     )

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from urllib.parse import quote
 
 from shoal.base.clock import Clock, SystemClock
-from shoal.base.decimals import exact_value
 from shoal.base.ids import EventIds
 from shoal.base.tagged import read_tag
 from shoal.client import wire
@@ -32,8 +31,9 @@ from shoal.errors import ConfigError, InvalidRequest, ShoalError
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.security.tokens import check_sendable
 from shoal.store.api import Causation, Retention, Snapshots, Store, Streams, Subscriptions, documented_by
+from shoal.store.common.arguments import plain_arguments
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
-from shoal.types import AggregateResult, Consistency, Moment, decode_payload
+from shoal.types import CBOR, AggregateResult, Consistency, Moment
 
 if TYPE_CHECKING:
     import ssl
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 
 
 @documented_by(Store)
+@plain_arguments(Store)
 class RemoteStore:
     """A `shoal.store.api.Store` that is accessed over HTTP. Use it with `async with`, or call `close`."""
 
@@ -100,7 +101,9 @@ class RemoteStore:
         newer = {"exact": "true" if exact else "false"}
         if until is not None:
             newer["until"] = str(as_sent(parse_timestamp(until, "until")))
-        request = partial(Request, "GET", f"{stream_path(stream_id)}/aggregate", consistency=consistency)
+        # The state may contain bytes, which JSON cannot tell from text.
+        path, accept = f"{stream_path(stream_id)}/aggregate", {"Accept": CBOR}
+        request = partial(Request, "GET", path, consistency=consistency, headers=accept)
         try:
             reply = await self._transport.call(request(params=params | newer))
         except InvalidRequest as error:
@@ -114,11 +117,10 @@ class RemoteStore:
                 )
                 return await aggregation.result(partial(aggregation.snapshot_among, self.snapshots))
             reply = await self._transport.call(request(params=params))
-        folded = wire.decode(reply.body, wire.FoldedResponse)
-        state: dict[str, Any] = (exact_value if exact else decode_payload)(bytes(folded.state), None)
+        version, state = wire.folded(reply.body, exact=exact)
         if not finalize:
             state = {key: read_tag(value) for key, value in state.items()}
-        return AggregateResult(folded.version, state)
+        return AggregateResult(version, state)
 
     async def ask(self, method: str, path: str) -> dict[str, Any]:
         """Send a read-only request about the node itself, such as `GET /v1/health`, and return the response body."""

@@ -67,9 +67,10 @@ class RemoteRetention(Retention):
         )
         fields = msgspec.structs.asdict(policy)
         del fields["name"]
-        request = Request("PUT", _path(named), Effect.KEYED, body=wire.plain_body(fields))
+        # The plan of a repeat would leave out what the policy has removed since the first request.
+        request = Request("PUT", _path(named), Effect.ONCE, body=wire.plain_body(fields))
         with explain_missing_archives(archive):
-            return await self._plan(request)
+            return await self._plan(self._transport.unhurried(request))
 
     async def get(self, name: str) -> RetentionPlan:
         return await self._plan(Request("GET", _path(name)))

@@ -31,7 +31,7 @@ class Effect(Enum):
     KEYED = "keyed"
     """A write that is safe to repeat. It is naturally idempotent, or the node detects repeats by event id or lease."""
     LEASED = "leased"
-    """A call that leases events. It is safe to retry: if a response is lost, its leases simply expire."""
+    """A call that leases events. A repeat gets the same events, or on an earlier release their leases expire."""
     ONCE = "once"
     """A write that must not be executed twice. It is repeated only if it was certainly not applied."""
 

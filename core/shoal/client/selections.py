@@ -39,6 +39,11 @@ def path_segment(name: Any, pointer: str = "name") -> str:
     return quote(name, safe="")
 
 
+def id_segment(value: Any, pointer: str) -> str:
+    """Like `path_segment`, for the id of an event or a correlation, which may also be `.` or `..`."""
+    return value.replace(".", "%2E") if value in (".", "..") else path_segment(value, pointer)
+
+
 def require_int(value: Any, pointer: str) -> int:
     """Return `value` if it is an int, and otherwise raise InvalidRequest. The range is left to the node to check."""
     if not isinstance(value, int) or isinstance(value, bool):
@@ -73,21 +78,20 @@ def time_params(since: Moment | None, until: Moment | None) -> dict[str, str]:
     }
 
 
-def as_query(selection: EventFilter) -> Query:
-    """Convert a filter that does not fit into URL parameters to a `Query`. Raises InvalidRequest."""
-    if selection.stream_pattern is not None or selection.system:
-        raise InvalidRequest(
-            "a query, or a type or tag with a comma, cannot be combined with stream_pattern or system over HTTP",
-            pointer="stream_pattern",
-        )
+def as_query(selection: EventFilter) -> tuple[Query, dict[str, Any]]:
+    """Return the query and the further fields of a request body that select the types and tags of `selection`.
+
+    There are further fields only if no query can replace them, because earlier releases refuse them.
+    """
     if selection.query is None:
-        return Query(_items(selection))
-    if selection.types or selection.tags:
-        raise InvalidRequest(
-            "a query cannot be combined with separate types or tags: put them in the query's items",
-            pointer="query",
-        )
-    return selection.query
+        return Query(_items(selection)), {}
+    if not (selection.types or selection.tags):
+        return selection.query, {}
+    return selection.query, {
+        "types": selection.types,
+        "tags": selection.tags,
+        "tags_match": selection.tags_match,
+    }
 
 
 def _items(selection: EventFilter) -> tuple[QueryItem, ...]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -16,7 +16,7 @@ from shoal.model import event_json
 from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.store.api import Snapshots
 from shoal.store.common.arguments import plain_arguments
-from shoal.types import Consistency, Snapshot
+from shoal.types import Consistency, Metadata, Snapshot
 
 
 @plain_arguments(Snapshots)
@@ -31,7 +31,7 @@ class RemoteSnapshots(Snapshots):
         stream_id: str,
         version: int,
         data: Any,
-        metadata: Mapping[str, Any] | None = None,
+        metadata: Metadata | None = None,
     ) -> None:
         path = _one(stream_id, version)
         body = wire.snapshot_body(

@@ -17,7 +17,7 @@ from shoal.client.selections import (
     as_query,
     filter_params,
     fits_parameters,
-    path_segment,
+    id_segment,
     require_int,
     stream_path,
     time_params,
@@ -42,12 +42,12 @@ from shoal.model.machine.payload import prepare_all
 from shoal.model.reads.query import (
     check_condition,
     check_filter,
-    check_query,
+    query_filter,
 )
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.store.api import Streams
 from shoal.store.common.arguments import plain_arguments
-from shoal.store.common.checks import check_each, check_flag, flag, removal_flags
+from shoal.store.common.checks import check_each, check_flag, flag, is_backward, removal_flags
 from shoal.types import (
     ANY_VERSION,
     NO_STREAM,
@@ -72,6 +72,8 @@ from shoal.types import (
 
 _SCAVENGE_BATCH: Final = 100_000
 """The maximum number of events that one request removes, so that the node responds in time."""
+_HEAD_PATH_BYTES: Final = 4_096
+"""A node refuses a much longer URL before it has seen the method, with a body that breaks a response to HEAD."""
 
 
 @plain_arguments(Streams)
@@ -107,7 +109,7 @@ class RemoteStreams(Streams):
             raise
         response = wire.decode(reply.body, wire.AppendedResponse)
         self._transport.record_position(response.position)
-        return Appended(
+        appended = Appended(
             response.stream_id,
             response.first_version,
             response.version,
@@ -115,6 +117,9 @@ class RemoteStreams(Streams):
             response.duplicate,
             response.skipped,
         )
+        if response.duplicate and _stored_by_this_call([write], skip_known=skip_known):
+            return _as_new(appended, write)
+        return appended
 
     async def append_many(
         self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
@@ -146,7 +151,10 @@ class RemoteStreams(Streams):
             _explain(error, prepared, skip_known=skip_known)
             raise
         self._transport.record_position(response.position)
-        return _appended_many(response, prepared)
+        many = _appended_many(response, prepared)
+        if many.duplicate and _stored_by_this_call(prepared, skip_known=skip_known):
+            return AppendedMany(many.position, [*map(_as_new, many.results, prepared)], duplicate=False)
+        return many
 
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
@@ -178,7 +186,7 @@ class RemoteStreams(Streams):
         while True:
             batch_size = _SCAVENGE_BATCH if limit is None else require_int(limit, "limit") - events
             fields["limit"] = limit if dry_run else batch_size
-            done = await self._remove(f"{stream_path(stream_id)}/scavenge", {}, fields, Scavenged)
+            done = await self._remove(f"{stream_path(stream_id)}/scavenge", {}, fields, Scavenged, events)
             events, size = events + done.events, size + done.bytes
             if not done.left or not done.events or events == limit or dry_run:
                 return msgspec.structs.replace(done, events=events, bytes=size)
@@ -205,7 +213,8 @@ class RemoteStreams(Streams):
         uncovered: list[str] = []
         while True:
             params = {"pattern": pattern} | ({} if start is None else {"from": start})
-            page = await self._remove("/scavenge", params, fields, ScavengedStreams)
+            removed = sum(each.events for each in streams.values())
+            page = await self._remove("/scavenge", params, fields, ScavengedStreams, removed)
             for each in page.streams:
                 streams[each.stream_id] = _joined(streams.get(each.stream_id), each)
             uncovered += page.uncovered
@@ -214,12 +223,24 @@ class RemoteStreams(Streams):
                 return ScavengedStreams([*streams.values()], uncovered, start)
 
     async def _remove(
-        self, path: str, params: dict[str, str], fields: dict[str, Any], result_type: type[wire.T]
+        self,
+        path: str,
+        params: dict[str, str],
+        fields: dict[str, Any],
+        result_type: type[wire.T],
+        removed: int,
     ) -> wire.T:
+        """Send one request of a call whose earlier requests have removed `removed` events."""
         body = wire.plain_body({name: value for name, value in fields.items() if value is not None})
-        request = Request("POST", path, Effect.KEYED, params, body)
+        # A repeat would remove `limit` further events, or report none of those that the first request removed.
+        request = Request("POST", path, Effect.KEYED if fields["dry_run"] else Effect.ONCE, params, body)
         with explain_missing_archives(fields.get("archive")):
-            return await self._transport.fetch(request, result_type)
+            try:
+                return await self._transport.fetch(self._transport.unhurried(request), result_type)
+            except ShoalError as error:
+                if removed and not fields["dry_run"]:
+                    error.outcome = "unknown"  # The call as a whole has had an effect.
+                raise
 
     # -- one stream ------------------------------------------------------------------------------
 
@@ -248,10 +269,10 @@ class RemoteStreams(Streams):
         return (await self._get(path, {}, consistency, event_json.ReadEvent)).event()
 
     async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
+        if len(path := stream_path(stream_id)) > _HEAD_PATH_BYTES:
+            return await self._version_by_reading(stream_id, consistency)
         try:
-            reply = await self._transport.call(
-                Request("HEAD", stream_path(stream_id), consistency=consistency)
-            )
+            reply = await self._transport.call(Request("HEAD", path, consistency=consistency))
             return int(reply.headers.get("ETag", "").strip('"'))
         except (NotFound, InvalidRequest, InternalError, ValueError):
             return await self._version_by_reading(stream_id, consistency)
@@ -277,12 +298,8 @@ class RemoteStreams(Streams):
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
-        query = check_query(query, UNLIMITED)
-        body = wire.query_body(query, _optional_int(after, "after"), require_int(count, "count"))
-        params = time_params(since, until)
-        return await self._page(
-            Request("POST", "/query", params=params, body=body, consistency=consistency, history=history)
-        )
+        selection = query_filter(query, since, until)
+        return await self.read_events(selection, after, count, consistency=consistency, history=history)
 
     async def read_events(
         self,
@@ -296,18 +313,24 @@ class RemoteStreams(Streams):
     ) -> EventsPage:
         selection = check_filter(selection, UNLIMITED)
         if not fits_parameters(selection):
-            if direction != "forward":
-                raise InvalidRequest("a query cannot read backward over HTTP", pointer="direction")
-            query = as_query(selection)
-            return await self.query(
-                query,
-                after,
-                count,
-                since=selection.since,
-                until=selection.until,
-                consistency=consistency,
-                history=history,
-            )
+            query, further = as_query(selection)
+            body = wire.query_body(query, further, _optional_int(after, "after"), require_int(count, "count"))
+            params = filter_params(msgspec.structs.replace(selection, types=(), tags=()))
+            params |= {"direction": direction} if is_backward(direction) else {}
+            try:
+                return await self._page(
+                    Request(
+                        "POST", "/query", params=params, body=body, consistency=consistency, history=history
+                    )
+                )
+            except InvalidRequest as error:
+                if not (further or params.keys() - {"since", "until"}) or not lacks(error, "full-queries"):
+                    raise
+                raise InvalidRequest(
+                    "the node's release cannot read a query, or a type or tag with a comma, backward or together with "
+                    "other parts of a filter: update the node",
+                    pointer=error.pointer,
+                ) from error
         params = filter_params(selection)
         params |= {"limit": str(require_int(count, "count")), "direction": direction}
         if after is not None:
@@ -335,7 +358,7 @@ class RemoteStreams(Streams):
         self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None
     ) -> Event:
         params = {} if stream_id is None else {"stream": stream_id}
-        path = f"/events/{path_segment(event_id, 'event_id')}"
+        path = f"/events/{id_segment(event_id, 'event_id')}"
         return (await self._get(path, params, consistency, event_json.ReadEvent)).event()
 
     async def list_page(
@@ -394,6 +417,21 @@ def _explain(error: ShoalError, writes: Sequence[Write], *, skip_known: bool) ->
             "with `shoal cluster confirm`",
             pointer="skip_known",
         ) from error
+
+
+def _stored_by_this_call(writes: Sequence[Write], *, skip_known: bool) -> bool:
+    """Whether events that the node already has can only come from an attempt of this call whose response was lost.
+
+    No other call knows the ids that this call has generated.
+    """
+    generated = (not event.own_id for write in writes for event in write.events)
+    return all(generated) if skip_known else any(generated)
+
+
+def _as_new(repeated: Appended, write: Write) -> Appended:
+    """Return the result of the attempt that stored the events, given the result of its repeat."""
+    first_version = repeated.version + 1 - len(write.events)
+    return Appended(repeated.stream_id, first_version, repeated.version, repeated.position, duplicate=False)
 
 
 def _optional_int(value: int | None, pointer: str) -> int | None:

@@ -8,6 +8,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from itertools import chain, repeat
 from typing import Any
+from uuid import uuid4
 
 from shoal import response_json
 from shoal.client import wire
@@ -24,6 +25,7 @@ from shoal.errors import (
     Unavailable,
     not_processed,
 )
+from shoal.model.capabilities import IDEMPOTENCY_KEY
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.machine.commands import Definition
 from shoal.store.api import Consumer, Subscriptions
@@ -194,12 +196,12 @@ class RemoteSubscriptions(Subscriptions):
 
     async def unsubscribe(self, *key: str) -> None:
         name, kind = _key(key)
-        if kind is not None:
-            await self.get(kind, name)
+        # After a lost response, only this shows whether there was a subscription to delete.
+        await (self.get(name) if kind is None else self.get(kind, name))
         try:
             await self._transport.call(Request("DELETE", _path(name), Effect.KEYED))
         except NotFound as error:
-            # An unknown outcome means that an earlier attempt got no response. That attempt probably deleted the
+            # An unknown outcome means that an earlier attempt got no response. That attempt deleted the
             # subscription, so NotFound counts as success.
             if error.outcome != "unknown":
                 raise
@@ -246,17 +248,21 @@ class RemoteSubscriptions(Subscriptions):
         A retried pull is refused if the node is still serving the original request. In that case, wait until the
         original request has timed out, and then pull once more.
         """
+        body, wait_ms = wire.plain_body(fields), max(0, fields["wait_ms"])
+        # With the key, a repeat gets the events of the lost response, which `ack_through` would otherwise cover unseen.
+        headers = {IDEMPOTENCY_KEY: uuid4().hex}
+        request = Request(
+            "POST", f"{_path(name)}/pull", Effect.LEASED, body=body, wait_ms=wait_ms, headers=headers
+        )
         try:
-            return await self._pull(name, fields)
+            return await self._pull(request)
         except AlreadyExists as error:
             if error.outcome != "unknown":
                 raise
         await self._transport.options.sleep(fields["wait_ms"] / 1000)
-        return await self._pull(name, fields)
+        return await self._pull(request)
 
-    async def _pull(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
-        body, wait_ms = wire.plain_body(fields), max(0, fields["wait_ms"])
-        request = Request("POST", f"{_path(name)}/pull", Effect.LEASED, body=body, wait_ms=wait_ms)
+    async def _pull(self, request: Request) -> builtins.list[Delivered]:
         return [event.event() for event in (await self._transport.fetch(request, wire.Pulled)).events]
 
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:

@@ -24,6 +24,7 @@ _REFUSALS_OF_RELEASES: Final[Mapping[Capability, Callable[[ShoalError], bool]]] 
     "causation": _has_no_route,
     "connectors": _has_no_route,
     "exact-aggregates": lambda error: error.facts.get("pointer") == "exact",
+    "full-queries": lambda error: "is not a parameter" in error.detail or "unknown field" in error.detail,
     "skip-known": lambda error: (
         error.facts.get("pointer") == "skip_known" and "is not a parameter" in error.detail
     ),

@@ -67,6 +67,7 @@ class Request(NamedTuple):
     of_node: bool = False
     needs_history: bool = False
     history: str | None = None
+    headers: Mapping[str, str] = {}
 
 
 class Attempt(NamedTuple):
@@ -112,6 +113,13 @@ class HttpTransport:
     def record_position(self, position: int) -> None:
         """Record that the client has seen `position`. Later reads from any node include all events up to it."""
         self.seen_position = max(self.seen_position, position)
+
+    def unhurried(self, request: Request) -> Request:
+        """Return `request` with the call's whole timeout for an attempt, although it is sent only once."""
+        timeout_ms = self.options.timeout_ms
+        if request.effect is not Effect.ONCE:
+            return request
+        return request._replace(wait_ms=timeout_ms - timeout_ms // len(self.nodes))
 
     async def call(self, request: Request) -> Response:
         """Send a request, and retry it within the timeout and the retry policy. Raises ShoalError.
@@ -183,6 +191,7 @@ class HttpTransport:
             request.body,
             request.content_type,
             self._history_of(request.history) if reads or request.needs_history else "",
+            request.headers,
         )
 
     async def _wait_for_slot(self, effect: Effect, began_ms: int, first: Attempt | None) -> Response | None:

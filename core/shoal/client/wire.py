@@ -34,6 +34,7 @@ from shoal.types import (
     Subscription,
     SubscriptionOptions,
     SubscriptionType,
+    decode_payload,
     timestamp,
 )
 
@@ -174,7 +175,7 @@ class FoldedResponse(msgspec.Struct):
     """The response to an aggregate request: the state folded from a stream's events."""
 
     version: int
-    state: Raw
+    state: dict[str, Any]
 
 
 class CaughtUpMessage(msgspec.Struct):
@@ -188,10 +189,31 @@ def decode(raw: bytes, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(raw, type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise InternalError(
-            f"the node's response is not understood ({error}); do client and node run the same release?",
-            outcome="unknown",
-        ) from error
+        raise _not_understood(error) from error
+
+
+def folded(raw: bytes, *, exact: bool) -> tuple[int, dict[str, Any]]:
+    """Return the version and the state in the response to an aggregate request. Raises InternalError.
+
+    The response is CBOR, unless a proxy has replaced the request's `Accept` header.
+    """
+    import cbor2
+
+    try:
+        response = msgspec.convert(
+            (exact_value if exact else decode_payload)(raw, JSON if raw.startswith(b"{") else CBOR),
+            FoldedResponse,
+        )
+    except (msgspec.MsgspecError, cbor2.CBORError) as error:
+        raise _not_understood(error) from error
+    return response.version, response.state
+
+
+def _not_understood(error: Exception) -> InternalError:
+    return InternalError(
+        f"the node's response is not understood ({error}); do client and node run the same release?",
+        outcome="unknown",
+    )
 
 
 def append_body(events: Sequence[ProposedEvent], expected_version: int, reuse_ids: int | None) -> Body:
@@ -250,9 +272,11 @@ def _query_fields(query: Query) -> dict[str, Any]:
     return {"items": [{"types": list(item.types), "tags": list(item.tags)} for item in query.items]}
 
 
-def query_body(query: Query, after: int | None, count: int) -> bytes:
+def query_body(query: Query, further: dict[str, Any], after: int | None, count: int) -> bytes:
     """The JSON body of a query for events."""
-    return _encode(_query_fields(query) | {"limit": count} | ({} if after is None else {"after": after}))
+    return _encode(
+        _query_fields(query) | further | {"limit": count} | ({} if after is None else {"after": after})
+    )
 
 
 def snapshot_body(

@@ -7,9 +7,14 @@ from __future__ import annotations
 
 from typing import Final, Literal, get_args
 
-Capability = Literal["alarm-filters", "archives", "causation", "connectors", "exact-aggregates", "skip-known"]
+Capability = Literal[
+    "alarm-filters", "archives", "causation", "connectors", "exact-aggregates", "full-queries", "skip-known"
+]
 """Never rename or remove one: clients would conclude that the node lacks it."""
 
 SUPPORTS: Final = "Shoal-Supports"
 SUPPORTED: Final = ", ".join(get_args(Capability))
 """The value of the header `SUPPORTS` in this release."""
+
+IDEMPOTENCY_KEY: Final = "Idempotency-Key"
+"""The header by which a node recognises a repeated pull. It needs no capability, as earlier releases ignore it."""

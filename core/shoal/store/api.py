@@ -319,7 +319,7 @@ class Streams(Protocol):
         """Return the stream ids that begin with `prefix` and match `pattern`, sorted by their UTF-8 bytes.
 
         Only ids greater than `after` are listed. System streams have ids that begin with `$`. They are listed only if
-        `system` is true or `prefix` begins with `$`.
+        `system` is true or `prefix` or `pattern` begins with `$`.
         """
 
         async def read(at: str | None, left: int) -> tuple[list[str], str | None]:

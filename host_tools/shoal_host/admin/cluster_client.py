@@ -177,13 +177,15 @@ class ClusterClient:
         """
         urls = list(self.urls)
         last: ShoalError | None = None
+        unknown = False
         for _ in range(MAX_ATTEMPTS):
             try:
                 return await self._send_change(urls[0], outgoing)
-            except Unavailable as error:
-                if not _is_retryable(error, alone=len(urls) == 1) or (
-                    error.outcome == "unknown" and not repeatable
-                ):
+            except ShoalError as error:
+                retryable = _is_retryable(error, alone=len(urls) == 1)
+                if unknown := outgoing.method != "GET" and (unknown or error.outcome == "unknown"):
+                    error.outcome = "unknown"  # An earlier attempt may have been applied.
+                if not retryable or (unknown and not repeatable):
                     raise
                 last = error
             urls = [*urls[1:], urls[0]]

@@ -82,7 +82,8 @@ def revoke_key(target: Target, directory: Path, name: str) -> None:
 def request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:
     """Send a request for `/v1/mp/<path>` to the leader, and return the body of the response."""
     outgoing = HttpRequest(method, f"/v1/mp/{path}", body=body)
-    return with_cluster(target, lambda client: client.send_to_leader(outgoing))
+    # A repeated DELETE would report that there was nothing to delete.
+    return with_cluster(target, lambda client: client.send_to_leader(outgoing, repeatable=method != "DELETE"))
 
 
 def _other_key(directory: Path, name: str) -> Failure:

@@ -26,6 +26,11 @@ CALLS = {
     ),
     "causation": (lambda store: store.causation.get_cause("id"), NotFound, "nothing is at"),
     "connectors": (lambda store: store.outputs.list(), NotFound, "nothing is at"),
+    "full-queries": (
+        lambda store: store.streams.read_events(shoal.EventFilter(types=("a,b",)), direction="backward"),
+        InvalidRequest,
+        "is not a parameter",
+    ),
     "skip-known": (
         lambda store: store.streams.append("s", shoal.ANY_VERSION, EVENTS, skip_known=True),
         InvalidRequest,

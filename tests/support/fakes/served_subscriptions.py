@@ -103,7 +103,9 @@ class ScriptedSubscriptions:
         await self._run_check(key[-1], check)
         self._record("unsubscribe", *key)
 
-    async def pull(self, name: str, count: int, wait_ms: int, consumer: str) -> list[Delivered]:
+    async def pull(
+        self, name: str, count: int, wait_ms: int, consumer: str, _key: str = ""
+    ) -> list[Delivered]:
         self._record("pull", name, count, wait_ms, consumer)
         if self.events or not wait_ms:
             return self.events

@@ -170,7 +170,7 @@ async def test_an_append_whose_response_was_lost_is_resent_unchanged(clients):
         version = await clients.connect(node).streams.append("s", -1, [EVENT])
         first, second = node.seen
     assert version == 0
-    assert version.duplicate
+    assert not version.duplicate  # Only this call knows the id that it has generated.
     assert first.body == second.body
 
 
@@ -301,7 +301,7 @@ async def test_nodes_take_turns_and_a_dead_one_is_skipped(clients, dead_url):
 async def test_a_hung_node_gets_only_its_share_of_the_timeout(clients):
     async with ScriptedNode(never_respond) as stuck, ScriptedNode(DUPLICATE) as healthy:
         version = await clients.connect(stuck, healthy, timeout_ms=2_000).streams.append("s", -1, [EVENT])
-        assert version.duplicate
+        assert version == 0
         assert stuck.seen[0].body == healthy.seen[0].body
 
 

@@ -206,7 +206,7 @@ async def test_a_paused_leader_delays_a_write_by_one_attempt_only(clients):
     async with ScriptedNode(never_respond) as paused, ScriptedNode(DUPLICATE) as healthy:
         store = clients.connect(paused, healthy, attempt_ms=SOON_MS, timeout_ms=600_000)
         async with asyncio.timeout(5):
-            assert (await store.streams.append("s", NO_STREAM, [EVENT])).duplicate
+            assert await store.streams.append("s", NO_STREAM, [EVENT]) == 0
             assert paused.seen[0].body == healthy.seen[0].body
             for _ in range(3):  # later calls avoid the paused node
                 await store.streams.append("s", ANY_VERSION, [EVENT])

@@ -138,6 +138,7 @@ async def test_definitions(clients):
 async def test_listing_and_deleting(clients):
     async with ScriptedNode(
         json_response({"subscriptions": [DOCUMENT]}),
+        FOUND,
         json_response(None, 204),
         FOUND,
         json_response(None, 204),
@@ -148,6 +149,7 @@ async def test_listing_and_deleting(clients):
         await subscriptions.unsubscribe("tags", "sub")
         assert sent(node) == [
             ("GET", "", {}),
+            ("GET", "/sub", {}),
             ("DELETE", "/sub", {}),
             ("GET", "/sub", {}),
             ("DELETE", "/sub", {}),
@@ -356,7 +358,6 @@ REPEATED = {
     "ack_leases": (lambda s: s.ack_leases("sub", ["l"]), CHECKPOINT),
     "nack": (lambda s: s.nack("sub", ["l"]), CHECKPOINT),
     "leave": (lambda s: s.leave("sub", "me"), json_response(None, 204)),
-    "unsubscribe": (lambda s: s.unsubscribe("sub"), json_response(None, 204)),
     "parked": (lambda s: s.parked("sub"), json_response({"events": [], "next": None})),
 }
 ONCE = {
@@ -383,9 +384,9 @@ async def test_a_call_that_is_not_idempotent_is_not_resent(clients, call, done: 
 
 
 async def test_a_delete_succeeds_if_its_retry_after_a_lost_response_finds_nothing(clients):
-    async with ScriptedNode(hang_up, MISSING) as node:
+    async with ScriptedNode(FOUND, hang_up, MISSING) as node:
         await clients.connect(node).unsubscribe("sub")
-        assert len(node.seen) == 2
+        assert len(node.seen) == 3
 
 
 @pytest.mark.parametrize("before", [[], [problem(429, "too-busy")]])

@@ -68,6 +68,14 @@ class Consumers:
         self._calls += 1
         consumer.grant = Grant(name, self._calls, pushed=pushed)
 
+    def latest_grant(self, name: str) -> Grant:
+        """Return the grant of the consumer's latest call, or NO_GRANT."""
+        return self._known[name].grant if name in self._known else NO_GRANT
+
+    def positions(self, name: str) -> list[int]:
+        """Return the positions of the events that are leased to a registered consumer."""
+        return sorted(self._known[name].leased)
+
     def end_call(self, name: str, now_ms: int) -> None:
         """End the consumer's pull or push connection. The consumer stays registered."""
         consumer = self._known.get(name)

@@ -377,6 +377,12 @@ class Delivery:
             if item is not None and lease == self.lease_of(item):
                 self.release((item,))
 
+    def return_grant(self, grant: Grant) -> None:
+        """Make the events ready again that are still leased under `grant`, whose consumer is registered."""
+        self._split_ranges()
+        found = [self._window.get(position) for position in self.consumers.positions(grant.consumer)]
+        self.release(item for item in found if item is not None and item.grant is grant)
+
     def drop_deleted(self, items: Iterable[Item]) -> None:
         """Mark these leased events as done, because they were deleted and cannot be delivered."""
         for item in items:

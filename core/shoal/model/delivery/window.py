@@ -26,17 +26,19 @@ class Grant:
     """The events sent to a consumer in one pull request, or on one push connection if `pushed` is true.
 
     - `number` increases with each new grant.
+    - `key` is the same for a pull request and its repeats, or empty.
     - `current` is the event that the consumer is presumably working on. `ahead` lists the events sent after it.
     - `late` is true if the lease of `current` has expired and the consumer has not responded since.
     - `lapsed` lists the events that the consumer lost when that lease expired. Other consumers may take them.
     """
 
-    __slots__ = ("ahead", "consumer", "current", "lapsed", "last_seen_ms", "late", "number", "pushed")
+    __slots__ = ("ahead", "consumer", "current", "key", "lapsed", "last_seen_ms", "late", "number", "pushed")
 
     def __init__(self, consumer: str, number: int = 0, *, pushed: bool = False) -> None:
         self.consumer = consumer
         self.number = number
         self.pushed = pushed
+        self.key = ""
         self.current: Item | None = None
         self.ahead: deque[Item] = deque()
         self.last_seen_ms = 0

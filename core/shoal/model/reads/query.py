@@ -181,6 +181,7 @@ def check_filter(selection: Any, limits: Limits, pointer: str = "") -> EventFilt
         tags=tags,
         tags_match=plain_text(selection.tags_match),
         stream_pattern=pattern,
+        system=selection.system or (pattern or "").startswith(SYSTEM_PREFIX),
         query=query,
         since=since,
         until=until,

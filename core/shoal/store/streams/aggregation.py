@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from shoal.accel.aggregate import finalize, fold_payloads
 from shoal.base.decimals import exact_value
+from shoal.base.tagged import read_tag
 from shoal.errors import BeginningRemoved, EventsLost, InvalidRequest, NotFound
 from shoal.model.time.timestamps import LATEST_US, Exact, Span, parse_timestamp
 from shoal.store.api import Snapshots, Streams
@@ -100,7 +101,9 @@ class Aggregation:
             state = await (
                 self._fold_right(last) if request.fold == "right" else self._fold_left(state, at, last)
             )
-        return AggregateResult(last, finalize(state) if request.finalize else state)
+        if request.finalize:
+            return AggregateResult(last, finalize(state))
+        return AggregateResult(last, {name: read_tag(value) for name, value in state.items()})
 
     @asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:

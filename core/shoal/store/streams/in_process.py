@@ -222,11 +222,8 @@ class InProcessStreams(Streams):
 
         System streams are included only if the pattern starts with `$`.
         """
-        system = pattern.startswith(SYSTEM_PREFIX)
         while True:
-            page = await self.list_page(
-                "", pattern, after, page_streams, system=system, consistency=consistency
-            )
+            page = await self.list_page("", pattern, after, page_streams, consistency=consistency)
             for stream in page.streams:
                 yield stream
             if page.next is None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import builtins
 import time
 from abc import abstractmethod
-from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -21,7 +20,7 @@ from shoal.store.api import Snapshots
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_range
 from shoal.store.pipeline.context import StoreContext
-from shoal.types import MAX_VERSION, Consistency, Limits, Snapshot
+from shoal.types import MAX_VERSION, Consistency, Limits, Metadata, Snapshot
 
 
 @plain_arguments(Snapshots)
@@ -42,9 +41,7 @@ class InProcessSnapshots(Snapshots):
     ) -> builtins.list[Snapshot]:
         """Return the stream's snapshots in version order. `latest` or `version` selects a single snapshot."""
 
-    async def save(
-        self, stream_id: str, version: int, data: Any, metadata: Mapping[str, Any] | None = None
-    ) -> None:
+    async def save(self, stream_id: str, version: int, data: Any, metadata: Metadata | None = None) -> None:
         check_writable_stream_id(stream_id, self._limits)
         version = _checked(version)
         raw, content_type = encode_value(data, self._limits, "/data")

@@ -333,6 +333,7 @@ class LocalStreams(InProcessStreams):
         count = page_size("limit", count, context.limits)
         prefix = prefix or ""
         check_stream_texts(context.limits, prefix=prefix or None, pattern=pattern, after=after)
+        system = bool(system) or (pattern or "").startswith(SYSTEM_PREFIX)
         await context.read_barrier(consistency)
         changed = context.memory.changed_heads()
         # Fetch extra rows, because SQLite may still list streams that were just deleted. Those are filtered out below.
@@ -438,12 +439,12 @@ class LocalStreams(InProcessStreams):
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
         context = self._context
         selection = check_filter(selection, context.limits)
+        when = beginning_of(selection)
         if history:
             await context.require_history(history)
         if after is not None:
             check_range("after", after, 0, MAX_VERSION)
             await context.require_reached(after, "after")
-        when = beginning_of(selection)
         await check_bounds(self, {"since": selection.since}, consistency, scope_of(selection))
         if after is None:
             after = context.memory.state.position if selection.since is None else 0

@@ -91,10 +91,15 @@ class Dispatcher:
 
     # -- delivering ------------------------------------------------------------------------------
 
-    async def pull(self, consumer: str, count: int, wait_ms: int) -> list[Delivered]:
+    async def pull(self, consumer: str, count: int, wait_ms: int, key: str = "") -> list[Delivered]:
         """Lease up to `count` events, waiting up to `wait_ms` for the first. Returns [] if the consumer has left."""
+        previous = self.delivery.consumers.latest_grant(consumer)
         call = self._enter(consumer)
         try:
+            self.delivery.consumers.latest_grant(consumer).key = key
+            if key and key == previous.key:  # The response to the previous pull was lost.
+                self.delivery.return_grant(previous)
+                self._wake()
             return await self._take(call, count, wait_ms)
         except asyncio.CancelledError:
             if not call.left and not self.delivery.consumers.leased(consumer):

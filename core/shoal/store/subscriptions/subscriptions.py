@@ -52,7 +52,7 @@ from shoal.model.rows import Row
 from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.api import Subscriptions
 from shoal.store.common.arguments import plain_arguments
-from shoal.store.common.checks import check_events, check_range, page_size
+from shoal.store.common.checks import check_each, check_events, check_range, page_size
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.retention_holds import hold_expired_us, selects_stream
@@ -183,7 +183,7 @@ class LocalSubscriptions(Subscriptions):
         definition = self._as_stored(name, definition)
         given = {field: value for field, value in fields.items() if field not in _FIXED_FIELDS}
         options = make_options(given)
-        names = [*given, *(["start_from"] if fields.get("start_from") is not None else [])]
+        names = [*sorted(given), *(["start_from"] if fields.get("start_from") is not None else [])]
         subscriptions = context.memory.subscriptions
         if name in subscriptions:
             _refuse_output(subscriptions[name])
@@ -364,12 +364,12 @@ class LocalSubscriptions(Subscriptions):
         return 0 if state is None else state.generation
 
     async def pull(
-        self, name: str, count: int = 100, wait_ms: int = 0, consumer: str = "default"
+        self, name: str, count: int = 100, wait_ms: int = 0, consumer: str = "default", key: str = ""
     ) -> builtins.list[Delivered]:
         count = page_size("count", count, self._context.limits)
         check_range("wait_ms", wait_ms, 0, MAX_WAIT_MS)
         check_text(consumer, CONSUMER_BYTES, "consumer")
-        return await (await self._dispatcher(name)).pull(consumer, count, wait_ms)
+        return await (await self._dispatcher(name)).pull(consumer, count, wait_ms, key)
 
     async def push(
         self, name: str, consumer: str, prefetch: int | None = None, check: Check | None = None
@@ -391,7 +391,7 @@ class LocalSubscriptions(Subscriptions):
                 yield batch
 
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
-        _check_count(leases, "leases")
+        _check_leases(leases)
         return await (await self._dispatcher(name)).ack(leases)
 
     async def ack_through(self, name: str, position: int) -> int:
@@ -434,7 +434,7 @@ class LocalSubscriptions(Subscriptions):
         delay_ms: int | None = None,
         reason: str = "",
     ) -> int:
-        _check_count(leases, "leases")
+        _check_leases(leases)
         if action not in ("retry", "park", "skip"):
             raise InvalidRequest("`action` must be retry, park or skip", pointer="action")
         if delay_ms is not None:
@@ -446,7 +446,7 @@ class LocalSubscriptions(Subscriptions):
         )
 
     async def extend(self, name: str, leases: Sequence[str]) -> int:
-        _check_count(leases, "leases")
+        _check_leases(leases)
         given = [read_lease(token) for token in leases]
         return await (await self._dispatcher(name)).extend(given)
 
@@ -536,9 +536,9 @@ class LocalSubscriptions(Subscriptions):
 
     async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
         context = self._context
-        created_us = self._state(name).created_us
         check_range("after", after, 0, MAX_VERSION)
         count = page_size("limit", count, context.limits)
+        created_us = self._state(name).created_us
         await context.require_reached(after, "after")
         found, more = await context.read_applied(
             context.queries.parked_rows, name, after, count, context.limits.page_bytes
@@ -767,6 +767,11 @@ def _refuse_output(state: SubscriptionState) -> SubscriptionState:
 def _check_count(values: Any, pointer: str) -> None:
     if not isinstance(values, (list, tuple)) or not 1 <= len(values) <= MAX_LEASES:
         raise InvalidRequest(f"{pointer} must be a list of 1 to {MAX_LEASES} items", pointer=pointer)
+
+
+def _check_leases(leases: Any) -> None:
+    _check_count(leases, "leases")
+    check_each(leases, str, "leases")
 
 
 def _span(position: int | None) -> tuple[int, int]:

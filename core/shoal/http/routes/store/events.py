@@ -52,9 +52,11 @@ class EventsRead(ReadQuery, frozen=True, kw_only=True):
 
 
 class QueryRead(ReadQuery, frozen=True, kw_only=True):
-    """The request body selects events by type and tags. These URL parameters also filter by stream and time."""
+    """The request body selects events by type and tags. These URL parameters work as in `GET /events`."""
 
+    direction: Direction = "forward"
     stream_pattern: Pattern | None = None
+    system: bool = False
     since: Since | None = None
     until: Until | None = None
 
@@ -85,10 +87,16 @@ class QueryItems(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SentQuery(QueryItems, frozen=True, forbid_unknown_fields=True):
-    """A query. The page begins after the position `after` and has at most `limit` events."""
+    """A query. The page begins after the position `after` and has at most `limit` events.
 
-    after: Position = 0
+    Besides an item, an event must match `types`, `tags` and `tags_match`, which work as in `GET /events`.
+    """
+
+    after: Position | msgspec.UnsetType = msgspec.UNSET
     limit: PageLimit | None = None
+    types: list[Text] = []
+    tags: list[Text] = []
+    tags_match: Literal["any", "all"] = "any"
 
 
 ROUTES: Final = RouteTable()
@@ -161,14 +169,20 @@ async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
     sent = await call.decoded(SentQuery)
     requested = EventFilter(
         query=sent.as_query(limits, ""),
+        types=tuple(sent.types),
+        tags=tuple(sent.tags),
+        tags_match=sent.tags_match,
+        system=query.system,
         stream_pattern=query.stream_pattern,
         since=query.since,
         until=query.until,
     )
     selection = confined(call, requested)
-    await call.store.require_reached(sent.after, "/after")
+    after = None if sent.after is msgspec.UNSET else sent.after
+    if after and query.direction == "forward":
+        await call.store.require_reached(after, "/after")
     page = await call.store.streams.read_events(
-        selection, sent.after, call.page_limit(sent.limit), consistency="local"
+        selection, after, call.page_limit(sent.limit), query.direction, consistency="local"
     )
     return call.respond_with_data(responses.all_page(page, call.media))
 
