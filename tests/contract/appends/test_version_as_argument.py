@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from shoal.errors import Timeout
 from shoal.types import NO_STREAM, NewEvent
 
 EVENTS = [NewEvent("counted", {"n": n}) for n in range(3)]
@@ -31,3 +34,12 @@ async def test_an_ack_accepts_the_result_of_an_append(store):
     await store.subscriptions.create("stream", "s", "reader")
     await store.subscriptions.pull("reader", wait_ms=5_000)
     assert await store.subscriptions.ack("s", "reader", version) == version.position
+
+
+async def test_a_subscription_takes_the_position_from_the_result_of_an_append(store):
+    appended = await store.streams.append("s", NO_STREAM, EVENTS[:1])
+    assert (await store.subscriptions.create("all", None, "late", start_from=appended)).checkpoint == 1
+    await store.subscriptions.create("all", None, "reader")
+    with pytest.raises(Timeout):
+        await store.subscriptions.wait_for("reader", appended, timeout_ms=0)
+    assert (await store.subscriptions.reset("reader", appended)).checkpoint == 1

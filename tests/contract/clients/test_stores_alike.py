@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 import shoal
+from shoal.testing.memory_store import MemoryStore
 from tests.support.random_calls import Caller, Calls
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
@@ -14,7 +15,7 @@ CALLS = 150
 
 
 @pytest.mark.filterwarnings("ignore::shoal.errors.TruncatedReadWarning")
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(150, otherwise=4)))
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(150, otherwise=3)))
 async def test_every_store_responds_alike_to_random_calls(shoald, seed):
     async with AsyncExitStack() as stack:
         for name in ("alike-embedded", "alike-remote"):
@@ -22,7 +23,7 @@ async def test_every_store_responds_alike_to_random_calls(shoald, seed):
             stack.push_async_callback(shoald._node.drop_store, name)
         embedded = Caller(shoald._node.store("alike-embedded"))
         remote = await stack.enter_async_context(shoal.connect(*shoald.urls, store="alike-remote"))
-        others = {"remote": Caller(remote)}
+        others = {"remote": Caller(remote), "memory": Caller(MemoryStore("alike"))}
         calls = Calls(seed)
         for number in range(CALLS):
             call = calls.draw()

@@ -10,12 +10,14 @@ from typing import Any, Final, TypeVar
 from shoal.base.text import plain_text
 from shoal.model.time.timestamps import Exact
 from shoal.store.common.checks import plain_version
-from shoal.types import DefaultCount
+from shoal.types import Appended, DefaultCount
 
 _Class = TypeVar("_Class", bound=type)
 
 _KEPT: Final = frozenset({str, int, bool, type(None), list, dict, DefaultCount, Exact})
 """The usual types of arguments, and the subclasses of int whose type has a meaning."""
+_OF_POSITIONS: Final = frozenset({"wait_for", "reset", "create", "subscribe"})
+"""The methods in which the result of an append stands for its position. Elsewhere it is the stream's version."""
 
 
 def plain_arguments(interface: type) -> Callable[[_Class], _Class]:
@@ -27,22 +29,26 @@ def plain_arguments(interface: type) -> Callable[[_Class], _Class]:
     def decorate(cls: _Class) -> _Class:
         for name, method in [*vars(cls).items()]:
             if not name.startswith("_") and isfunction(method) and hasattr(interface, name):
-                setattr(cls, name, _converting(method))
+                setattr(cls, name, _converting(method, _position if name in _OF_POSITIONS else _plain))
         return cls
 
     return decorate
 
 
-def _converting(method: Callable[..., Any]) -> Callable[..., Any]:
+def _converting(method: Callable[..., Any], plain: Callable[[object], object]) -> Callable[..., Any]:
     def call(self: object, /, *args: Any, **named: Any) -> Any:
         for name, value in named.items():
-            named[name] = _plain(value)
-        return method(self, *(args if _KEPT.issuperset(map(type, args)) else map(_plain, args)), **named)
+            named[name] = plain(value)
+        return method(self, *(args if _KEPT.issuperset(map(type, args)) else map(plain, args)), **named)
 
     async def awaited(self: object, /, *args: Any, **named: Any) -> Any:
         return await call(self, *args, **named)
 
     return wraps(method)(awaited if iscoroutinefunction(method) else call)
+
+
+def _position(value: object) -> object:
+    return value.position if isinstance(value, Appended) else _plain(value)
 
 
 def _plain(value: object) -> object:
