@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import AsyncExitStack
 
 import pytest
 
 import shoal
+from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
 from tests.support.random_calls import Caller, Calls
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
@@ -23,7 +25,10 @@ async def test_every_store_responds_alike_to_random_calls(shoald, seed):
             stack.push_async_callback(shoald._node.drop_store, name)
         embedded = Caller(shoald._node.store("alike-embedded"))
         remote = await stack.enter_async_context(shoal.connect(*shoald.urls, store="alike-remote"))
-        others = {"remote": Caller(remote), "memory": Caller(MemoryStore("alike"))}
+        others = {
+            "remote": Caller(remote),
+            "memory": Caller(MemoryStore("alike", FakeClock(time.time_ns() // 1_000))),
+        }
         calls = Calls(seed)
         for number in range(CALLS):
             call = calls.draw()
