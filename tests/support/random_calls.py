@@ -94,7 +94,9 @@ _DATA = (
     ),
     {"raw": b"", "exact": Decimal("1.00000000000000000001")},
 )
-_VARYING = frozenset({"created_us", "epoch_us", "lease", "leases", "actual_history"})
+_VARYING = frozenset(
+    {"created_us", "epoch_us", "lease", "leases", "actual_history", "age_counts", "note", "notes"}
+)
 """The fields that depend on the clock or on chance."""
 
 

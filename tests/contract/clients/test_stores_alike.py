@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import AsyncExitStack
 
 import pytest
@@ -27,7 +26,7 @@ async def test_every_store_responds_alike_to_random_calls(shoald, seed):
         remote = await stack.enter_async_context(shoal.connect(*shoald.urls, store="alike-remote"))
         others = {
             "remote": Caller(remote),
-            "memory": Caller(MemoryStore("alike", FakeClock(time.time_ns() // 1_000))),
+            "memory": Caller(MemoryStore("alike", FakeClock())),
         }
         calls = Calls(seed)
         for number in range(CALLS):
