@@ -41,6 +41,7 @@ from shoal.types import (
     Delivered,
     Direction,
     Event,
+    Metadata,
     Moment,
     Snapshot,
     Subscription,
@@ -288,7 +289,7 @@ class Gateway:
         stream_id: str,
         version: int,
         data: Any,
-        metadata: Mapping[str, Any] | None = None,
+        metadata: Metadata | None = None,
     ) -> None:
         """Save the state of a stream at `version`, using `snapshots.save`. `source_uuid` is ignored."""
         await self.store(store_id).snapshots.save(stream_id, version, data, metadata)

@@ -43,6 +43,7 @@ from shoal.types import (
     Event,
     EventFilter,
     EventsPage,
+    Metadata,
     Moment,
     NackAction,
     NewEventLike,
@@ -436,7 +437,7 @@ class Snapshots(Protocol):
         stream_id: str,
         version: int,
         data: Any,
-        metadata: Mapping[str, Any] | None = None,
+        metadata: Metadata | None = None,
     ) -> None:
         """Save `data` as the state of the stream at `version`, replacing any earlier snapshot of that version.
 

@@ -19,6 +19,7 @@ from shoal.types import (
     Event,
     EventFilter,
     EventsPage,
+    Metadata,
     Moment,
     NewEventLike,
     Query,
@@ -323,9 +324,7 @@ class Snapshots:
         self._loop = loop
         self._snapshots = snapshots
 
-    def save(
-        self, stream_id: str, version: int, data: Any, metadata: Mapping[str, Any] | None = None
-    ) -> None:
+    def save(self, stream_id: str, version: int, data: Any, metadata: Metadata | None = None) -> None:
         self._loop.call(self._snapshots.save(stream_id, version, data, metadata))
 
     def load(self, stream_id: str, *, consistency: Consistency | None = None) -> Snapshot:

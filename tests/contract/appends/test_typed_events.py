@@ -46,7 +46,9 @@ PAID = Paid(
 
 
 @pytest.mark.parametrize("metadata", [None, {"signature": b"\xff"}], ids=["json", "cbor"])
-async def test_events_and_snapshots_keep_every_digit(any_store: Store, metadata: dict[str, bytes]) -> None:
+async def test_events_and_snapshots_keep_every_digit(
+    any_store: Store, metadata: dict[str, bytes] | None
+) -> None:
     await any_store.streams.append("order", NO_STREAM, [NewEvent("paid", PAID, metadata)])
     await any_store.snapshots.save("order", 0, PAID, metadata)
     for read in (*await any_store.streams.read("order"), await any_store.snapshots.load("order")):
