@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections.abc import Callable
 from copy import copy
 from functools import partial
@@ -37,7 +36,7 @@ from shoal.store.common.ports import Relation, Scope
 from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.scans import scan_view
-from shoal.types import MAX_VERSION, Consistency, Event, EventFilter, Limits
+from shoal.types import MAX_VERSION, Consistency, Event, EventFilter
 
 T = TypeVar("T")
 Page = tuple[list[Event], int | None]
@@ -48,20 +47,16 @@ WAITING_TRACES: Final = 1_024
 
 
 @plain_arguments(Causation)
-class InProcessCausation(Causation):
-    """Implements `shoal.store.api.Causation` in this process. Each result comes from one consistent view."""
+class LocalCausation(Causation):
+    """Serves causation queries from this node's databases. Each result comes from one consistent view."""
 
-    def __init__(self, limits: Limits) -> None:
-        self._limits = limits
+    def __init__(self, context: StoreContext) -> None:
+        self._limits = context.limits
         self._scope = Scope(system=True)
-
-    @abstractmethod
-    async def _read_barrier(self, consistency: Consistency | None) -> None:
-        """Wait until the store can serve a read with the given consistency."""
-
-    @abstractmethod
-    async def _read(self, read: Callable[[Lookups], T]) -> T:
-        """Call `read` with `Lookups` that all see the same consistent view of the store."""
+        self._context = context
+        self._limiter = ReadLimiter(
+            "traces", running=CONCURRENT_TRACES, waiting=WAITING_TRACES, timeout_ms=context.timeout_ms
+        )
 
     def within(self, patterns: tuple[str, ...]) -> Self:
         """Return a view that sees only the streams that match one of `patterns`, or all if there are none."""
@@ -72,7 +67,7 @@ class InProcessCausation(Causation):
     async def get_cause(
         self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None
     ) -> TracedEvent | None:
-        await self._read_barrier(consistency)
+        await self._context.read_barrier(consistency)
         try:
             return await self.cause(event_id, stream_id)
         except NotFound as error:
@@ -93,7 +88,7 @@ class InProcessCausation(Causation):
         count: int | None = None,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        await self._read_barrier(consistency)
+        await self._context.read_barrier(consistency)
         return await follow(partial(self.effects_page, event_id, stream_id), 0, count)
 
     async def effects_page(self, event_id: str, stream_id: str | None, after: int, count: int) -> Page:
@@ -110,7 +105,7 @@ class InProcessCausation(Causation):
     async def get_correlated(
         self, correlation_id: str, *, count: int | None = None, consistency: Consistency | None = None
     ) -> list[Event]:
-        await self._read_barrier(consistency)
+        await self._context.read_barrier(consistency)
         return await follow(partial(self.correlated_page, correlation_id), 0, count)
 
     async def correlated_page(self, correlation_id: str, after: int, count: int) -> Page:
@@ -130,7 +125,7 @@ class InProcessCausation(Causation):
     ) -> Chain:
         self._check(event_id, stream_id)
         walk = self._walk(limit)
-        await self._read_barrier(consistency)
+        await self._context.read_barrier(consistency)
         return await self._read(lambda lookups: walk(lookups).chain(find(lookups, event_id, stream_id)))
 
     async def build_graph(
@@ -143,7 +138,7 @@ class InProcessCausation(Causation):
     ) -> Graph:
         self._check(event_id, stream_id)
         walk = self._walk(limit)
-        await self._read_barrier(consistency)
+        await self._context.read_barrier(consistency)
         return await self._read(
             lambda lookups: _with_placeholders(walk(lookups).graph(event_id, stream_id), lookups, limit)
         )
@@ -163,6 +158,15 @@ class InProcessCausation(Causation):
         rows, _ = take(islice(found, count), self._limits.page_bytes)
         return [Event.of_row(row) for row in rows], None if next(found, None) is None else rows[-1][POSITION]
 
+    async def _read(self, read: Callable[[Lookups], T]) -> T:
+        """Run `read` on a reader thread. Raises Timeout and TooBusy."""
+        context = self._context
+        async with self._limiter.take():
+            view = scan_view(context, self._scope, EventFilter(system=True))
+            return await context.reader.run(
+                lambda connection: read(context.queries.causation_lookups(connection, view))
+            )
+
 
 def _with_placeholders(graph: Graph, lookups: Lookups, limit: int) -> Graph:
     """Add the placeholders of lost events to the graph's nodes, as far as `limit` allows."""
@@ -174,26 +178,3 @@ def _with_placeholders(graph: Graph, lookups: Lookups, limit: int) -> Graph:
     lost = [TracedEvent.of_row(row) for row in rows[:room] if row[POSITION] not in known]
     nodes = sorted([*graph.nodes, *lost], key=attrgetter("position"))
     return replace(graph, nodes=nodes, truncated=graph.truncated or len(rows) > room)
-
-
-class LocalCausation(InProcessCausation):
-    """Serves causation queries from this node's databases."""
-
-    def __init__(self, context: StoreContext) -> None:
-        super().__init__(context.limits)
-        self._context = context
-        self._limiter = ReadLimiter(
-            "traces", running=CONCURRENT_TRACES, waiting=WAITING_TRACES, timeout_ms=context.timeout_ms
-        )
-
-    async def _read_barrier(self, consistency: Consistency | None) -> None:
-        await self._context.read_barrier(consistency)
-
-    async def _read(self, read: Callable[[Lookups], T]) -> T:
-        """Run `read` on a reader thread. Raises Timeout and TooBusy."""
-        context = self._context
-        async with self._limiter.take():
-            view = scan_view(context, self._scope, EventFilter(system=True))
-            return await context.reader.run(
-                lambda connection: read(context.queries.causation_lookups(connection, view))
-            )

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import builtins
 import time
-from abc import abstractmethod
 from functools import partial
 from typing import Any
 
@@ -20,26 +19,17 @@ from shoal.store.api import Snapshots
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_range
 from shoal.store.pipeline.context import StoreContext
-from shoal.types import MAX_VERSION, Consistency, Limits, Metadata, Snapshot
+from shoal.types import MAX_VERSION, Consistency, Metadata, Snapshot
 
 
 @plain_arguments(Snapshots)
-class InProcessSnapshots(Snapshots):
-    """The snapshot operations that the local store and the in-memory fake share."""
+class LocalSnapshots(Snapshots):
+    """The snapshots of a store in this process. `shoal.store.api.Snapshots` describes the operations."""
 
-    def __init__(self, store: str, limits: Limits) -> None:
-        self._store = store
-        self._limits = limits
-
-    @abstractmethod
-    async def _submit(self, command: SaveSnapshot | DeleteSnapshots, size: int, /) -> None:
-        """Submit a snapshot command to the store and wait for it. `size` is the command's size in bytes."""
-
-    @abstractmethod
-    async def _read(
-        self, stream_id: str, version: int | None, consistency: Consistency | None, /, *, latest: bool
-    ) -> builtins.list[Snapshot]:
-        """Return the stream's snapshots in version order. `latest` or `version` selects a single snapshot."""
+    def __init__(self, context: StoreContext) -> None:
+        self._store = context.name
+        self._limits = context.limits
+        self._context = context
 
     async def save(self, stream_id: str, version: int, data: Any, metadata: Metadata | None = None) -> None:
         check_writable_stream_id(stream_id, self._limits)
@@ -58,7 +48,7 @@ class InProcessSnapshots(Snapshots):
             raise BodyTooLarge(
                 f"data and metadata have {size} bytes, but a snapshot allows at most {limit}", pointer="/data"
             )
-        await self._submit(command, size)
+        await self._context.submit(command, command.stream_id, size)
         self._observe(telemetry.SNAPSHOT_CREATED, command.stream_id, command.version, size, started)
 
     async def load(self, stream_id: str, *, consistency: Consistency | None = None) -> Snapshot:
@@ -102,13 +92,15 @@ class InProcessSnapshots(Snapshots):
 
     async def _delete(self, stream_id: str, version: int | None) -> None:
         check_writable_stream_id(stream_id, self._limits)
-        await self._submit(DeleteSnapshots(self._store, stream_id, version), 0)
+        await self._context.submit(DeleteSnapshots(self._store, stream_id, version), stream_id, 0)
 
     async def _find(
         self, stream_id: str, version: int | None, consistency: Consistency | None, *, latest: bool
     ) -> builtins.list[Snapshot]:
         check_stream_id(stream_id, self._limits)
-        return await self._read(stream_id, version, consistency, latest=latest)
+        context = self._context
+        find = partial(context.read_applied, context.queries.snapshots, stream_id, version, latest)
+        return await context.read_consistently(consistency, find)
 
     def _observed(self, snapshot: Snapshot, started: int) -> Snapshot:
         """Emit the telemetry event for a snapshot that was loaded, and return the snapshot."""
@@ -125,24 +117,6 @@ class InProcessSnapshots(Snapshots):
                 {"duration": time.perf_counter_ns() - started, "size_bytes": size},
                 {"store_id": self._store, "stream_id": stream_id, "version": version},
             )
-
-
-class LocalSnapshots(InProcessSnapshots):
-    """The snapshots of a store in this process. `shoal.store.api.Snapshots` describes the operations."""
-
-    def __init__(self, context: StoreContext) -> None:
-        super().__init__(context.name, context.limits)
-        self._context = context
-
-    async def _submit(self, command: SaveSnapshot | DeleteSnapshots, size: int) -> None:
-        await self._context.submit(command, command.stream_id, size)
-
-    async def _read(
-        self, stream_id: str, version: int | None, consistency: Consistency | None, *, latest: bool
-    ) -> list[Snapshot]:
-        context = self._context
-        find = partial(context.read_applied, context.queries.snapshots, stream_id, version, latest)
-        return await context.read_consistently(consistency, find)
 
     async def latest_up_to(self, stream_id: str, version: int) -> Snapshot | None:
         """Return the latest snapshot at or before `version` that can be used to rebuild the aggregate, or None."""

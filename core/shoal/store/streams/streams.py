@@ -5,29 +5,48 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
 from functools import partial
 from operator import attrgetter
 
 from shoal import telemetry
 from shoal.base.ids import pack
-from shoal.errors import BodyTooLarge, ShoalError, Unavailable
+from shoal.base.text import plain_text
+from shoal.base.wildcard import compile_wildcard
+from shoal.errors import (
+    BodyTooLarge,
+    InvalidRequest,
+    NotFound,
+    ShoalError,
+    StreamNotFound,
+    StreamTombstoned,
+    Unavailable,
+)
 from shoal.model.encoding.names import (
     SYSTEM_PREFIX,
     check_event_id,
     check_stream_id,
+    check_text,
     check_writable_stream_id,
 )
+from shoal.model.machine import payload
 from shoal.model.machine.commands import Append, DeleteStream, Write, append_command, has_own_times
 from shoal.model.machine.feature_levels import CUTS, DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN, require_level
 from shoal.model.machine.retention_policies import archives_of, check_archive
 from shoal.model.machine.sizes import entry_bytes, proposed_bytes
-from shoal.model.reads.query import check_condition, check_filter, compile_within_stream, scope_of
+from shoal.model.reads.query import (
+    check_condition,
+    check_filter,
+    compile_within_stream,
+    query_filter,
+    scope_of,
+)
 from shoal.model.time.timestamps import beginning_of, between, parse_timestamp
 from shoal.store.api import Streams
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.causation_walk import only_row
 from shoal.store.common.checks import (
+    check_each,
     check_event_count,
     check_expected_version,
     check_flag,
@@ -37,19 +56,22 @@ from shoal.store.common.checks import (
     flag,
     is_backward,
     page_size,
+    plain_version,
     removal_flags,
 )
+from shoal.store.common.pages import events_of
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.streams import scavenging, store_reads, stream_reads
-from shoal.store.streams.in_process import InProcessStreams
+from shoal.store.streams import removals, scavenging, store_reads, stream_reads
 from shoal.store.streams.removals import check_removal, end_of_removal, require_cover
 from shoal.store.streams.retention_holds import backlogs, output_subscriptions, record_losses, with_parked
 from shoal.types import (
     ANY_VERSION,
     MAX_VERSION,
     NO_STREAM,
+    Appended,
     AppendedMany,
+    CaughtUp,
     Condition,
     Consistency,
     Direction,
@@ -57,10 +79,14 @@ from shoal.types import (
     EventFilter,
     EventsPage,
     Moment,
+    NewEventLike,
+    Query,
     Scavenged,
+    ScavengedStreams,
     StreamInfo,
     StreamPage,
     StreamsPage,
+    StreamWrite,
 )
 
 EVENT_OVERHEAD = 128
@@ -71,12 +97,157 @@ _APPEND_EVENTS = telemetry.STREAM_WRITE | {telemetry.APPEND_ENDED}
 
 
 @plain_arguments(Streams)
-class LocalStreams(InProcessStreams):
+class LocalStreams(Streams):
     """The streams of a store in this process. `shoal.store.api.Streams` describes the operations."""
 
     def __init__(self, context: StoreContext) -> None:
-        super().__init__(context.limits, context.ids)
+        self._limits = context.limits
+        self._ids = context.ids
         self._context = context
+
+    async def append(
+        self,
+        stream_id: str,
+        expected_version: int,
+        events: Sequence[NewEventLike],
+        *,
+        reuse_ids: int | None = None,
+        skip_known: bool = False,
+    ) -> Appended:
+        proposed = payload.prepare_all(events, self._limits, self._ids)
+        write = Write(stream_id, expected_version, proposed)
+        appended = await self.append_proposed(
+            [write], reuse_ids=() if reuse_ids is None else (reuse_ids,), skip_known=skip_known
+        )
+        return appended.results[0]
+
+    async def append_many(
+        self, writes: Sequence[StreamWrite], condition: Condition | None = None, *, skip_known: bool = False
+    ) -> AppendedMany:
+        check_each(writes, StreamWrite, "/writes")
+        prepared = [
+            Write(
+                plain_text(write.stream_id),
+                plain_version(write.expected_version),
+                payload.prepare_all(write.events, self._limits, self._ids, f"/writes/{number}/events"),
+            )
+            for number, write in enumerate(writes)
+        ]
+        return await self.append_proposed(
+            prepared, condition, [plain_version(write.reuse_ids) for write in writes], skip_known=skip_known
+        )
+
+    def tail(
+        self,
+        selection: EventFilter,
+        after: int | None = None,
+        stream_id: str | None = None,
+        *,
+        history: str | None = None,
+    ) -> AsyncIterator[Event | CaughtUp]:
+        return events_of(self.tail_pages(selection, after, stream_id, history=history))
+
+    async def read_event(
+        self, stream_id: str, version: int, *, consistency: Consistency | None = None
+    ) -> Event:
+        check_range("version", version, 0, MAX_VERSION)
+        page = await self.read_page(stream_id, version, 1, consistency=consistency)
+        if not page.events or page.events[0].version != version:
+            raise NotFound(
+                f"stream {stream_id!r} has no event {version}", stream_id=stream_id, version=version
+            )
+        return page.events[0]
+
+    async def query(
+        self,
+        query: Query,
+        after: int | None = None,
+        count: int = 100,
+        *,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        consistency: Consistency | None = None,
+        history: str | None = None,
+    ) -> EventsPage:
+        selection = query_filter(query, since, until)
+        return await self.read_events(selection, after, count, consistency=consistency, history=history)
+
+    async def scavenge_matching(
+        self,
+        pattern: str,
+        start: str | None = None,
+        *,
+        before_version: int | None = None,
+        before: Moment | None = None,
+        keep_versions: int | None = None,
+        require_snapshot: bool = True,
+        force: bool = False,
+        limit: int | None = None,
+        dry_run: bool = False,
+        archive: str | None = None,
+    ) -> ScavengedStreams:
+        check_text(pattern, self._limits.stream_id_bytes, "pattern")
+        check_stream_texts(self._limits, start=start)
+        require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
+        check_removal(before_version, before, keep_versions, limit)
+        self._check_archive(archive)
+        done: list[Scavenged] = []
+        uncovered: list[str] = []
+        events = visited = 0
+        async for stream_id in self._ids_from(pattern, start):
+            slow = archive is not None and len(done) == removals.ARCHIVED_STREAMS_AT_ONCE
+            if limit is not None and (events >= limit or visited == removals.STREAMS_AT_ONCE or slow):
+                return ScavengedStreams(done, uncovered, stream_id)
+            visited += 1
+            try:
+                result = await self.scavenge(
+                    stream_id,
+                    before_version=before_version,
+                    before=before,
+                    keep_versions=keep_versions,
+                    require_snapshot=require_snapshot,
+                    force=force,
+                    limit=None if limit is None or dry_run else limit - events,
+                    dry_run=dry_run,
+                    archive=archive,
+                )
+            except (StreamNotFound, StreamTombstoned):  # the stream was deleted during the call
+                continue
+            except InvalidRequest as error:
+                if error.pointer != "require_snapshot":
+                    raise
+                uncovered.append(stream_id)
+                continue
+            if result.events or result.held_by:
+                done.append(result)
+            events += result.events
+            if result.left:
+                return ScavengedStreams(done, uncovered, stream_id)
+        return ScavengedStreams(done, uncovered, None)
+
+    async def _ids_from(self, pattern: str, start: str | None) -> AsyncIterator[str]:
+        """Yield the ids of the streams that match `pattern` in ascending order, beginning with `start`."""
+        system = pattern.startswith(SYSTEM_PREFIX)
+        matches = compile_wildcard(pattern)
+        if start is not None and matches(start) and (system or not start.startswith(SYSTEM_PREFIX)):
+            yield start
+        async for stream in self.matching(pattern, start, removals.STREAMS_AT_ONCE):
+            yield stream.stream_id
+
+    async def matching(
+        self, pattern: str, after: str | None, page_streams: int, consistency: Consistency | None = None
+    ) -> AsyncIterator[StreamInfo]:
+        """Yield the streams that match `pattern` and whose ids sort after `after`.
+
+        System streams are included only if the pattern starts with `$`.
+        """
+        while True:
+            page = await self.list_page("", pattern, after, page_streams, consistency=consistency)
+            for stream in page.streams:
+                yield stream
+            if page.next is None:
+                return
+            after = page.next
 
     def append_proposed(
         self,
@@ -88,7 +259,8 @@ class LocalStreams(InProcessStreams):
     ) -> Awaitable[AppendedMany]:
         """Queue an append immediately, and return an awaitable for its result. The caller must await it.
 
-        Raises immediately if the append cannot be queued.
+        `shoal.model.machine.payload` must have checked and encoded the payloads. Raises immediately if the append
+        cannot be queued.
         """
         context = self._context
         size, timed = self._check_writes(writes)
@@ -437,6 +609,11 @@ class LocalStreams(InProcessStreams):
         history: str | None = None,
         consistency: Consistency | None = None,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
+        """Like `tail`, but yield small pages as (events, head) pairs. The caller may clear each `events` list.
+
+        `head` is the store's last position if the page reaches that position, and None otherwise. `consistency` is used
+        only for the initial read that validates `selection.since`.
+        """
         context = self._context
         selection = check_filter(selection, context.limits)
         when = beginning_of(selection)
