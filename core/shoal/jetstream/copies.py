@@ -44,6 +44,9 @@ IDLE_POLLS: Final = 5
 RETRY_S: Final = 5.0
 PAUSE_FACTOR: Final = 4
 """After copying the databases to NATS, the leader pauses for the copy's duration times this factor."""
+_ERASING: Final = (
+    "erasure is pending: deleted data stays in NATS until two new copies of the databases are stored"
+)
 _FOLDER: Final = re.compile(r"([0-9]+)-[0-9a-f]{16}")
 
 _log = logging.getLogger("shoal.jetstream")
@@ -58,6 +61,8 @@ class Copy(msgspec.Struct, frozen=True):
     folder: str
     state: TransferState
     files: tuple[Stored, ...]
+    erased: int = 0
+    """The entry up to which hard deletes and drops had been erased from the databases when they were copied."""
 
     @property
     def index(self) -> int:
@@ -135,6 +140,15 @@ class Survey(msgspec.Struct, frozen=True):
             return f"the log begins at entry {self.log.first_seq}, and no complete copy has the earlier ones"
         return None
 
+    @property
+    def erased(self) -> int:
+        """The entry up to which neither the log nor a copy holds anything that was hard-deleted or dropped."""
+        if self.log.first_seq <= 1:
+            return 0
+        return min(
+            (copy.erased for copy in self.copies[:2] if copy.index + 1 >= self.log.first_seq), default=0
+        )
+
     def grown_bytes(self, index: int) -> int:
         """Estimate how much the log has grown between the latest copy's record and entry `index`."""
         copied = self.copies[0].index + 1 if self.copies else 0
@@ -178,11 +192,13 @@ class Copies:
         self._room_requests: list[asyncio.Future[bool]] = []
         self._woken = asyncio.Event()
         self._danger = self._failure = ""
+        self._erased_in_nats = 0
 
     @property
     def problems(self) -> list[str]:
         """Say if NATS alone could not rebuild a node, and why the last attempt to copy the databases failed."""
-        return [text for text in (self._danger, self._failure) if text]
+        is_erasing = self._node.leads and self._erased_in_nats < self._node.erasure.erased_index
+        return [text for text in (self._danger, self._failure, _ERASING if is_erasing else "") if text]
 
     async def run(self) -> None:
         """Copy the databases to NATS whenever a copy is due. Cancel and await this task before closing the node."""
@@ -254,6 +270,8 @@ class Copies:
         # The log holds what has grown since the previous copy, which is up to twice this share of its limit.
         if (needs_room and grown) or (limit is not None and 4 * grown >= limit):
             return True
+        if found.erased < self._node.erasure.erased_index and self._now_s() >= self._pause_until_s:
+            return True
         size, after = found.copies[0].size if found.copies else 0, self._node.config.nats.copy_after_bytes
         is_idle = self._quiet_polls >= IDLE_POLLS
         return self._now_s() >= self._pause_until_s and is_due(grown, size, after, idle=is_idle)
@@ -278,6 +296,7 @@ class Copies:
         usable = [copy for copy in copies[:2] if complete[copy.folder] and copy.index + 1 >= log.first_seq]
         found = Survey(log, copies, usable)
         self._note(found.damage())
+        self._erased_in_nats = found.erased
         return found
 
     def _note(self, damage: str | None) -> None:
@@ -300,7 +319,7 @@ class Copies:
         """
         node, began_s = self._node, self._now_s()
         async with self._making, copy_thread(node.dependencies) as worker:
-            files = FileCopy(node.engine)
+            files, erased = FileCopy(node.engine), node.erasure.erased_index
             try:
                 await self._write(files, worker)
                 found = await self.survey()
@@ -309,6 +328,7 @@ class Copies:
                 files.stopping = True
                 worker.submit(files.close)
                 worker.submit(self._clear)
+            copy = msgspec.structs.replace(copy, erased=erased)
             await self._record(msgspec.json.encode(copy))
             _log.info("stored a copy of the databases as of entry %d (%d bytes)", copy.index, copy.size)
             if found.log.deleted:  # no earlier copy leads past the deleted entries

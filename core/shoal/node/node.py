@@ -24,6 +24,7 @@ from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
 from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.node.archives import NodeArchives
 from shoal.node.clock_watch import ClockWatch
+from shoal.node.erasure import Erasure
 from shoal.node.feature_level import FeatureLevel
 from shoal.node.journal_only import JournalOnly
 from shoal.node.journal_retention import JournalRetention
@@ -44,6 +45,7 @@ from shoal.storage.engine.damage import Damage, is_corrupt
 from shoal.storage.engine.engine import Engine, Report
 from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
 from shoal.storage.engine.writer import Writer
+from shoal.storage.eraser import Eraser
 from shoal.storage.journal.cache import JournalCache
 from shoal.storage.recovery import Lock, Opened, for_operator, mark_damaged, mark_diverged, recover
 from shoal.storage.tables.database import require_safe_sqlite
@@ -165,6 +167,7 @@ class Node:
         self._make_pipeline(opened)
         self._make_stores()
         self._make_scrub()
+        self._make_erasure()
         for name, store in self._engine.stores.items():
             self.sequencer.decider.stores[name] = StoreMemory(
                 store.state,
@@ -172,6 +175,7 @@ class Node:
                 greatest_uuid=opened.greatest_uuids.get(name),
             )
             self._stores.serve(name, self._engine.created[name])
+        await self.erasure.load()
         await self._scrub.start()
         try:
             await self._start_log()
@@ -188,6 +192,7 @@ class Node:
                     future.result()
         self._retention.prepare()
         self._free_space.keep()
+        self.erasure.start()
 
     @property
     def driver(self) -> RaftDriver:
@@ -323,6 +328,27 @@ class Node:
             failed=self.fail,
         )
 
+    def _make_erasure(self) -> None:
+        self.erasure = Erasure(
+            Eraser(self.dependencies.files, self._layout, self._engine),
+            self._engine,
+            self._writer,
+            self._journal,
+            self._cache,
+            self.consensus,
+            journal_worker=self._threads.journal,
+            flush=self.sequencer.decider.flush,
+            has_databases=lambda: not self.journal_only.stateless,
+            discard_copies=self._discard_copies,
+            release_reserve=self._free_space.release_reserve,
+            damaged=self._damage.report,
+            failed=self.fail,
+        )
+
+    async def _discard_copies(self) -> None:
+        await run_job(self._threads.summaries, self._summaries_db.erase)
+        await run_job(self.helper, self._compaction.discard_unfinished)
+
     async def _begin_group(self) -> None:
         """Set the history id and feature level of a new cluster, meaning one that has never had a store.
 
@@ -436,6 +462,7 @@ class Node:
 
     def _install(self, importer: Importer | ManifestOnly) -> None:
         self._engine.close()
+        self._summaries_db.erase()  # they may be of a store that was dropped meanwhile
         try:
             importer.finish(self._journal)
         except (TransferRefused, DiskFull) as error:
@@ -480,6 +507,7 @@ class Node:
             "applied_index": self.journal_only.applied_index,
             "disk_full": self.sequencer.disk_full is not None or self.journal_only.full,
             "damage": self._damage.problems(),
+            "erasure": self.erasure.problems(),
             "uptime_s": round(time.monotonic() - self._started_at, 3),
         }
 
@@ -596,6 +624,7 @@ class Node:
         await self._stores.close_subscriptions()
         if not self.failed.done():
             await self._wait_for_outcomes()
+        await self.erasure.close(finish=not self.failed.done() and self.install is None)
         broken = self.failed.done()
         self.consensus.stop()
         self._cache.close()

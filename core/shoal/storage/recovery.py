@@ -10,6 +10,7 @@ db/g1/catalog.db  main-2.db ...   (a store's own `data_dir` holds its file inste
 db/g1/DAMAGE              the damaged parts of these databases, if any are known
 db/g2/                    a generation that is being received as a Raft snapshot
 db/INSTALL                intent record for switching to that generation
+db/ERASED                 how far hard deletes have been erased
 db/quarantine-1/          a damaged generation, kept for inspection
 """
 
@@ -227,7 +228,7 @@ def _open_cache(attempt: Callable[[], Opened], files: Files, layout: DataLayout)
     # Keep only one damaged cache, so delete the earlier quarantine directories. Search only inside the data directory,
     # because quarantine directories outside it may belong to another node.
     for earlier in sorted(layout.data_dir.glob("quarantine-[0-9]*")):
-        _remove_tree(files, earlier)
+        remove_tree(files, earlier)
     _remove_summaries(files, layout)
     # Quarantine the journal last, so that a crash during this loop is harmless. The next start would still find the
     # journal, and either rebuild the databases from it or quarantine it.
@@ -496,13 +497,13 @@ def _quarantine(files: Files, directory: Path) -> None:
     files.sync_dir(root)
 
 
-def _remove_tree(files: Files, path: Path) -> None:
+def remove_tree(files: Files, path: Path) -> None:
     """Remove a file, or a directory with its contents. Symbolic links are not followed."""
     if path.is_symlink() or not path.is_dir():
         files.unlink(path)
         return
     for name in files.names(path):
-        _remove_tree(files, path / name)
+        remove_tree(files, path / name)
     files.rmdir(path)
 
 

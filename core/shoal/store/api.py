@@ -344,10 +344,11 @@ class Streams(Protocol):
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
     ) -> None:
-        """Delete a stream and remove its events from the disk. Does nothing if the stream does not exist.
+        """Delete a stream and its events. Does nothing if the stream does not exist.
 
         After a soft delete (the default), the stream can be appended to again, and its versions continue. The ids of
-        its events are refused for 30 days. After a `hard` delete, the stream id can never be used again. Raises
+        its events are refused for 30 days. After a `hard` delete, the stream id can never be used again, and
+        every node erases the stream's data, metadata and snapshots from its files in the background. Raises
         WrongExpectedVersion.
         """
 

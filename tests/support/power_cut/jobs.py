@@ -15,7 +15,9 @@ from typing import Any, Final
 
 import apsw
 import pytest
+from unittest.mock import patch
 
+from shoal.node.erasure import Erasure
 from shoal.config import Config, StorageConfig
 from shoal.node.node import Dependencies, Node
 from shoal.storage.disk.files import Files
@@ -115,7 +117,8 @@ def run(job: Job) -> Outcome:
 
 def replay(seed: int) -> str | None:
     """Deletes every database and replays the journal. Returns a description of any difference, or None."""
-    with scratch() as path:
+    # An erasure would drop the beginning of the journal.
+    with scratch() as path, patch.object(Erasure, "is_pending", new=False):
         scenario: Scenario = lambda disk, files: first_run(disk, files, seed, segment_bytes=1 << 22)  # noqa: E731
         recorded = record(path / "live", lambda files: files, scenario, {})
         for file in (*path.glob("live/db/*/*"), *path.glob(f"live/{OWN}/db/**/*.db*")):

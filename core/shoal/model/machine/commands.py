@@ -8,6 +8,7 @@ feature level (shoal.model.machine.feature_levels), because older releases refus
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -448,6 +449,23 @@ def decode(payload: bytes | memoryview) -> Proposal:
         return _decoder.decode(memoryview(payload)[1:])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise CodecError(f"entry cannot be decoded: {error}") from error
+
+
+_ERASING = (re.compile(rb"\x95\x02[\xa1-\xbf\xd9]"), re.compile(rb"\x92\x06[\xa1-\xbf\xd9]"))
+"""How an encoded `DeleteStream` and `DropStore` begin. Most entries have neither, and so need not be decoded."""
+
+
+def erases(payload: bytes) -> bool:
+    """Return whether a journal record has a hard delete, or drops a store."""
+    if not any(pattern.search(payload) for pattern in _ERASING):
+        return False
+    try:
+        commands = decode(payload).commands
+    except CodecError:  # reported when the entry is applied
+        return False
+    return any(
+        isinstance(each, DropStore) or (isinstance(each, DeleteStream) and each.hard) for each in commands
+    )
 
 
 def check_decodable(command: Command) -> None:

@@ -13,7 +13,7 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import apsw
 
@@ -28,6 +28,8 @@ from shoal.storage.engine.engine import Engine, Report
 from shoal.storage.engine.store_db import RECLAIM_ROWS
 from shoal.storage.journal.journal import Journal
 from shoal.store.common.ports import ApplyEntry
+
+T = TypeVar("T")
 
 BACKLOG_LOW = 2_000
 ROW_BYTES = 1024
@@ -119,9 +121,13 @@ class Writer:
         """Queue an SQLite commit and a WAL checkpoint, so that the journal can be truncated."""
         self._worker.submit(partial(self._make_durable, done))
 
-    async def commit_and(self, job: Callable[[], object]) -> None:
+    async def checkpoint(self) -> Report:
+        """Like `make_durable`, but wait for the report. Raises StorageError after a database failure."""
+        return await run_job(self._worker, self._checkpoint)
+
+    async def commit_and(self, job: Callable[[], T]) -> T:
         """Commit, then run `job` on the writer thread before anything else is applied. Raises what `job` raises."""
-        await run_job(self._worker, partial(self._commit_and, job))
+        return await run_job(self._worker, lambda: self._commit_and(job))
 
     async def raise_file_level(self, level: int) -> None:
         """Durably record in the database files that opening them needs feature level `level`.
@@ -179,7 +185,11 @@ class Writer:
         if self._guarded(self._engine.make_durable):
             self._call(partial(done, self._engine.report()))
 
-    def _commit_and(self, job: Callable[[], object]) -> object:
+    def _checkpoint(self) -> Report:
+        self._guarded(self._engine.make_durable)
+        return self._unless_broken(self._engine.report)
+
+    def _commit_and(self, job: Callable[[], T]) -> T:
         self._commit()
         return self._unless_broken(job)
 
@@ -202,7 +212,7 @@ class Writer:
                 self._guarded(partial(self._replay, self._engine.applied_index))
             raise
 
-    def _unless_broken(self, job: Callable[[], object]) -> object:
+    def _unless_broken(self, job: Callable[[], T]) -> T:
         if self._broken is not None:
             raise StorageError(f"the database failed; restart the node: {self._broken}")
         return job()

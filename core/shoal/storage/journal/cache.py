@@ -46,6 +46,8 @@ class JournalCache:
     def add(self, entries: Sequence[Entry]) -> None:
         """Queue the next committed entries. Call this before they are applied."""
         self._unwritten.extend(entries)
+        for entry in entries:
+            self._journal.notice(Kind(entry.kind), entry.index, entry.data)
         if self._timer is None:
             self._timer = self._loop.call_later(DELAY_S, self._submit)
 
@@ -78,6 +80,12 @@ class JournalCache:
             except BaseException as error:
                 self._error = error
                 raise
+
+    def end_segment(self) -> int:
+        """Write the queued entries, if any, and then call `Journal.end_segment`. Blocks."""
+        self.write()
+        with self._lock:
+            return self._journal.end_segment()
 
     def _write(self, entries: Sequence[Entry]) -> None:
         """Write `entries` in batches that each fit one journal segment, so that no segment outgrows its size."""

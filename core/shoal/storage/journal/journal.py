@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from shoal.errors import DiskFull, JournalCorrupt, StorageError
+from shoal.model.machine.commands import erases
 from shoal.raft.log import Configuration, HardState, Kind
 from shoal.storage.disk.files import Files
 from shoal.storage.journal.segment import (
@@ -32,6 +33,7 @@ from shoal.storage.journal.segment import (
 from shoal.storage.journal.segment_files import DISK_FULL, SegmentFiles
 
 NO_INDEX = 2**63
+SMALL_SEGMENT_BYTES = 64 * 1024
 
 NewRecord = tuple[Kind, int, int, bytes]
 """(kind, index, term, payload); the index is 0 for kinds that are not entries."""
@@ -89,6 +91,10 @@ class Journal:
         """A (first index, term) pair for each run of entries with the same term."""
         self.previous_term = 0
         """Term of the entry before `first_index`."""
+        self.erasing_index = 0
+        """The last entry that deletes a stream permanently or drops a store, or 0 if none has been seen."""
+        self.on_erasing: Callable[[], object] = lambda: None
+        """Called on any thread when `erasing_index` has grown."""
         self.stats = JournalStats()
         self.notes: list[str] = []
         """Messages for the operator about problems that were found and repaired at startup."""
@@ -199,13 +205,21 @@ class Journal:
             if term != self.last_term or not self.terms:
                 self.last_term = term
                 self.terms.append((index, term))
+            self.notice(kind, index, payload)
         if kind is Kind.CONFIGURATION:
             self.configurations.append((index, msgspec.msgpack.decode(payload, type=Configuration)))
         elif kind is Kind.HARD_STATE:
             self.hard_state = msgspec.msgpack.decode(payload, type=HardState)
 
+    def notice(self, kind: Kind, index: int, payload: bytes) -> None:
+        """Update `erasing_index` for an entry that is in the journal, or is about to be written."""
+        if kind is Kind.NORMAL and index > self.erasing_index and erases(payload):
+            self.erasing_index = index
+            self.on_erasing()
+
     def _forget_from(self, index: int) -> None:
         """Forget the terms and configurations from `index` on, because those entries are being replaced."""
+        self.erasing_index = min(self.erasing_index, index)
         while self.terms and self.terms[-1][0] >= index:
             self.terms.pop()
         while self.configurations and self.configurations[-1][0] >= index:
@@ -221,6 +235,20 @@ class Journal:
         """
         with self._spare_lock:
             self._segment_files.prepare_spare(self._segment_bytes, self.floor_bytes)
+
+    def end_segment(self) -> int:
+        """Begin a new segment, so that all entries so far can be dropped. Returns the last of them.
+
+        Call this on the thread that appends. On a nearly full disk the new segment is small. Raises DiskFull, OSError.
+        """
+        if self._segments[-1].lowest != NO_INDEX:
+            self._unread = None
+            with self._spare_lock:
+                spare, size = self._segment_files.has_spare(), self._segment_bytes
+                if not spare and not self._segment_files.has_space(size + self.floor_bytes):
+                    size = min(size, SMALL_SEGMENT_BYTES)
+                self._start_segment(self._next_head(size), spare=spare)
+        return self.last_index
 
     def needs_spare(self) -> bool:
         """Whether the current segment is half full, so that the next one should be prepared."""
@@ -368,6 +396,7 @@ class Journal:
         self.last_index = head.first_index - 1
         self.last_term = self.previous_term = head.last_term
         self.terms.clear()
+        self.erasing_index = 0
         self.hard_state = head.hard_state
         self.configurations = [(head.configuration_index, head.configuration)]
 

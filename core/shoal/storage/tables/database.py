@@ -6,7 +6,7 @@ connections wrote and checkpointed at once. That was fixed in 3.51.3, and older 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -68,6 +68,8 @@ class Database:
         self.applied_term = 0
         self.durable_index = 0
         self._open = False
+        self.before_checkpoint: Callable[[], None] | None = None
+        """Called while the WAL still lists the pages that have changed since the last checkpoint."""
         self.shrinking = False
         """Whether more free pages remain to be released to the file system."""
         self.shrunk = False
@@ -189,19 +191,24 @@ class Database:
 
     def wal_checkpoint(self) -> bool:
         """Checkpoint the WAL without waiting for readers. Returns whether all of it was copied and synced."""
+        if self.before_checkpoint is not None:
+            self.before_checkpoint()
         frames, moved = self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
         if frames != moved:
             return False
         self._checkpointed()
         return True
 
-    def shrink_wal(self) -> None:
-        """Wait briefly for readers, and truncate the WAL."""
+    def shrink_wal(self) -> bool:
+        """Wait briefly for readers, and truncate the WAL. Returns whether that succeeded."""
+        if self.before_checkpoint is not None:
+            self.before_checkpoint()
         try:
             self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         except apsw.BusyError:
-            return  # a reader still uses the WAL; a later commit retries
+            return False  # a reader still uses the WAL; a later commit retries
         self._checkpointed()
+        return True
 
     def _checkpointed(self) -> None:
         self.durable_index = self.applied_index

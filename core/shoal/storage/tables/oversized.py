@@ -67,9 +67,14 @@ def without_oversized(
         notes.append(
             f"a payload of {len(payload):,} bytes is too large for the database and was saved in {path}"
         )
-        return msgspec.json.encode({"kept_in": path.name, "bytes": len(payload)})
+        return placeholder(path.name, len(payload))
 
     return replace(proposal, commands=[_command(command, keep) for command in proposal.commands]), notes
+
+
+def placeholder(name: str, size: int) -> bytes:
+    """Return what a row stores instead of the payload that is kept in the file `name`."""
+    return msgspec.json.encode({"kept_in": name, "bytes": size})
 
 
 def _command(command: Command, keep: Keep) -> Command:

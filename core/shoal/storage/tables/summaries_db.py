@@ -174,6 +174,12 @@ class SummariesDb:
             )
             self._retry_at_ms = self._clock.monotonic_ms() + RETRY_MS
 
+    def erase(self) -> None:
+        """Delete all summaries, so that a power cut cannot bring them back."""
+        self.discard()
+        if self._directory.is_dir():
+            self._files.sync_dir(self._directory)
+
     @contextmanager
     def _guarded(self) -> Iterator[None]:
         try:

@@ -14,13 +14,14 @@ from functools import partial
 
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.free_space import FreeSpace
-from shoal.storage.disk.generation import DataLayout
+from shoal.storage.disk.generation import DataLayout, next_generation
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.readers import StoreReaders
 from shoal.storage.engine.writer import Writer, needs_more_commits
 from shoal.storage.journal.journal import Journal
 from shoal.storage.tables.database import Database
+from shoal.storage.transfer.install import empty
 from shoal.storage.transfer.live_copy import Copy, CopyStopped
 
 LEAST_BYTES = 1024 * 1024
@@ -50,6 +51,8 @@ class Compaction:
         make_worker: Callable[[], Worker],
         failed: Callable[[BaseException], None],
     ) -> None:
+        self._files = files
+        self._layout = layout
         self._engine = engine
         self._writer = writer
         self._readers = readers
@@ -78,6 +81,18 @@ class Compaction:
         if not self._stopped_for_install:
             self._next_generation.acquire()
             self._stopped_for_install = True
+
+    def discard_unfinished(self) -> None:
+        """Remove a copy of the databases that an earlier process began to receive, unless it is in use. Blocks."""
+        if self._next_generation.acquire(blocking=False):
+            try:
+                later = next_generation(self._engine.directory.name)
+                for directory in (self._layout.directory(later), *self._layout.others(later)):
+                    if directory.exists():
+                        empty(self._files, directory)
+                        self._files.sync_dir(directory)
+            finally:
+                self._next_generation.release()
 
     async def close(self) -> None:
         """Stop any compaction that is in progress, and wait for it to end."""

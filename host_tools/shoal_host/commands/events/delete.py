@@ -16,7 +16,7 @@ from shoal_host.terminal.output import print_json
 
 @click.command(epilog=examples("shoal delete user-1", "shoal delete user-1 --hard --yes"))
 @click.argument("stream_id", metavar="STREAM", type=NAME)
-@click.option("--hard", is_flag=True, help="Also forbid the stream's id, so that it can never be used again.")
+@click.option("--hard", is_flag=True, help="Also erase the data from the disk, and forbid the stream's id forever.")
 @click.option(
     "--expected-version",
     type=parse_expected_version,
@@ -32,9 +32,11 @@ def delete(
 ) -> None:
     """Delete STREAM and all its events.
 
-    The events are removed from the disk and cannot be brought back. Unless --hard is given, a later append
-    creates the stream again and continues its version numbers. Deleting a stream that does not exist is not an
-    error.
+    The events cannot be brought back. Unless --hard is given, a later append creates the stream again and
+    continues its version numbers. Deleting a stream that does not exist is not an error.
+
+    With --hard, every node also erases the stream's data, metadata and snapshots from its files, usually within a
+    minute. Its health reports the erasure until then. Backups and archives are not changed.
 
     With --json it prints one document: {"stream_id", "deleted", "existed"}. "deleted" is "hard" if this delete
     or an earlier one was permanent, otherwise "soft". "existed" says whether there was anything to delete.

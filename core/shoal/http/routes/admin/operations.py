@@ -185,7 +185,8 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
         call.context.node.archive_problems(), *(each.board_problems() for each in reporters)
     )
     reported = (text for each in reporters for text in each.problems(call.access))
-    problems = (*damage, *chain(*of_board), *call.context.problems(), *of_archives, *reported)
+    erasure = of_node.get("erasure", ())
+    problems = (*damage, *erasure, *chain(*of_board), *call.context.problems(), *of_archives, *reported)
     level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
     if damage:
         level = "critical"

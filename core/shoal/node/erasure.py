@@ -1,0 +1,247 @@
+"""Erases hard-deleted streams and dropped stores from a node's data directory, in the background.
+
+Each member does this by itself. The journal is cleaned last, so its entry of the delete is what makes an interrupted
+erasure resume. One round serves all deletes that came before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from shoal.storage.disk.free_space import is_disk_full
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.engine.damage import Damage
+from shoal.storage.engine.engine import Engine
+from shoal.storage.engine.writer import Writer
+from shoal.storage.eraser import Eraser
+from shoal.storage.journal.cache import JournalCache
+from shoal.storage.journal.journal import Journal
+from shoal.store.common.ports import Consensus
+
+GATHER_S = 1.0
+"""The pause before each round, in which further deletes can join it."""
+STEP_PAUSE_S = 0.005
+POLL_S = 0.25
+RETRY_S = 2.0
+LAGGING_S = 10.0
+"""How long the journal is kept for a member that lacks entries. After that, the member gets a copy of the databases."""
+CLOSING_S: Final = 60.0
+"""How long a node that is closing continues to erase. The rest is done after its next start."""
+
+_DAMAGED: Final = "the damaged databases are repaired or salvaged"
+_log = logging.getLogger("shoal.node")
+
+
+class _Postponed(Exception):
+    """The round cannot continue now. The message says until when it waits."""
+
+
+class Erasure:
+    """Runs the rounds of erasure of one node.
+
+    `flush` passes all decided entries to the writer. `discard_copies` removes the summaries and any unfinished copy of
+    the databases.
+    """
+
+    def __init__(
+        self,
+        eraser: Eraser,
+        engine: Engine,
+        writer: Writer,
+        journal: Journal,
+        cache: JournalCache,
+        consensus: Consensus,
+        *,
+        journal_worker: Worker,
+        flush: Callable[[], None],
+        has_databases: Callable[[], bool],
+        discard_copies: Callable[[], Awaitable[None]],
+        release_reserve: Callable[[], None],
+        damaged: Callable[[Damage], None],
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        self._eraser = eraser
+        self._engine = engine
+        self._writer = writer
+        self._journal = journal
+        self._cache = cache
+        self._consensus = consensus
+        self._journal_worker = journal_worker
+        self._flush = flush
+        self._has_databases = has_databases
+        self._discard_copies = discard_copies
+        self._release_reserve = release_reserve
+        self._damaged = damaged
+        self._failed = failed
+        self._loop = asyncio.get_running_loop()
+        self._task: asyncio.Task[None] | None = None
+        self._closing = asyncio.Event()
+        self._give_up_at = float("inf")
+        self._done_index = 0
+        self._has_older = False
+        self._waits_until = ""
+
+    async def load(self) -> None:
+        """Find out whether the databases await erasure."""
+        if self._has_databases():
+            self._has_older = await run_job(self._writer, self._eraser.load)
+
+    def start(self) -> None:
+        """Resume an erasure that is pending, and begin one whenever a hard delete or a drop reaches the journal."""
+        self._journal.on_erasing = lambda: self._loop.call_soon_threadsafe(self._wake)
+        self._wake()
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the data directory may still hold something that was hard-deleted or dropped."""
+        return self._has_older or self._journal.erasing_index > self._done_index
+
+    @property
+    def erased_index(self) -> int:
+        """The entry up to which the databases hold nothing that was hard-deleted or dropped."""
+        return self._eraser.erased.index
+
+    def problems(self) -> list[str]:
+        """Return a message for the operator while an erasure is pending."""
+        if not self.is_pending:
+            return []
+        until = _DAMAGED if self._engine.damage else self._waits_until
+        state = f"waits until {until}" if until else "is under way"
+        return [f"erasure is pending: deleted data is still in this node's files, and erasing it {state}"]
+
+    async def close(self, *, finish: bool) -> None:
+        """Stop erasing. With `finish`, first complete what is pending, unless that has to wait."""
+        self._give_up_at = self._loop.time() + CLOSING_S if finish else float("-inf")
+        self._closing.set()
+        if self._task is not None:
+            await asyncio.wait({self._task})
+        if finish and self.is_pending:
+            _log.info("erasing deleted data before the node stops")
+            while self.is_pending and await self._try_round():
+                pass
+            for problem in self.problems():
+                _log.warning("%s. It continues after the next start", problem)
+
+    def _wake(self) -> None:
+        if self.is_pending and not self._closing.is_set() and (self._task is None or self._task.done()):
+            self._task = self._loop.create_task(self._run())
+
+    async def _run(self) -> None:
+        while self.is_pending and not self._closing.is_set():
+            await self._pause(RETRY_S if self._waits_until else GATHER_S)
+            if not self._closing.is_set():
+                await self._try_round()
+
+    async def _pause(self, seconds: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._closing.wait()
+
+    async def _try_round(self) -> bool:
+        """Return whether a round was completed."""
+        try:
+            await self._round()
+        except _Postponed as reason:
+            self._waits_until = str(reason)
+        except Exception as error:  # noqa: BLE001 - reported to the node, which stops
+            if is_disk_full(error):
+                self._release_reserve()
+                self._waits_until = "the disk has some free space"
+            else:
+                self._closing.set()
+                self._failed(error)
+        else:
+            self._waits_until = ""
+            return True
+        return False
+
+    async def _round(self) -> None:
+        journal, consensus = self._journal, self._consensus
+        self._require_sound()
+        if not self._has_databases() and not consensus.is_witness:
+            raise _Postponed("the databases are copied from the leader")
+        # Wait first, because each further segment would take some of a witness's limited space.
+        await self._until_safe(journal.erasing_index)
+        index, through = journal.erasing_index, 0
+        if index > self._done_index:
+            through = await run_job(self._journal_worker, self._cache.end_segment)
+            await self._until_safe(through)
+            if journal.erasing_index <= through:
+                index = journal.erasing_index
+        if self._has_databases():
+            await self._clean_databases()
+        await self._discard_copies()
+        self._require_sound()
+        await run_job(self._writer, self._eraser.remove_set_aside)
+        erased = max(self._engine.applied_index if self._has_older else index, self.erased_index)
+        await run_job(self._writer, partial(self._eraser.record, erased))
+        self._has_older = False
+        if through:
+            await self._clean_journal(through)
+        self._done_index = index
+
+    async def _until_safe(self, index: int) -> None:
+        """Wait until the entries up to `index` are in the databases: on a witness, in those of all other members."""
+        consensus = self._consensus
+        while True:
+            index = min(
+                index, max(self._journal.last_index, consensus.commit_index)
+            )  # it may have been replaced
+            if consensus.is_witness:
+                if min(consensus.durable_index, consensus.replicated_index) >= index:
+                    break
+                await self._wait("every member with databases has the delete: start those that are down")
+            else:
+                self._flush()
+                if await run_job(self._writer, lambda: self._engine.applied_index) >= index:
+                    break
+                await self._wait("this node has caught up with a leader")
+        self._waits_until = ""
+
+    async def _clean_databases(self) -> None:
+        await run_job(self._writer, self._eraser.begin)
+        while True:
+            self._require_sound()
+            progress = await self._writer.commit_and(self._eraser.step)
+            if progress == "done":
+                return
+            if isinstance(progress, Damage):
+                self._damaged(progress)
+                raise _Postponed(_DAMAGED)
+            if progress == "blocked":
+                await self._wait("a backup, a copy or a long read has ended", RETRY_S)
+            else:
+                self._waits_until = ""
+                await self._pause(STEP_PAUSE_S)
+
+    async def _clean_journal(self, through: int) -> None:
+        journal, consensus = self._journal, self._consensus
+        patience = self._loop.time() + LAGGING_S
+        while consensus.replicated_index < through and self._loop.time() < patience:
+            if self._closing.is_set():
+                break
+            await self._pause(POLL_S)
+        while self._has_databases() and (await self._writer.checkpoint()).durable_index < through:
+            await self._wait("a backup, a copy or a long read has ended")
+        self._require_sound()
+        await run_job(self._journal_worker, partial(journal.drop_through, through))
+        consensus.dropped(journal.first_index)
+        if journal.first_index <= through:
+            raise _Postponed("further entries have replaced those of an earlier leader")
+
+    async def _wait(self, until: str, seconds: float = POLL_S) -> None:
+        self._waits_until = until
+        if self._closing.is_set():
+            raise _Postponed(until)
+        await self._pause(seconds)
+
+    def _require_sound(self) -> None:
+        if self._engine.damage:
+            raise _Postponed(_DAMAGED)
+        if self._loop.time() > self._give_up_at:
+            raise _Postponed("the node runs again")

@@ -1,0 +1,149 @@
+"""Removes what is left of hard-deleted streams and dropped stores from a node's files, except from the journal."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from shoal.storage.disk.files import Files
+from shoal.storage.disk.generation import DataLayout, write_atomically
+from shoal.storage.engine.damage import Damage, is_corrupt
+from shoal.storage.engine.engine import CHECKED_BYTES, Engine
+from shoal.storage.engine.soundness import check_file
+from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.engine.sweep import Sweep
+from shoal.storage.recovery import remove_tree
+from shoal.storage.tables.database import Database
+from shoal.storage.tables.oversized import placeholder
+from shoal.types import MAX_VERSION
+
+ERASED: Final = "ERASED"
+
+Progress = Literal["working", "blocked", "done"]
+
+
+class Erased(msgspec.Struct, frozen=True):
+    """The file `db/ERASED`: the last entry that was erased, and the number of tombstones in each store's file."""
+
+    index: int = 0
+    tombstones: dict[str, int] = {}
+
+
+class Eraser:
+    """The steps of an erasure: `begin`, `step` until it is done, `remove_set_aside` and `record`.
+
+    All methods block. Those that use the databases run on the writer thread, and `step` directly after a commit.
+    """
+
+    def __init__(self, files: Files, layout: DataLayout, engine: Engine) -> None:
+        self._files = files
+        self._layout = layout
+        self._engine = engine
+        self._tombstones: dict[str, int] = {}
+        self._sweeps: dict[Database, Sweep] = {}
+        self.erased = Erased()
+
+    def load(self) -> bool:
+        """Return whether something awaits erasure that the journal may not show.
+
+        It may have been deleted by an earlier release, or have arrived as part of a copy of the databases.
+        """
+        with suppress(
+            FileNotFoundError, msgspec.MsgspecError
+        ):  # without the record, everything is erased again
+            self.erased = msgspec.json.decode(self._files.read(self._layout.root / ERASED), type=Erased)
+        self.begin()
+        stores = {store.db.path.name for store in self._engine.stores.values()}
+        set_aside = (path for each in self._quarantines() for path in each.rglob("*-*.db"))
+        return any(
+            count > self.erased.tombstones.get(name, 0) for name, count in self._tombstones.items()
+        ) or any(
+            path.name not in stores and _created_index(path) <= self._engine.applied_index
+            for path in set_aside
+        )
+
+    def begin(self) -> None:
+        """Begin to erase what has been deleted so far."""
+        self._sweeps.clear()
+        self._tombstones = {}
+        for store in self._engine.stores.values():
+            try:
+                count = store.db.connection.execute("SELECT count(*) FROM stream WHERE tombstoned").get
+            except Exception as error:
+                if not is_corrupt(error):
+                    raise
+                count = MAX_VERSION  # unknown, so the sweep runs and reports the damage
+            if count:
+                self._tombstones[store.db.path.name] = count
+
+    def step(self) -> Progress | Damage:
+        """Do a short part of the work on the databases, or return the damage that prevents it."""
+        engine = self._engine
+        if engine.damage or engine.pinned or engine.copied_after != MAX_VERSION:
+            return "blocked"
+        for name, store in engine.stores.items():
+            sweep = self._sweeps.get(store.db)
+            if store.db.path.name in self._tombstones and not (sweep and sweep.is_done):
+                try:
+                    return self._step(name, store)
+                except Exception as error:
+                    if not is_corrupt(error):
+                        raise
+                    return Damage(name, "unreadable", str(error))
+        return "done"
+
+    def _step(self, name: str, store: StoreDb) -> Progress | Damage:
+        database = store.db
+        if database not in self._sweeps:
+            rows_remain = (
+                "SELECT 1 FROM reclaim r CROSS JOIN stream s ON s.id = r.stream WHERE s.tombstoned LIMIT 1"
+            )
+            if database.connection.execute(rows_remain).get:
+                store.reclaiming = True
+                return "working"  # each commit removes some of them
+            if database.shrinking and not store.reclaiming:
+                return "working"  # pages that are about to be released need no zeros
+            # A sweep checks each page against the pointer map, which a file that cannot shrink lacks.
+            if not database.can_shrink or database.size_bytes <= CHECKED_BYTES:
+                database.connection.release_memory()
+                if (damage := check_file(database.connection, name, every_page=True)) is not None:
+                    return damage
+            self._sweeps[database] = Sweep(database, self._engine.settings.vfs)
+        return "working" if self._sweeps[database].step() else "blocked"
+
+    def remove_set_aside(self) -> None:
+        """Remove the quarantined files, and the oversized payloads to which no row refers."""
+        aside = self._layout.root / "oversized"
+        unused = [path for path in sorted(aside.glob("*")) if not self._is_referred_to(path)]
+        for path in (*self._quarantines(), *unused):
+            remove_tree(self._files, path)
+            self._files.sync_dir(path.parent)
+
+    def _quarantines(self) -> list[Path]:
+        layout = self._layout
+        places = dict.fromkeys((layout.root, *layout.data_dirs, *layout.other_directories))
+        return [path for place in places for path in sorted(place.glob("quarantine-[0-9]*"))]
+
+    def _is_referred_to(self, path: Path) -> bool:
+        sql = (
+            "SELECT 1 FROM event WHERE ?1 IN (data, metadata) "
+            "UNION ALL SELECT 1 FROM snapshot WHERE ?1 IN (data, metadata)"
+        )
+        stored = placeholder(path.name, self._files.size(path))
+        return any(
+            store.connection.execute(sql, (stored,)).fetchall() for store in self._engine.stores.values()
+        )
+
+    def record(self, index: int) -> None:
+        """Durably note that the erasure of everything up to entry `index` has left only the journal to clean."""
+        erased = Erased(index, self._tombstones)
+        write_atomically(self._files, self._layout.root / ERASED, msgspec.json.encode(erased))
+        self.erased = erased
+
+
+def _created_index(path: Path) -> int:
+    number = path.stem.rpartition("-")[2]
+    return int(number) if number.isdecimal() else MAX_VERSION

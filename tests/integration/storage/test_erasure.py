@@ -1,0 +1,245 @@
+"""Tests that no file keeps the data of a stream that was hard-deleted, and that erasing it harms nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import apsw
+import pytest
+
+from shoal.errors import DatabaseCorrupt
+from shoal.model.machine.commands import DeleteStream, DropStore, Proposal, encode, erases
+from shoal.node import erasure
+from shoal.node.node import Dependencies, Node
+from shoal.storage.disk.unused_bytes import UnusedBytes
+from shoal.storage.engine import sweep
+from shoal.storage.engine.damage import Damage
+from shoal.storage.tables.database import Database, open_connection
+from shoal.storage.tables.oversized import placeholder
+from shoal.testing import PowerCutDisk, images
+from shoal.testing.clock import FakeClock
+from shoal.types import ANY_VERSION, NewEvent
+from tests.support.erasure import SECRET, erased, fill, holders
+from tests.support.fixtures.nodes import FailingFiles, commit, events, everything, inline, opened, small
+from tests.support.waiting import until
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("GATHER_S", "POLL_S", "RETRY_S"):
+        monkeypatch.setattr(erasure, name, 0.01)
+    monkeypatch.setattr(sweep, "STEP_PAGES", 32)
+
+
+async def erase(node: Node, stream: str = "person") -> None:
+    await node.store("main").streams.delete(stream, hard=True)
+    assert "erasure is pending" in node.info()["erasure"][0]
+    await erased(node)
+    assert node.info()["erasure"] == []
+
+
+@pytest.mark.parametrize("before", ["nothing", "soft delete", "scavenge"])
+async def test_no_file_keeps_the_data_and_everything_else_stays(tmp_path: Path, before: str) -> None:
+    async with opened(small(tmp_path)) as node:
+        await fill(node)
+        await commit(node)
+        streams = node.store("main").streams
+        if before == "soft delete":
+            await streams.delete("person")
+        elif before == "scavenge":
+            await streams.scavenge("person", keep_versions=1, require_snapshot=False)
+        await node.hold(node.engine.make_durable)
+        kept = await streams.read("kept", count=None)
+        assert holders(tmp_path)
+        await erase(node)
+        assert holders(tmp_path) == []
+        await streams.append("later", ANY_VERSION, events(50, size=300))
+    assert holders(tmp_path) == []
+    async with opened(small(tmp_path)) as node:
+        assert not node.erasure.is_pending
+        assert await node.store("main").streams.read("kept", count=None) == kept
+        assert (await node.verify()).problems == []
+
+
+async def test_files_that_were_set_aside_are_removed_unless_a_row_needs_them(tmp_path: Path) -> None:
+    names = ("db/quarantine-1/main-2.db", "quarantine-2/g1/x", "db/oversized/7-1", "db/g2/x", "summaries/x")
+    async with opened(small(tmp_path)) as node:
+        for name, text in (*((name, SECRET) for name in names), ("db/oversized/8-1", "needed")):
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(text)
+        await node.store("main").streams.append("kept", ANY_VERSION, [NewEvent("e", placeholder("8-1", 6))])
+        await erase(node)
+        assert holders(tmp_path) == []
+        assert holders(tmp_path, "needed") == ["./db/oversized/8-1"]
+
+
+async def test_a_clean_stop_erases_a_dropped_store_and_many_deletes_in_one_round(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(erasure, "GATHER_S", 1_000)
+    async with opened(small(tmp_path, segment_bytes=1 << 22)) as node:
+        await node.create_store("other")
+        await fill(node, 3, "other")
+        await node.drop_store("other")
+    assert holders(tmp_path) == []
+    async with opened(small(tmp_path, segment_bytes=1 << 22)) as node:
+        for number in range(20):
+            await node.store("main").streams.append(f"p{number}", ANY_VERSION, [NewEvent("e", SECRET)])
+            await node.store("main").streams.delete(f"p{number}", hard=True)
+    assert holders(tmp_path) == []
+    assert [path.name for path in tmp_path.glob("journal/*.seg")] == [f"{3:016}.seg"]
+
+
+async def test_a_delete_that_the_journal_no_longer_has_is_erased_at_the_next_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as like_an_earlier_release:
+        like_an_earlier_release.setattr(erasure.Erasure, "is_pending", False)
+        async with opened(small(tmp_path)) as node:
+            await fill(node, 10)
+            await node.hold(node.engine.make_durable)
+            await node.store("main").streams.delete("person", hard=True)
+            await node.store("main").streams.append("kept", ANY_VERSION, events(1))
+            await node.hold(node.engine.make_durable)
+            await asyncio.to_thread(lambda: node._journal.drop_through(node._journal.end_segment()))
+    assert holders(tmp_path)
+    async with opened(small(tmp_path)) as node:
+        assert node._journal.erasing_index == 0
+        await erased(node)
+        assert holders(tmp_path) == []
+
+
+async def test_erasure_needs_no_room_for_a_copy_or_a_whole_segment(tmp_path: Path) -> None:
+    files, config = FailingFiles(), small(tmp_path, segment_bytes=1 << 22)
+    files.free = 200_000
+    async with opened(config, Dependencies(clock=FakeClock(), files=files)) as node:
+        await fill(node, 10)
+        await erase(node)
+        assert holders(tmp_path) == []
+        assert sum(path.stat().st_size for path in tmp_path.glob("journal/*")) < files.free
+
+
+async def test_erasure_waits_for_a_long_read_and_leaves_it_its_rows(tmp_path: Path) -> None:
+    async with opened(small(tmp_path)) as node:
+        await fill(node, 10)
+        await commit(node)
+        node.engine.stores["main"].db.connection.set_busy_timeout(1)
+        path = node.engine.path_of("main")
+        with closing(await asyncio.to_thread(open_connection, path, cache_bytes=0, read_only=True)) as reader:
+            before = await asyncio.to_thread(lambda: reader.execute("BEGIN; SELECT data FROM event").get)
+            await node.store("main").streams.delete("person", hard=True)
+            await until(lambda: "a long read" in node.info()["erasure"][0])
+            reader.release_memory()
+            assert await asyncio.to_thread(lambda: reader.execute("SELECT data FROM event").get) == before
+        await erased(node)
+        assert holders(tmp_path) == []
+
+
+async def test_a_damaged_node_keeps_its_files_and_says_that_erasure_waits(tmp_path: Path) -> None:
+    async with opened(small(tmp_path)) as node:
+        await fill(node, 10)
+        await erase(node, "another")  # the journal can no longer repair the databases
+        node.report_damage(Damage("main", "unreadable", "a page"))
+        await fill(node, 10)
+        segments = set(tmp_path.glob("journal/*.seg"))
+        await node.store("main").streams.delete("person", hard=True)
+        assert "waits until the damaged databases are repaired" in node.info()["erasure"][0]
+    assert segments <= set(tmp_path.glob("journal/*.seg"))
+
+
+@pytest.mark.slow
+def test_a_power_cut_during_erasure_loses_nothing_and_the_erasure_resumes(tmp_path: Path) -> None:
+    async def prepare() -> None:
+        async with opened(small(tmp_path / "live")) as node:
+            await fill(node, 12)
+
+    async def record() -> object:
+        dependencies = Dependencies(clock=FakeClock(), files=disk.files, workers=inline, vfs=disk.vfs_name)
+        async with opened(small(disk.root), dependencies) as node:
+            await node.store("main").streams.delete("person", hard=True)
+            disk.mark("deleted")
+            await erased(node)
+            return await everything(node)
+
+    async def recover() -> object:
+        async with opened(small(tmp_path / "image")) as node:
+            assert (await node.verify()).problems == []
+            return await everything(node)
+
+    asyncio.run(prepare())
+    disk = PowerCutDisk(tmp_path / "live")
+    expected, checked = asyncio.run(record()), 0
+    disk.close()
+    for image in images(disk.log, tmp_path / "image", 60, 1):
+        found = asyncio.run(recover())
+        if image.marks:
+            checked += 1
+            assert found == expected, image.describe()
+            assert holders(image.path) == [], image.describe()
+    assert checked > 30
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("auto_vacuum", ["NONE", "INCREMENTAL"])
+@pytest.mark.parametrize("seed", range(4))
+def test_a_sweep_between_random_writes_removes_the_leftovers_and_changes_no_row(
+    tmp_path: Path, seed: int, auto_vacuum: str
+) -> None:
+    random, path = Random(seed), tmp_path / "test.db"
+    with closing(apsw.Connection(str(path))) as first:
+        first.execute(f"PRAGMA auto_vacuum={auto_vacuum}; CREATE TABLE meta (key PRIMARY KEY, value)")
+    tables = "CREATE TABLE a (k INTEGER PRIMARY KEY, v); CREATE TABLE b (k PRIMARY KEY, v) WITHOUT ROWID"
+    rows: dict[tuple[str, int], str] = {}
+    with closing(Database(path, (tables,), cache_bytes=1 << 22)) as database:
+        execute = database.connection.execute
+
+        def write(count: int, *texts: str) -> None:
+            database.begin()
+            for _ in range(count):
+                table, key = random.choice("ab"), random.randrange(900)
+                rows[table, key] = random.choice(texts) * random.choice((0, 1, 5, 30, 66, 270, 600))
+                execute(f"REPLACE INTO {table} VALUES (?, ?)", (key, rows[table, key]))
+            execute("PRAGMA incremental_vacuum(3)").fetchall()
+            database.commit(1, 1)
+
+        write(2_000, SECRET, "nothing private")
+        execute("DELETE FROM a WHERE v LIKE 'ada%'; DELETE FROM b WHERE v LIKE 'ada%'")
+        rows = {key: text for key, text in rows.items() if SECRET not in text}
+        sweeping = sweep.Sweep(database, None)
+        while not sweeping.is_done:
+            write(15, "something later")
+            if random.random() < 0.5:
+                database.wal_checkpoint()
+                write(1, "something later")
+            assert sweeping.step()
+        write(50, "something later")
+        assert holders(tmp_path, SECRET[:7]) == []
+        assert execute("PRAGMA integrity_check").get == "ok"
+        assert {(table, k): v for table in "ab" for k, v in execute(f"SELECT * FROM {table}")} == rows
+
+
+@pytest.mark.parametrize("harm", ["a used page in the free list", "a gap that covers a row"])
+def test_nothing_is_taken_for_unused_where_the_structures_disagree(tmp_path: Path, harm: str) -> None:
+    with closing(apsw.Connection(str(tmp_path / "test.db"))) as connection:
+        connection.execute(
+            "PRAGMA auto_vacuum=INCREMENTAL; CREATE TABLE kept (v); INSERT INTO kept VALUES ('a row');"
+            "CREATE TABLE gone AS SELECT randomblob(9000); DELETE FROM gone"
+        )
+    content = bytearray((tmp_path / "test.db").read_bytes())
+    if harm == "a gap that covers a row":
+        content[2 * 4096 + 5 : 2 * 4096 + 7] = (4095).to_bytes(2)
+    else:
+        trunk = (int.from_bytes(content[32:36]) - 1) * 4096
+        content[trunk + 8 : trunk + 12] = (3).to_bytes(4)
+    unused = UnusedBytes(lambda at, size: bytes(content[at : at + size]), 4096, len(content) // 4096)
+    with pytest.raises(DatabaseCorrupt, match="page 3 "):
+        unused.leftovers(3)
+
+
+@pytest.mark.parametrize("store", ["a", "a" * 31, "a" * 32, "a" * 230])
+def test_the_entries_that_need_erasure_are_recognised(store: str) -> None:
+    commands = (DropStore(store), *(DeleteStream(store, "s", -2, hard) for hard in (True, False)))
+    assert [erases(encode(Proposal(1, 1, [each]))) for each in commands] == [True, True, False]

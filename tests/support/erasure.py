@@ -1,0 +1,38 @@
+"""Helpers for the tests of erasure."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+from subprocess import run
+from typing import Final
+
+from shoal.node.node import Node
+from shoal.types import ANY_VERSION, NewEvent
+from tests.support.waiting import until
+
+SECRET: Final = "ada@example.org"
+
+
+def holders(directory: Path, text: str = SECRET) -> list[str]:
+    """Return the files that contain `text`. Another process reads them, so that SQLite keeps its locks."""
+    found = run(["grep", "-rlaF", text, "."], cwd=directory, capture_output=True, text=True, check=False)
+    return sorted(found.stdout.split())
+
+
+async def fill(node: Node, rounds: int = 40, store: str = "main", seed: int = 1) -> None:
+    """Interleave the streams `person` and `kept`, with rows of all sizes. Only `person` has the secret."""
+    random, main = Random(seed), node.store(store)
+    for number in range(rounds):
+        for stream, text in (("person", SECRET), ("kept", "nothing private")):
+            data = [{"text": text * random.choice((1, 1, 9, 70, 300, 700))} for _ in range(3)]
+            events = [NewEvent("wrote", each, metadata={"by": text}) for each in data]
+            await main.streams.append(stream, ANY_VERSION, events)
+            if number % 8 == 0:
+                await main.snapshots.save(stream, number, data[0])
+
+
+async def erased(node: Node) -> None:
+    """Wait until the node has erased everything of which it knows."""
+    await until(lambda: node.failed.done() or not node.erasure.is_pending)
+    assert not node.failed.done(), node.failed.exception()
