@@ -335,9 +335,9 @@ class Copies:
                 await self._keep_only([copy], below=copy.index + 1)
             else:
                 previous = found.usable[:1]
-                await self._keep_only(
-                    [copy, *previous], below=min(previous[0].index, copy.index) if previous else 0
-                )
+                # The entry of a hard delete may also have appends to the deleted stream, so it must not stay.
+                below = max(previous[0].index, previous[0].erased + 1) if previous else 0
+                await self._keep_only([copy, *previous], below=min(below, copy.index))
         self._failure, self._pause_until_s = "", self._now_s() + PAUSE_FACTOR * (self._now_s() - began_s)
         return copy
 

@@ -122,7 +122,7 @@ class Erasure:
             await asyncio.wait({self._task})
         if finish and self.is_pending:
             _log.info("erasing deleted data before the node stops")
-            while self.is_pending and await self._try_round():
+            while await self._try_round() and self.problems():
                 pass
             for problem in self.problems():
                 _log.warning("%s. It continues after the next start", problem)
@@ -177,7 +177,10 @@ class Erasure:
             await self._clean_databases()
         await self._discard_copies()
         self._require_sound()
-        await run_job(self._writer, self._eraser.remove_set_aside)
+        try:
+            await run_job(self._writer, self._eraser.remove_set_aside)
+        except PermissionError as error:
+            raise _Postponed(f"you have deleted {error.filename}, which this node may not delete") from error
         erased = max(self._engine.applied_index if self._has_older else index, self.erased_index)
         await run_job(self._writer, partial(self._eraser.record, erased))
         self._has_older = False

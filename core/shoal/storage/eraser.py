@@ -26,7 +26,7 @@ Progress = Literal["working", "blocked", "done"]
 
 
 class Erased(msgspec.Struct, frozen=True):
-    """The file `db/ERASED`: the last entry that was erased, and the number of tombstones in each store's file."""
+    """The file `ERASED`: the last entry that was erased, and the number of tombstones in each store's file."""
 
     index: int = 0
     tombstones: dict[str, int] = {}
@@ -54,12 +54,15 @@ class Eraser:
         with suppress(
             FileNotFoundError, msgspec.MsgspecError
         ):  # without the record, everything is erased again
-            self.erased = msgspec.json.decode(self._files.read(self._layout.root / ERASED), type=Erased)
+            self.erased = msgspec.json.decode(self._files.read(self._layout.data_dir / ERASED), type=Erased)
+        if self.erased.index > self._engine.applied_index:  # the databases were replaced by older ones
+            self.erased = Erased()
         self.begin()
         stores = {store.db.path.name for store in self._engine.stores.values()}
         set_aside = (path for each in self._quarantines() for path in each.rglob("*-*.db"))
         return any(
-            count > self.erased.tombstones.get(name, 0) for name, count in self._tombstones.items()
+            self.erased.tombstones.get(name, 0) < count < MAX_VERSION
+            for name, count in self._tombstones.items()
         ) or any(
             path.name not in stores and _created_index(path) <= self._engine.applied_index
             for path in set_aside
@@ -140,7 +143,7 @@ class Eraser:
     def record(self, index: int) -> None:
         """Durably note that the erasure of everything up to entry `index` has left only the journal to clean."""
         erased = Erased(index, self._tombstones)
-        write_atomically(self._files, self._layout.root / ERASED, msgspec.json.encode(erased))
+        write_atomically(self._files, self._layout.data_dir / ERASED, msgspec.json.encode(erased))
         self.erased = erased
 
 

@@ -3,6 +3,7 @@
 data_dir/
 LOCK                      held by the running process
 CACHE                     present if the log is in JetStream, so that these files are only a cache
+ERASED                    how far hard deletes have been erased
 reserve                   a preallocated file, deleted to free space when the disk is full
 journal/0000000000000001.seg ...  spare
 db/CURRENT                name of the generation in use
@@ -10,7 +11,6 @@ db/g1/catalog.db  main-2.db ...   (a store's own `data_dir` holds its file inste
 db/g1/DAMAGE              the damaged parts of these databases, if any are known
 db/g2/                    a generation that is being received as a Raft snapshot
 db/INSTALL                intent record for switching to that generation
-db/ERASED                 how far hard deletes have been erased
 db/quarantine-1/          a damaged generation, kept for inspection
 """
 

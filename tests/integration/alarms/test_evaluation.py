@@ -9,8 +9,10 @@ import pytest
 
 from shoal.errors import InvalidRequest
 from shoal.features.alarms import evaluation, event_probes, fields, store_alarms
+from shoal.node import erasure
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, CBOR, NewEvent
+from tests.support.erasure import erased, holders
 from tests.support.fixtures.alarms import HOT, stepped
 
 HOUR = 3_600
@@ -383,6 +385,23 @@ async def test_the_warning_follows_the_latest_value_of_each_stream(node):
     assert await warnings() == [False, False]
     await node.add("oven", "unavailable", ago_s=HOUR)
     assert await warnings() == [False, False]
+
+
+async def test_the_values_of_a_hard_deleted_stream_are_erased_from_an_alarm(node, tmp_path, monkeypatch):
+    monkeypatch.setattr(erasure, "GATHER_S", 0.01)
+    await node.set(HOT)
+    alarm = node.alarms.get("a")
+    await node.add("oven", 987654321)
+    await alarm._evaluate()
+    await alarm._save()
+    await node.store.streams.delete("oven", hard=True)
+    await erased(node.node)
+    assert holders(tmp_path, "987654321")
+    await alarm._evaluate()
+    await alarm._erase_values()
+    await erased(node.node)
+    assert holders(tmp_path, "987654321") == []
+    assert [each.state for each in alarm.state.outbox] == ["firing", "over"]
 
 
 async def test_an_alarm_warns_when_its_last_stream_is_deleted(node):

@@ -23,7 +23,7 @@ from shoal.testing import PowerCutDisk, images
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.erasure import SECRET, erased, fill, holders
-from tests.support.fixtures.nodes import FailingFiles, commit, events, everything, inline, opened, small
+from tests.support.fixtures.nodes import FailingFiles, commit, events, everything, opened, small
 from tests.support.waiting import until
 
 
@@ -157,7 +157,7 @@ def test_a_power_cut_during_erasure_loses_nothing_and_the_erasure_resumes(tmp_pa
             await fill(node, 12)
 
     async def record() -> object:
-        dependencies = Dependencies(clock=FakeClock(), files=disk.files, workers=inline, vfs=disk.vfs_name)
+        dependencies = Dependencies(clock=FakeClock(), files=disk.files, vfs=disk.vfs_name)
         async with opened(small(disk.root), dependencies) as node:
             await node.store("main").streams.delete("person", hard=True)
             disk.mark("deleted")

@@ -12,13 +12,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import patch
 
 import apsw
 import pytest
-from unittest.mock import patch
 
-from shoal.node.erasure import Erasure
 from shoal.config import Config, StorageConfig
+from shoal.node.erasure import Erasure
 from shoal.node.node import Dependencies, Node
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.generation import FIRST_GENERATION

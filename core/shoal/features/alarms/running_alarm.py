@@ -72,6 +72,9 @@ class RunningAlarm:
         self._store, self._clock = sources.store, sources.clock
         self._probe = _PROBES[type(state.rule.condition)](state.rule.condition, state, sources)
         self._error: str | None = None
+        self._deletes: int | None = None
+        self._quoted: set[str] = set()
+        """The streams that may have been deleted, and whose values the stored state has or had."""
         self._checked = asyncio.Event()
         self._first_check_ms: int | None = None
         # The wall clock may not be set yet, for example after booting without a hardware clock.
@@ -141,6 +144,7 @@ class RunningAlarm:
             try:
                 await self._evaluate()
                 await self._save()
+                await self._erase_values()
             except NotFound:  # the store was dropped
                 raise
             except (ShoalError, OSError) as error:  # one alarm's error must not stop the other alarms
@@ -154,7 +158,11 @@ class RunningAlarm:
 
     async def _evaluate(self) -> None:
         probe, state = self._probe, self.state
+        deletes = self._store.deletes
         await probe.poll()
+        if isinstance(state.rule.condition, ValueCondition) and (now := self._store.deletes) != self._deletes:
+            self._quoted.update(state.firing, (each.subject for each in state.outbox if each.subject))
+            self._deletes = deletes if deletes == now else None
         now_ms = self._clock.monotonic_ms()
         if self._first_check_ms is None:
             self._first_check_ms = now_ms
@@ -171,6 +179,18 @@ class RunningAlarm:
             state.queue(notice)
         if self._stores_waits():
             self._store_waits(now_ms)
+
+    async def _erase_values(self) -> None:
+        """Erase the values that messages quote from hard-deleted streams."""
+        streams = self._store.streams
+        for subject in sorted(self._quoted):
+            if await streams.is_tombstoned(subject):
+                self.state.forget_values(subject)
+                self._changed()
+                await self._save()
+                # The erasure may have run before this save. Repeating the delete starts another.
+                await streams.delete(subject, hard=True)
+            self._quoted.discard(subject)
 
     def _store_waits(self, now_ms: int) -> None:
         now_us, stored = self._clock.wall().epoch_us, self.state.pending

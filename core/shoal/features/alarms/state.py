@@ -100,6 +100,13 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
             self.waiting[target] -= 1
             self._trim()
 
+    def forget_values(self, subject: str) -> None:
+        """Remove what the undelivered notifications quote from a stream that was deleted permanently."""
+        self.outbox[:] = [
+            replace(each, message=f"{subject} was deleted") if each.subject == subject else each
+            for each in self.outbox
+        ]
+
     def with_rule(self, rule: AlarmRule) -> AlarmState:
         """Return a copy of this state that uses `rule`.
 

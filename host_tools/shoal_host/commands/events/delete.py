@@ -16,7 +16,9 @@ from shoal_host.terminal.output import print_json
 
 @click.command(epilog=examples("shoal delete user-1", "shoal delete user-1 --hard --yes"))
 @click.argument("stream_id", metavar="STREAM", type=NAME)
-@click.option("--hard", is_flag=True, help="Also erase the data from the disk, and forbid the stream's id forever.")
+@click.option(
+    "--hard", is_flag=True, help="Also erase the data from the disk, and forbid the stream's id forever."
+)
 @click.option(
     "--expected-version",
     type=parse_expected_version,
