@@ -248,6 +248,9 @@ class Journal:
                 if not spare and not self._segment_files.has_space(size + self.floor_bytes):
                     size = min(size, SMALL_SEGMENT_BYTES)
                 self._start_segment(self._next_head(size), spare=spare)
+            # A salvage cannot tell an empty segment from one whose first block of records was wiped.
+            state = self.hard_state
+            self.append_records([(Kind.HARD_STATE, 0, state.term, msgspec.msgpack.encode(state))])
         return self.last_index
 
     def needs_spare(self) -> bool:
