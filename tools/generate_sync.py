@@ -37,7 +37,7 @@ from typing import Any, Literal
 from shoal.store import api
 from shoal.store.common.causation_walk import MAX_EVENTS, Chain, Graph, TracedEvent
 from shoal.sync.consumer import Consumer
-from shoal.sync.loop import LoopThread
+from shoal.sync.link import Link
 from shoal.sync.tail import Tail
 from shoal.types import {types}
 '''
@@ -46,9 +46,12 @@ CLASS = '''
 class {name}:
     """`shoal.store.api.{name}` with blocking calls."""
 
-    def __init__(self, loop: LoopThread, {target}: api.{name}) -> None:
+    def __init__(self, loop: Link) -> None:
         self._loop = loop
-        self._{target} = {target}
+
+    @property
+    def _{target}(self) -> api.{name}:
+        return self._loop.store.{target}
 '''
 
 

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import os
+import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
+from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from shoal.base.futures import run_detached
 from shoal.config import Config, StoreConfig
 from shoal.errors import ConfigError
 from shoal.node.node import Dependencies, Node
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.context import RETRY_INTERVAL_S
 
+T = TypeVar("T")
+_PARTS: Final = ("streams", "snapshots", "subscriptions", "retention", "causation")
 _NAME_BYTES: Final = 230
 """The maximum length of a store's name, in bytes.
 
@@ -98,9 +103,7 @@ def open_store(
         if settings.mode != "single":
             return await _open_in_cluster(settings, name, means)
         node = await Node.open(settings, dependencies=means)
-        store = node.store(name)
-        store.on_close = node.close
-        return store
+        return _hand_over(node.store(name), node.close)
 
     return _Opening(start)
 
@@ -125,6 +128,31 @@ async def _open_in_cluster(config: Config, name: str, means: Dependencies | None
     except BaseException:
         await member.close()
         raise
-    store = member.node.store(name)
-    store.on_close = member.close
-    return store
+    return _hand_over(member.node.store(name), member.close)
+
+
+def _hand_over(store: LocalStore, close_node: Callable[[], Awaitable[None]]) -> LocalStore:
+    """Return the store for the application. It is closed once the application has dropped it and all its parts."""
+    store.on_close = close_node
+    home, token = store.settle(), _Token()
+    weakref.finalize(token, home.call_soon, partial(run_detached, store.close)).atexit = False
+    # The node refers to the store and its parts for as long as it runs, so the application gets aliases of them.
+    return _alias(store, token=token, **{name: _alias(getattr(store, name), token=token) for name in _PARTS})
+
+
+class _Token:
+    """An object that lives as long as the application refers to a store."""
+
+
+def _alias(original: T, **own: object) -> T:
+    """Return another object that shares all attributes with `original`, except for those in `own`."""
+    alias = object.__new__(_with_slots(type(original), tuple(own)))
+    alias.__dict__ = original.__dict__
+    for name, value in own.items():
+        setattr(alias, name, value)
+    return cast("T", alias)
+
+
+@cache
+def _with_slots(base: type, names: tuple[str, ...]) -> type:
+    return type(base.__name__, (base,), {"__slots__": names, "__doc__": base.__doc__})

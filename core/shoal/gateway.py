@@ -80,10 +80,13 @@ class Gateway:
 
     async def close(self) -> None:
         """Close all connections, and stop delivering events to subscribers."""
-        for store_id, name in list(self._serving):
-            await self._stop_serving(store_id, name)
-        while self._stores:
-            await self._stores.popitem()[1].close()
+        for (store_id, name), serving in list(self._serving.items()):
+            # The tasks of another loop are out of reach. If that loop still runs, closing its store is refused below.
+            if serving.get_loop() is asyncio.get_running_loop():
+                await self._stop_serving(store_id, name)
+        for store_id, store in list(self._stores.items()):
+            await store.close()
+            self._stores.pop(store_id, None)
 
     async def __aenter__(self) -> Self:
         return self

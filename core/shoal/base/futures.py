@@ -37,6 +37,17 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+_detached: set[asyncio.Task[None]] = set()
+
+
+def run_detached(work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
+    """Run `work` in a task that needs no owner. If it fails, asyncio logs the error."""
+    task = asyncio.create_task(work())
+    _detached.add(task)
+    task.add_done_callback(_detached.discard)
+    return task
+
+
 class BackgroundTasks:
     """Tasks that nobody awaits. If one of them fails, `on_error` is called with its error."""
 

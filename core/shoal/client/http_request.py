@@ -6,8 +6,8 @@ import asyncio
 import os
 import socket
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
-from functools import lru_cache
+from contextlib import asynccontextmanager, suppress
+from functools import lru_cache, partial
 from io import BytesIO
 from math import inf
 from pathlib import Path
@@ -15,7 +15,8 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
-from shoal.base.processes import inherited_error, own
+from shoal.base.futures import run_detached
+from shoal.base.processes import Home, own
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
 from shoal.client.problems import error_of
 from shoal.errors import ConfigError, Outcome, ShoalError, ShuttingDown, Timeout, Unreachable
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 
 _SMALL_BYTES = 2**18
 _LARGE_BYTES = 2**20
+_CLOSING_TURNS = 10
 _OTHER_HOST = frozenset({62, 64})
 """OpenSSL's error codes for a host name mismatch and an IP address mismatch in a certificate."""
 
@@ -61,15 +63,31 @@ class HttpExchange:
     """Sends requests to nodes. Connections are reused, and a new one is opened when all are busy."""
 
     def __init__(self, token: str | None, tls: ssl.SSLContext | None = None) -> None:
+        self._given = (token, tls)
         self._headers = {"Accept": JSON} | ({"Authorization": f"Bearer {token}"} if token else {})
         self._tls = True if tls is None else tls
         self._session: aiohttp.ClientSession | None = None
         self._sockets: WeakSet[socket.socket] = WeakSet()
         self._posts: dict[str, PostPool] = {}
         self._closed = False
-        self.is_inherited = False
-        """Whether the connections were opened before a fork, and therefore belong to the parent process."""
+        self._home: Home | None = None
         own(self)
+
+    def for_child(self) -> HttpExchange:
+        """Return an exchange with the same settings and no connections."""
+        return HttpExchange(*self._given)
+
+    def require_home(self) -> None:
+        """Raise unless this is the process and the event loop of the first call."""
+        if self._home is None:
+            self._home = Home("this connection")
+        elif not self._closed:
+            self._home.require()
+
+    @property
+    def is_stranded(self) -> bool:
+        """Whether the connections belong to a parent process, or to an event loop that is closed."""
+        return self._home is not None and (self._home.is_inherited or self._home.loop.is_closed())
 
     def inherited(self) -> None:
         """In a forked child, close the sockets inherited from the parent, if there are any.
@@ -77,10 +95,8 @@ class HttpExchange:
         If the child kept them open after the parent exited, the node would think that the parent was still consuming
         its subscriptions.
         """
-        if self._session is not None:
-            self.is_inherited = True
-            for each in list(self._sockets):
-                each.close()
+        for each in list(self._sockets):
+            each.close()
 
     @property
     def closed(self) -> bool:
@@ -89,9 +105,25 @@ class HttpExchange:
 
     async def close(self) -> None:
         """Close all connections; later calls raise ShuttingDown."""
+        if self._home is not None and self._home.is_inherited:
+            return
         self._closed = True
-        if self._session is not None:
-            await self._session.close()
+        if self._session is None:
+            return
+        await self._session.close()
+        # The TLS connection of an abandoned request is still waiting for the node's goodbye, and aiohttp has forgotten
+        # it. After a shutdown of its socket, the event loop closes it within a few turns.
+        for each in list(self._sockets):
+            with suppress(OSError):  # it is closed already
+                each.shutdown(socket.SHUT_RDWR)
+        for _ in range(_CLOSING_TURNS):
+            if any(each.fileno() >= 0 for each in self._sockets):
+                await asyncio.sleep(0)
+
+    def dropped(self) -> None:
+        """Close the connections soon, because their client is no longer referenced. Any thread may call this."""
+        if self._home is not None and not self._closed:
+            self._home.call_soon(partial(run_detached, self.close))
 
     async def try_post(
         self, url: str, outgoing: HttpRequest, wait_ms: int, sending: SendState
@@ -102,7 +134,7 @@ class HttpExchange:
         sending it twice. The caller must always release `sending` afterwards.
         """
         pool = self._posts.get(url)
-        if pool is None or self._closed or self.is_inherited or not _is_small_post(outgoing):
+        if pool is None or self._closed or not _is_small_post(outgoing):
             return None
         post = sending.post = pool.send_if_idle(outgoing)
         if post is None:
@@ -239,14 +271,17 @@ class HttpExchange:
     def _open(self) -> aiohttp.ClientSession:
         if self._closed:
             raise ShuttingDown("this connection is closed; open a new one with shoal.connect")
-        if self.is_inherited:
-            raise inherited_error("this connection")
+        self.require_home()
         if self._session is None:
             import aiohttp
 
+            from shoal.client.resolver import Resolver
+
             self._session = aiohttp.ClientSession(
                 # No connection limit, because live reads and long polls could occupy every connection indefinitely.
-                connector=aiohttp.TCPConnector(limit=0, socket_factory=self._make_socket),
+                connector=aiohttp.TCPConnector(
+                    limit=0, resolver=Resolver(), socket_factory=self._make_socket
+                ),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 read_bufsize=2**18,
                 trace_configs=[_connection_trace()],

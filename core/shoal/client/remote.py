@@ -57,6 +57,11 @@ class RemoteStore:
         self.causation: Causation = RemoteCausation(transport)
         self._transport = transport
 
+    def for_child(self) -> RemoteStore:
+        """Return a client with the same settings and its own connections, for use in a forked child."""
+        transport = self._transport.for_child()
+        return RemoteStore(self.name, transport, _event_ids(transport.options.clock))
+
     @property
     def history(self) -> str:
         return self._transport.history
@@ -206,7 +211,11 @@ def connect(
     )
     path = f"/v1/stores/{quote(store, safe='')}"
     transport = HttpTransport([_base(url) for url in urls], path, HttpExchange(token, tls), options)
-    return RemoteStore(store, transport, EventIds(now_ms=lambda: clock.wall().epoch_us // 1000))
+    return RemoteStore(store, transport, _event_ids(clock))
+
+
+def _event_ids(clock: Clock) -> EventIds:
+    return EventIds(now_ms=lambda: clock.wall().epoch_us // 1000)
 
 
 def check_store_name(name: object) -> None:

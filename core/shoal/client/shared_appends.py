@@ -105,6 +105,7 @@ class SharedAppends:
 
     async def send(self, stream_id: str, body: wire.Body, *, skip_known: bool) -> Response:
         """Send an append with retries, and return the response to it. Raises the errors of `HttpTransport.call`."""
+        self._transport.require_home()
         append = _Append(stream_id, body, self._now_ms(), skip_known=skip_known)
         refused = self._refused_ms is not None and append.began_ms < self._refused_ms + REFUSED_MS
         if refused or len(body.raw) > SHAREABLE_BYTES or body.content_type != JSON:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
 from shoal.client import wire
 from shoal.client.node_selection import Endpoint
@@ -14,6 +14,7 @@ from shoal.errors import ShoalError, Unreachable
 from shoal.model import event_json
 from shoal.model.reads.query import Matches, compile_filter, compile_within_stream
 from shoal.model.time.timestamps import beginning_of
+from shoal.store.common.tails import Batch, BatchedTail
 from shoal.types import CaughtUp, Event, EventFilter
 
 
@@ -40,11 +41,14 @@ class RemoteTail:
         self._caught_up = False
         self._lost = False
 
-    async def run(self, after: int | None) -> AsyncIterator[Event | CaughtUp]:
+    def run(self, after: int | None) -> AsyncIterator[Event | CaughtUp]:
         """Yield the events after position `after`, or only new events if `after` is None.
 
         Yields one CaughtUp between the events that were already stored and the new events.
         """
+        return BatchedTail(self._batches(after))
+
+    async def _batches(self, after: int | None) -> AsyncGenerator[Batch, None]:
         if after is None:
             after = await self._head() if self._since is None else 0
         self._position = require_int(after, "after")
@@ -58,11 +62,17 @@ class RemoteTail:
                 ) as chunks:
                     connected = True
                     self._notify(None)
-                    async for message in _messages(chunks):
-                        failures = 0
-                        item = self._take(message)
-                        if item is not None:
-                            yield item
+                    parser = Parser()
+                    async for chunk in chunks:
+                        batch: list[Event | CaughtUp] = []
+                        try:
+                            for message in parser.feed(chunk):
+                                failures = 0
+                                if (item := self._take(message)) is not None:
+                                    batch.append(item)
+                        finally:  # an error must not overtake the events before it
+                            if batch:
+                                yield batch
                 broken: ShoalError = Unreachable(f"{node.url} ended the stream")
             except ShoalError as error:
                 if not error.retryable or (not connected and failures + 1 >= options.retry.attempts):
@@ -112,13 +122,6 @@ class RemoteTail:
             or self._matches(event.stream_id, event.event_type, event.tags)
             else None
         )
-
-
-async def _messages(chunks: AsyncIterator[bytes]) -> AsyncIterator[Message]:
-    parser = Parser()
-    async for chunk in chunks:
-        for message in parser.feed(chunk):
-            yield message
 
 
 def _params(selection: EventFilter) -> dict[str, str]:

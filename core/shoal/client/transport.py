@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -97,12 +98,22 @@ class HttpTransport:
         self._exchange = exchange
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         self._watch = LivenessCheck(self._probe, options.attempt_ms)
+        self._urls = urls
+        self.require_home = exchange.require_home
+        """Raises unless it is called in the process and on the event loop of the client's first call."""
+        weakref.finalize(self, exchange.dropped).atexit = False
+
+    def for_child(self) -> HttpTransport:
+        """Return a transport for a forked child, which has seen what this one has seen, and shares no connection."""
+        child = HttpTransport(self._urls, self._path, self._exchange.for_child(), self.options)
+        child.seen_position, child.history = self.seen_position, self.history
+        return child
 
     async def close(self) -> None:
         """Close all connections, so that later calls raise ShuttingDown. Does nothing in a forked child."""
-        if self._exchange.is_inherited:
-            return
-        await self.members.close()
+        if not (self._exchange.closed or self._exchange.is_stranded):
+            self.require_home()
+            await self.members.close()
         await self._exchange.close()
 
     @property
@@ -182,6 +193,7 @@ class HttpTransport:
 
     def _outgoing(self, request: Request) -> HttpRequest:
         """Prepare a request, and refresh the member list if that is due."""
+        self.require_home()
         self.members.refresh_if_due()
         reads = request.effect in _READS and not request.of_node
         return HttpRequest(
@@ -234,6 +246,7 @@ class HttpTransport:
     ) -> AsyncIterator[AsyncIterator[bytes]]:
         """Yield an iterator over the bytes of an SSE stream from `node`. Raises Timeout if the stream stalls."""
         options = self.options
+        self.require_home()
         self.members.refresh_if_due()
         async with self._exchange.stream(
             node.url,

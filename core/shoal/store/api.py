@@ -288,7 +288,8 @@ class Streams(Protocol):
         If `after` is None, reading begins at `selection.since`, or with the next new event if that is not set. No
         event is missed or repeated, even if the caller is slow. `CaughtUp` is yielded once, after the last stored
         event. With `stream_id`, only events of that stream are yielded, and StreamTombstoned is raised if the stream is
-        deleted permanently. `history` works as in `read_events`.
+        deleted permanently. `history` works as in `read_events`. After a wait that was cancelled or timed out, the
+        iteration continues with the next event.
         """
 
     async def find_event(

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Literal, Self
 
+from shoal.base.processes import Home, notice_fork
 from shoal.errors import ShoalError
 from shoal.model.encoding.names import check_stream_id
 from shoal.store.api import Store, documented_by
@@ -69,6 +70,11 @@ class LocalStore:
         leadership, sentences = self._context.leadership, self._context.damage()
         leader = leadership.leader if leadership.serves else None
         return {leader: "; ".join(sentences)} if sentences and leader is not None else {}
+
+    def settle(self) -> Home:
+        """Refuse later calls from any other process or event loop than the current ones, and return those."""
+        self._context.home = Home(f"store {self.name!r}")
+        return self._context.home
 
     def private_document(self, name: str) -> PrivateDocument:
         """Return a replicated document for the leader's internal state. It is writable only in the current term."""
@@ -133,8 +139,11 @@ class LocalStore:
 
     async def close(self) -> None:
         """Close the store, and also the node if it was opened only for this store. Shielded from cancellation."""
+        notice_fork()
         if self.on_close is None or self._context.is_inherited:
             return
         if self._closing is None:
+            if self._context.home is not None:
+                self._context.home.require()
             self._closing = asyncio.ensure_future(self.on_close())
         await asyncio.shield(self._closing)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from shoal.store import api
 from shoal.store.common.causation_walk import MAX_EVENTS, Chain, Graph, TracedEvent
-from shoal.sync.loop import LoopThread
+from shoal.sync.link import Link
 from shoal.types import Consistency, Event
 
 
@@ -12,9 +12,12 @@ from shoal.types import Consistency, Event
 class Causation:
     """`shoal.store.api.Causation` with blocking calls."""
 
-    def __init__(self, loop: LoopThread, causation: api.Causation) -> None:
+    def __init__(self, loop: Link) -> None:
         self._loop = loop
-        self._causation = causation
+
+    @property
+    def _causation(self) -> api.Causation:
+        return self._loop.store.causation
 
     def get_cause(
         self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None

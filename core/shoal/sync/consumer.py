@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from functools import partial
 from inspect import iscoroutine, iscoroutinefunction
-from queue import SimpleQueue
 from typing import Any, NamedTuple, Self, cast
 
+from shoal.base.futures import resolve
+from shoal.base.processes import inherited_error
 from shoal.store import api
 from shoal.store.consumer.consumer import PullingConsumer
-from shoal.sync.loop import LoopCall, LoopThread
+from shoal.sync.link import Link
+from shoal.sync.loop import LoopCall
+from shoal.sync.mailbox import Mailbox, new_mailbox
 from shoal.types import Delivered, NackAction
 
 _NOT_PLAIN = "shoal.sync needs a plain function as handler; for `async def`, use shoal.open or shoal.connect"
@@ -22,31 +24,30 @@ class _Job(NamedTuple):
     """An event to handle on the caller's thread. The future `failure` gets the handler's exception, or None."""
 
     event: Delivered
-    failure: Future[Exception | None]
+    failure: asyncio.Future[Exception | None]
 
-    def run(self, handler: Callable[[Delivered], object]) -> None:
-        """Call the handler, unless the result is no longer needed."""
-        if not self.failure.set_running_or_notify_cancel():
-            return
-        try:
-            result = handler(self.event)
-        except Exception as error:  # noqa: BLE001 - any error means that the event has failed
-            self.failure.set_result(error)
-        else:
-            # An async handler has only returned a coroutine, which nothing here awaits. Raise, so that the unprocessed
-            # event is not acknowledged.
-            if iscoroutine(result):
-                result.close()
-                raise TypeError(_NOT_PLAIN)
-            self.failure.set_result(None)
+
+def _failure_of(handler: Callable[[Delivered], object], event: Delivered) -> Exception | None:
+    """Call the handler, and return its exception or None."""
+    try:
+        result = handler(event)
+    except Exception as error:  # noqa: BLE001 - any error means that the event has failed
+        return error
+    # An async handler has only returned a coroutine, which nothing here awaits. Raise, so that the unprocessed event is
+    # not acknowledged.
+    if iscoroutine(result):
+        result.close()
+        raise TypeError(_NOT_PLAIN)
+    return None
 
 
 @api.documented_by(api.Consumer)
 class Consumer(Iterator[Delivered]):
     """`shoal.store.api.Consumer` with blocking calls. Use it with `with`, and iterate over it in one thread only."""
 
-    def __init__(self, loop: LoopThread, consumer: api.Consumer) -> None:
-        self._loop = loop
+    def __init__(self, link: Link, consumer: api.Consumer) -> None:
+        self._link = link  # keeps the store open
+        self._loop = link.thread
         self._consumer = consumer
 
     def __enter__(self) -> Self:
@@ -94,18 +95,21 @@ class Consumer(Iterator[Delivered]):
             raise TypeError(_NOT_PLAIN)
         if not callable(handler):
             raise TypeError(f"the handler must be a plain function, not {type(handler).__name__}")
-        jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        jobs: Mailbox[_Job | None] = new_mailbox()
 
         async def enqueue(event: Delivered) -> None:
-            job = _Job(event, Future())
+            job = _Job(event, asyncio.Future())
             jobs.put(job)
-            failure = await asyncio.wrap_future(job.failure)
+            failure = await job.failure
             if failure is not None:
                 raise failure
 
         def work() -> None:
             while (job := jobs.get()) is not None:
-                job.run(handler)
+                if not job.failure.cancelled():
+                    self._loop.submit(partial(resolve, job.failure, _failure_of(handler, job.event)))
+                if self._loop.is_inherited:  # the handler has forked, and this is its child
+                    raise inherited_error("this consumer")
             call.outcome()
 
         call = LoopCall(self._run(enqueue, max_work_ms), ended=partial(jobs.put, None))

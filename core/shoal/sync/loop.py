@@ -9,18 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from queue import SimpleQueue
+from functools import partial
 from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
 from shoal.base.caller_warnings import deferred, warn_caller
-from shoal.base.processes import inherited_error, own
+from shoal.base.processes import inherited_error, notice_fork, own
 from shoal.errors import ShuttingDown
-from shoal.system.own_threads import work_for, works_for
+from shoal.sync.mailbox import Mailbox, new_mailbox
+from shoal.system.own_threads import run_in_thread, start_thread, unpatched, work_for, works_for
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -43,7 +42,7 @@ class LoopCall(Generic[T]):
         self._task: asyncio.Task[T] | None = None
         self._abandoned = False
         self._warnings: list[Warning] = []
-        self._finished: SimpleQueue[asyncio.Task[T] | None] = SimpleQueue()
+        self._finished: Mailbox[asyncio.Task[T] | None] = new_mailbox()
 
     def start(self) -> None:
         """Start the coroutine. To be called on the loop's thread."""
@@ -82,6 +81,15 @@ class LoopCall(Generic[T]):
         return task.result()
 
 
+class _Loop(asyncio.SelectorEventLoop):
+    """An event loop without a thread pool, because Python's pools refuse work once the main thread has ended."""
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+        if executor is not None:
+            return super().run_in_executor(executor, func, *args)
+        return run_in_thread(self, partial(func, *args))
+
+
 class LoopThread:
     """An event loop in its own thread, for calls from other threads. It is stopped when the interpreter exits."""
 
@@ -90,13 +98,14 @@ class LoopThread:
         """Called by `stop`, to close the store."""
         self._calls: set[LoopCall[Any]] = set()
         self._refusing = self._ended = self._inherited = False
-        self._running = threading.Lock()
+        self._running = unpatched("allocate_lock")()
         self._running.acquire()
         self._failure: Exception | None = None
-        started: Future[asyncio.AbstractEventLoop] = Future()
-        self._thread = threading.Thread(target=self._run, args=(started,), name="shoal.sync", daemon=True)
-        self._thread.start()
-        self._loop = started.result()
+        started: Mailbox[asyncio.AbstractEventLoop | Exception] = new_mailbox()
+        self._thread = start_thread(partial(self._run, started), "shoal.sync")
+        if isinstance(loop := started.get(), Exception):
+            raise loop
+        self._loop = loop
         own(self)
         _threads.add(self)
 
@@ -112,7 +121,7 @@ class LoopThread:
 
         If `wait` raises an error, the call is cancelled.
         """
-        if self._inherited:
+        if self.is_inherited:
             call.refuse()
             raise inherited_error("this store")
         if works_for(self._loop):
@@ -120,13 +129,13 @@ class LoopThread:
             raise RuntimeError("shoal.sync would deadlock on its own event loop; use the async store here")
         self._calls.add(call)
         try:
-            if self._refusing or not self._submit(call.start):
+            if self._refusing or not self.submit(call.start):
                 call.refuse()
             return wait()
         except BaseException:
             # `wait` raised, typically because of Ctrl-C, so cancel the call. This is harmless if the call has already
             # failed.
-            self._submit(call.abandon)
+            self.submit(call.abandon)
             raise
         finally:
             self._calls.discard(call)
@@ -134,10 +143,10 @@ class LoopThread:
     def call_to_close(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine that closes a tail or consumer. This is safe on any thread, and after the store is closed."""
         call = LoopCall(coroutine)
-        if self._inherited:
+        if self.is_inherited:
             call.refuse()
         elif works_for(self._loop):
-            if not self._submit(call.start):
+            if not self.submit(call.start):
                 call.refuse()
         else:
             try:
@@ -145,8 +154,10 @@ class LoopThread:
             except ShuttingDown:
                 return
 
-    def _submit(self, callback: Callable[[], object]) -> bool:
-        """Schedule `callback` on the loop. Returns False if the loop is closed."""
+    def submit(self, callback: Callable[[], object]) -> bool:
+        """Schedule `callback` on the loop. Returns False if the loop is closed, or belongs to the parent process."""
+        if self.is_inherited:
+            return False
         try:
             self._loop.call_soon_threadsafe(callback)
         except RuntimeError:  # the loop is closed
@@ -155,26 +166,34 @@ class LoopThread:
 
     # -- the end ---------------------------------------------------------------------------------
 
-    def stop(self) -> None:
+    def stop(self, timeout_s: float = -1) -> None:
         """Call `at_end`, cancel the remaining calls, and end the thread. Does nothing if the thread has ended.
 
-        Blocks until the thread has ended, and re-raises any error from `at_end`. When called on the loop's thread or
-        one of its helper threads, the method returns at once, because the loop may be waiting for that thread. In a
-        forked child process, the method does nothing.
+        Blocks until the thread has ended or `timeout_s` has passed, and re-raises any error from `at_end`. When called
+        on the loop's thread or one of its helper threads, the method returns at once, because the loop may be waiting
+        for that thread. In a forked child process, the method does nothing.
         """
-        if self._inherited:
+        if self.is_inherited:
             return
-        self._submit(self._stopping.set)
+        self.submit(self._stopping.set)
         if works_for(self._loop):
             return
         if not self._ended:
             # Wait on a lock, because in Python 3.11 an interrupted `Thread.join` cannot be retried.
-            with self._running:
-                pass
-            self._thread.join()
+            if not self._running.acquire(timeout=timeout_s):
+                return
+            self._running.release()
+            if self._thread is not None:
+                self._thread.join()
         failure, self._failure = self._failure, None
         if failure is not None:
             raise failure
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a forked child."""
+        notice_fork()
+        return self._inherited
 
     def inherited(self) -> None:
         """Record that this process is a forked child, in which the loop's thread does not exist."""
@@ -182,27 +201,26 @@ class LoopThread:
 
     # -- the thread ------------------------------------------------------------------------------
 
-    def _run(self, started: Future[asyncio.AbstractEventLoop]) -> None:
-        loop = asyncio.new_event_loop()
+    def _run(self, started: Mailbox[asyncio.AbstractEventLoop | Exception]) -> None:
+        try:
+            loop = _Loop()
+        except OSError as error:  # too many open files
+            started.put(error)
+            return
         work_for(loop)
-        helpers = ThreadPoolExecutor(thread_name_prefix="shoal.sync", initializer=work_for, initargs=(loop,))
-        loop.set_default_executor(helpers)
         try:
             loop.run_until_complete(self._serve(started))
         finally:
-            # Do not wait for the thread pool. `asyncio.run` waits by starting a new thread, which fails while the
-            # interpreter is exiting.
-            helpers.shutdown(wait=False, cancel_futures=True)
             loop.close()
             for call in list(self._calls):
                 call.refuse()
             self._ended = True
             self._running.release()
 
-    async def _serve(self, started: Future[asyncio.AbstractEventLoop]) -> None:
+    async def _serve(self, started: Mailbox[asyncio.AbstractEventLoop | Exception]) -> None:
         loop = asyncio.get_running_loop()
         self._stopping = asyncio.Event()
-        started.set_result(loop)
+        started.put(loop)
         await self._stopping.wait()
         try:
             await self.at_end()
@@ -225,4 +243,17 @@ def _stop_all() -> None:
             stack.callback(thread.stop)
 
 
-atexit.register(_stop_all)
+class _AfterExitHandlers:
+    """Stops all threads when `atexit` drops it, which is after every exit handler has run.
+
+    An exit handler of its own would run before those that were registered earlier, which may still need a store.
+    """
+
+    def __call__(self) -> None:
+        notice_fork()  # a child must have closed its parent's sockets before their objects are finalized
+
+    def __del__(self) -> None:
+        _stop_all()
+
+
+atexit.register(_AfterExitHandlers())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 
 from shoal.store import api
-from shoal.sync.loop import LoopThread
+from shoal.sync.link import Link
 from shoal.types import RetentionPlan, RetentionPolicy
 
 
@@ -13,9 +13,12 @@ from shoal.types import RetentionPlan, RetentionPolicy
 class Retention:
     """`shoal.store.api.Retention` with blocking calls."""
 
-    def __init__(self, loop: LoopThread, retention: api.Retention) -> None:
+    def __init__(self, loop: Link) -> None:
         self._loop = loop
-        self._retention = retention
+
+    @property
+    def _retention(self) -> api.Retention:
+        return self._loop.store.retention
 
     def set(
         self,

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal, Self
 
 from shoal import client
 from shoal.store import api
 from shoal.sync.causation import Causation
-from shoal.sync.loop import LoopThread
+from shoal.sync.link import Link
 from shoal.sync.retention import Retention
 from shoal.sync.streams import Snapshots, Streams
 from shoal.sync.subscriptions import Subscriptions
@@ -20,21 +20,18 @@ from shoal.types import AggregateResult, Consistency, Moment
 
 @api.documented_by(api.Store)
 class Store:
-    """A store with blocking calls. Use it with `with`, or call `close`."""
+    """A store with blocking calls. It is closed by `with` or `close`, or once it and its parts are dropped."""
 
     def __init__(self, make: Callable[[], AbstractAsyncContextManager[api.Store]]) -> None:
-        self._loop = LoopThread()
-        try:
-            opened = make()
-            self._store = self._loop.call(opened.__aenter__())
-            self._loop.at_end = partial(opened.__aexit__, None, None, None)
-        except BaseException:
-            self._loop.stop()
-            raise
+        self._loop = Link(make)
         self.name = self._store.name
-        self.streams = Streams(self._loop, self._store.streams)
-        self.snapshots = Snapshots(self._loop, self._store.snapshots)
-        self.subscriptions = Subscriptions(self._loop, self._store.subscriptions)
+        self.streams = Streams(self._loop)
+        self.snapshots = Snapshots(self._loop)
+        self.subscriptions = Subscriptions(self._loop)
+
+    @property
+    def _store(self) -> api.Store:
+        return self._loop.store
 
     @property
     def history(self) -> str:
@@ -42,11 +39,11 @@ class Store:
 
     @property
     def retention(self) -> Retention:
-        return Retention(self._loop, self._store.retention)
+        return Retention(self._loop)
 
     @property
     def causation(self) -> Causation:
-        return Causation(self._loop, self._store.causation)
+        return Causation(self._loop)
 
     def aggregate(
         self,
@@ -77,7 +74,7 @@ class Store:
         The store is normally closed by the time this method returns. If the garbage collector calls the method on one
         of the store's own threads, the method returns at once, and the store closes soon afterwards.
         """
-        self._loop.stop()
+        self._loop.close()
 
     def __enter__(self) -> Self:
         return self
@@ -99,6 +96,10 @@ def open(name: str = "main", data_dir: str | Path = "./shoal-data", **overrides:
 def connect(*urls: str, **options: Any) -> Store:
     """Return a client for a remote store, with blocking calls. The arguments are those of `shoal.connect`.
 
-    Use the store with `with`, or call `close`. Raises ConfigError.
+    Use the store with `with`, or call `close`. It also works in a forked child, where it opens new connections. Raises
+    ConfigError.
     """
+    # A child that is forked while the store's thread imports a module would wait forever for that import.
+    for module in ("encodings.idna", "shoal.client.resolver", "shoal.client.small_post"):
+        import_module(module)
     return Store(lambda: client.connect(*urls, **options))

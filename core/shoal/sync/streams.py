@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from shoal.store import api
-from shoal.sync.loop import LoopThread
+from shoal.sync.link import Link
 from shoal.sync.tail import Tail
 from shoal.types import (
     ANY_VERSION,
@@ -36,9 +36,12 @@ from shoal.types import (
 class Streams:
     """`shoal.store.api.Streams` with blocking calls."""
 
-    def __init__(self, loop: LoopThread, streams: api.Streams) -> None:
+    def __init__(self, loop: Link) -> None:
         self._loop = loop
-        self._streams = streams
+
+    @property
+    def _streams(self) -> api.Streams:
+        return self._loop.store.streams
 
     def append(
         self,
@@ -320,9 +323,12 @@ class Streams:
 class Snapshots:
     """`shoal.store.api.Snapshots` with blocking calls."""
 
-    def __init__(self, loop: LoopThread, snapshots: api.Snapshots) -> None:
+    def __init__(self, loop: Link) -> None:
         self._loop = loop
-        self._snapshots = snapshots
+
+    @property
+    def _snapshots(self) -> api.Snapshots:
+        return self._loop.store.snapshots
 
     def save(self, stream_id: str, version: int, data: Any, metadata: Metadata | None = None) -> None:
         self._loop.call(self._snapshots.save(stream_id, version, data, metadata))

@@ -8,7 +8,7 @@ from typing import Any
 
 from shoal.store import api
 from shoal.sync.consumer import Consumer
-from shoal.sync.loop import LoopThread
+from shoal.sync.link import Link
 from shoal.types import (
     DEFAULT_COUNT,
     Beginning,
@@ -26,9 +26,12 @@ from shoal.types import (
 class Subscriptions:
     """`shoal.store.api.Subscriptions` with blocking calls."""
 
-    def __init__(self, loop: LoopThread, subscriptions: api.Subscriptions) -> None:
+    def __init__(self, loop: Link) -> None:
         self._loop = loop
-        self._subscriptions = subscriptions
+
+    @property
+    def _subscriptions(self) -> api.Subscriptions:
+        return self._loop.store.subscriptions
 
     def subscribe(
         self,

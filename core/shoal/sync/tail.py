@@ -6,31 +6,36 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, Self
 
-from shoal.sync.loop import LoopThread
+from shoal.sync.link import Link
 from shoal.types import CaughtUp, Event
 
 
 class Tail(Iterator[Event | CaughtUp]):
     """A blocking iterator over new events. Use it with `with`, or call `close`, to end its connection."""
 
-    def __init__(self, loop: LoopThread, events: AsyncIterator[Event | CaughtUp]) -> None:
-        self._loop = loop
+    def __init__(self, link: Link, events: AsyncIterator[Event | CaughtUp]) -> None:
+        self._link = link  # keeps the store open
+        self._loop = link.thread
+        self._ready: list[Event | CaughtUp] = []
+        """The next item. It waits here, so that it is not lost if Ctrl-C interrupts the call that has read it."""
         self._events = events
         self._waiting: asyncio.Task[Any] | None = None
         self._closed = False
 
     def __next__(self) -> Event | CaughtUp:
         try:
-            return self._loop.call(self._next())
+            while not self._ready:
+                self._loop.call(self._read())
         except StopAsyncIteration:
             raise StopIteration from None
+        return self._ready.pop(0)
 
-    async def _next(self) -> Event | CaughtUp:
+    async def _read(self) -> None:
         if self._closed:
             raise StopAsyncIteration
         self._waiting = asyncio.current_task()
         try:
-            return await anext(self._events)
+            self._ready.append(await anext(self._events))
         except asyncio.CancelledError:
             if self._closed:
                 raise StopAsyncIteration from None
@@ -44,6 +49,7 @@ class Tail(Iterator[Event | CaughtUp]):
 
     async def _close(self) -> None:
         self._closed = True
+        self._ready.clear()
         if self._waiting is not None:
             self._waiting.cancel()
             await asyncio.wait([self._waiting])

@@ -1,4 +1,4 @@
-"""Tests that a forked child, as in a pre-fork server, cannot use the stores that its parent opened."""
+"""A forked child can use a blocking remote store, is refused by the others, and never disturbs its parent."""
 
 from __future__ import annotations
 
@@ -14,16 +14,19 @@ from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.http_node import running_node
 
 FORK = """
-import asyncio, multiprocessing, os, signal, sys, time
+import asyncio, ctypes, multiprocessing, os, signal, sys, threading, time
 import shoal, shoal.sync
 from shoal import ANY_VERSION, EventFilter, NewEvent
 
 directory, url = sys.argv[1:]
 EVENT = [NewEvent("happened", 1)]
 
-def in_child(work):
+fork_from_c = ctypes.PyDLL(None).fork  # runs none of Python's hooks
+
+def in_child(work, fork=os.fork):
     sys.stdout.flush()
-    child = os.fork()
+    time.sleep(0.05)  # a fork from C must not find another thread waiting for the interpreter's lock
+    child = fork()
     if child == 0:
         signal.alarm(20)  # end the child if it hangs
         try:
@@ -36,10 +39,10 @@ def in_child(work):
 """
 
 
-async def outcome(script: str, directory: Path, url: str = "") -> str:
+async def outcome(script: str, directory: Path, url: str = "", first: str = "") -> str:
     """Runs the script and returns its output. The script must succeed and write nothing to stderr."""
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", FORK + script, str(directory), url),
+        *(sys.executable, "-c", first + FORK + script, str(directory), url),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
@@ -74,8 +77,9 @@ with shoal.sync.open(data_dir=directory) as store:
     assert await outcome(script, tmp_path) == "opened, at version 0\n"
 
 
-async def test_a_child_gets_an_error_that_asks_it_to_open_its_own_store(tmp_path: Path) -> None:
-    script = """
+@pytest.mark.parametrize("fork", ["os.fork", pytest.param("fork_from_c", marks=pytest.mark.slow)])
+async def test_a_child_gets_an_error_that_asks_it_to_open_its_own_store(tmp_path: Path, fork: str) -> None:
+    script = f"""
 async def use(store):
     for call in (store.streams.append("s", ANY_VERSION, EVENT), store.streams.read("s"), store.subscriptions.list(),
                  anext(store.streams.tail(EventFilter(), 0)), store.snapshots.load("s"), store.aggregate("s")):
@@ -95,7 +99,7 @@ embedded = loop.run_until_complete(shoal.open(data_dir=directory).__aenter__())
 remote = shoal.connect(url)
 for store in (embedded, remote):
     loop.run_until_complete(make(store))
-    os.waitpid(in_child(lambda: asyncio.run(use(store))), 0)
+    os.waitpid(in_child(lambda: asyncio.run(use(store)), {fork}), 0)
     loop.run_until_complete(store.streams.append("s", 0, EVENT))
     loop.run_until_complete(store.close())
 loop.close()
@@ -128,7 +132,7 @@ for store in (shoal.sync.open(data_dir=directory), shoal.sync.connect(url)):
 """
     async with running_node(tmp_path / "board") as node:
         printed = await outcome(script, tmp_path / "own", node.url)
-    assert printed == "OtherProcess\nchild 0 parent 1\n" * 2
+    assert printed == "OtherProcess\nchild 0 parent 1\nchild 0 parent 1\n"
 
 
 @pytest.mark.slow
@@ -207,3 +211,108 @@ os._exit(0)
                 assert await process.wait() == 0
         finally:
             os.close(proceed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fork", ["os.fork", "fork_from_c"])
+async def test_a_blocking_client_serves_children_while_the_parent_waits_in_a_call(
+    tmp_path: Path, fork: str
+) -> None:
+    script = f"""
+store = shoal.sync.connect(url)
+streams = store.streams
+streams.append("s", ANY_VERSION, EVENT)
+tail = streams.tail(EventFilter())
+next(tail)
+seen = []
+following = threading.Thread(target=lambda: seen.extend(next(tail).version for _ in range(5)))
+following.start()
+
+def child():
+    streams.append("s", ANY_VERSION, EVENT)
+    os.waitpid(in_child(lambda: streams.append("s", ANY_VERSION, EVENT), {fork}), 0)
+    for call in (lambda: next(tail), tail.close, store.close, lambda: streams.read("s")):
+        try:
+            call()
+        except shoal.ShoalError as error:
+            print(type(error).__name__)
+
+with store.subscriptions.subscribe("stream", "s", "ledger") as consumer:
+    event = next(consumer)
+    for _ in range(2):
+        os.waitpid(in_child(child, {fork}), 0)
+    os.waitpid(in_child(lambda: (consumer.__exit__(None, None, None), consumer.ack(event)), {fork}), 0)
+    consumer.ack(event)
+streams.append("s", 4, EVENT)
+following.join()
+print(seen)
+"""
+    async with running_node(tmp_path / "board") as node:
+        *children, consumer, parent = (await outcome(script, tmp_path, node.url)).splitlines()
+    assert children == ["OtherProcess", "ShuttingDown"] * 2
+    assert consumer.startswith("OtherProcess")
+    assert parent == "[1, 2, 3, 4, 5]"
+
+
+@pytest.mark.slow
+async def test_an_embedded_store_refuses_a_child_that_was_forked_from_c(tmp_path: Path) -> None:
+    script = """
+store = shoal.sync.open(data_dir=directory)
+append = lambda: store.streams.append("s", ANY_VERSION, EVENT)
+for work in (append, store.close, lambda: shoal.sync.open(data_dir=directory)):
+    os.waitpid(in_child(work, fork_from_c), 0)
+print(store.streams.append("s", shoal.NO_STREAM, EVENT))
+"""
+    lines = (await outcome(script, tmp_path)).splitlines()
+    assert [line.split()[0] for line in lines] == ["OtherProcess", "DataDirLocked", "0"]
+
+
+@pytest.mark.slow
+async def test_calls_work_after_the_main_thread_and_in_every_exit_handler(tmp_path: Path) -> None:
+    script = """
+def late():
+    threading.main_thread().join()
+    async def append():
+        async with shoal.connect(url) as store:
+            print(await store.streams.append("s", ANY_VERSION, EVENT))
+    asyncio.run(append())
+
+stores = shoal.sync.connect(url), shoal.sync.open(data_dir=directory)
+threading.Thread(target=late).start()
+"""
+    before_imports = """
+import atexit
+atexit.register(lambda: print(*(store.streams.append("s", ANY_VERSION, EVENT) for store in stores)))
+"""
+    async with running_node(tmp_path / "board") as node:
+        url = node.url.replace("127.0.0.1", "localhost")
+        assert await outcome(script, tmp_path / "own", url, first=before_imports) == "0\n1 0\n"
+
+
+@pytest.mark.slow
+async def test_under_gevent_a_call_blocks_only_its_greenlet_and_shows_no_event_loop(tmp_path: Path) -> None:
+    script = """
+def use(store):
+    tail = store.streams.tail(EventFilter())
+    next(tail)
+    with gevent.Timeout(0.05, False):
+        next(tail)
+    waiting = gevent.spawn(next, tail)
+    gevent.joinall([gevent.spawn(store.streams.append, "s", ANY_VERSION, EVENT) for _ in range(20)], raise_error=True)
+    with store.subscriptions.subscribe("stream", "s", "ledger") as consumer:
+        consumer.run(lambda event: event.version == 19 and consumer.stop())
+    print(waiting.get().version, store.subscriptions.stats("ledger").lag, asyncio._get_running_loop())
+
+with shoal.sync.open(data_dir=directory) as embedded, shoal.sync.connect(url) as remote:
+    use(embedded)
+    use(remote)
+files = len(os.listdir("/proc/self/fd"))
+for _ in range(20):
+    shoal.sync.connect(url).streams.read("s")
+while len(os.listdir("/proc/self/fd")) > files + 10:
+    time.sleep(0.05)
+"""
+    patch = "import gevent.monkey; gevent.monkey.patch_all()"
+    async with running_node(tmp_path / "board") as node:
+        url = node.url.replace("127.0.0.1", "localhost")
+        assert await outcome(script, tmp_path / "own", url, first=patch) == "0 0 None\n" * 2

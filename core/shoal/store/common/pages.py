@@ -10,6 +10,7 @@ from shoal.base.caller_warnings import warn_caller
 from shoal.errors import TruncatedReadWarning
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.rows import Row
+from shoal.store.common.tails import Batch, BatchedTail
 from shoal.types import CaughtUp, DefaultCount, Direction, Event, EventsPage
 
 T = TypeVar("T")
@@ -68,18 +69,20 @@ def following(page: EventsPage, direction: Direction) -> int | None:
     return None if done else page.next
 
 
-async def events_of(
-    pages: AsyncGenerator[tuple[list[Event], int | None], None],
-) -> AsyncIterator[Event | CaughtUp]:
+def events_of(pages: AsyncGenerator[tuple[list[Event], int | None], None]) -> AsyncIterator[Event | CaughtUp]:
     """Yield each event in `pages`. Yield CaughtUp once, after the first page that reaches the end of the store."""
-    caught_up = False
-    async with aclosing(pages):
-        async for page, head in pages:
-            for event in page:
-                yield event
-            if head is not None and not caught_up:
-                caught_up = True
-                yield CaughtUp(head)
+
+    async def batches() -> AsyncGenerator[Batch, None]:
+        caught_up = False
+        async with aclosing(pages):
+            async for page, head in pages:
+                if head is not None and not caught_up:
+                    caught_up = True
+                    yield [*page, CaughtUp(head)]
+                elif page:
+                    yield page
+
+    return BatchedTail(batches())
 
 
 def take(rows: Iterable[Any], max_bytes: int) -> tuple[list[Row], bool]:

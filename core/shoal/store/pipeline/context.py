@@ -8,7 +8,7 @@ from typing import Any, Protocol, TypeVar
 
 from shoal.accel.hash import xxh3_64
 from shoal.base.ids import EventIds
-from shoal.base.processes import inherited_error, own
+from shoal.base.processes import Home, inherited_error, own
 from shoal.errors import NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
 from shoal.model.machine.commands import Append, Command, Settle, check_decodable
 from shoal.model.reads.query import check_reached
@@ -123,6 +123,8 @@ class StoreContext:
         self._closed = self._dropped = False
         self.is_inherited = False
         """Whether this process was forked from the one that opened the store."""
+        self.home: Home | None = None
+        """The only process and event loop that may use the store. It is set if an application makes the calls."""
         self._was_current = True
         """True if the previous read did not have to wait for this node to apply the log up to the read index."""
         self._moved = asyncio.Event()
@@ -132,6 +134,8 @@ class StoreContext:
     @property
     def memory(self) -> StoreMemory:
         """The state of the store in memory. Raises ShuttingDown if the store is closed, NotFound if it was dropped."""
+        if self.home is not None:
+            self._require_open()
         memory = self.sequencer.decider.stores.get(self.name)
         if memory is None or self._closed:
             raise self.closed_error()
@@ -154,6 +158,8 @@ class StoreContext:
     def _require_open(self) -> None:
         if self._closed:
             raise self.closed_error()
+        if self.home is not None:
+            self.home.require()
 
     def closed_error(self) -> ShoalError:
         """The error for calls to a store that is closed or was dropped."""
@@ -168,8 +174,7 @@ class StoreContext:
 
         Raises InvalidRequest, and the errors of `Sequencer.submit` and `require_leader`.
         """
-        if self._closed:
-            raise self.closed_error()
+        self._require_open()
         self.leadership.require_leader()
         if not isinstance(command, _FREQUENT):
             check_decodable(command)

@@ -1,0 +1,88 @@
+"""The iterator that `tail` returns, for every kind of store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing
+from functools import partial
+
+from shoal.base.futures import cancel_and_wait, fail, run_detached
+from shoal.base.processes import Home
+from shoal.errors import ShuttingDown
+from shoal.types import CaughtUp, Event
+
+Batch = Sequence[Event | CaughtUp]
+_Reply = asyncio.Future[Batch]
+
+
+class BatchedTail(AsyncIterator[Event | CaughtUp]):
+    """Yields the items of `batches`. After a cancelled wait, it continues with the next item.
+
+    Cancellation would end a generator, so a task of its own reads each batch on request. When that task is cancelled,
+    as at the end of `asyncio.run`, it closes the generator and thereby the connection.
+    """
+
+    def __init__(self, batches: AsyncGenerator[Batch, None]) -> None:
+        self._batches = batches
+        self._ready: deque[Event | CaughtUp] = deque()
+        self._requests: asyncio.Queue[_Reply] = asyncio.Queue(1)
+        self._reply: _Reply | None = None
+        self._reader: tuple[Home, asyncio.Task[None]] | None = None
+        self._closed = False
+
+    async def __anext__(self) -> Event | CaughtUp:
+        while not self._ready:
+            if self._closed:
+                raise StopAsyncIteration
+            await self._read()
+        return self._ready.popleft()
+
+    async def _read(self) -> None:
+        if self._reader is None:
+            self._reader = Home("this tail"), run_detached(partial(_serve, self._batches, self._requests))
+        home, task = self._reader
+        home.require()
+        if self._reply is None:
+            self._reply = home.loop.create_future()
+            self._requests.put_nowait(self._reply)
+        reply = self._reply
+        await asyncio.wait([reply, task], return_when=asyncio.FIRST_COMPLETED)
+        if reply is not self._reply:  # another task has closed the tail, or taken this batch
+            return
+        if not reply.done():
+            raise ShuttingDown("this tail was cancelled with all tasks of its event loop; call tail again")
+        self._reply = None
+        self._closed = task.done()
+        self._ready.extend(reply.result())
+
+    async def aclose(self) -> None:
+        """End the tail and its connection, even while another task waits for an event."""
+        self._closed, self._reply = True, None
+        self._ready.clear()
+        if self._reader is not None:
+            home, task = self._reader
+            if not (task.done() or home.is_inherited):
+                home.require()
+                await cancel_and_wait(task)
+
+    def __del__(self) -> None:
+        if self._reader is not None:
+            home, task = self._reader
+            home.call_soon(task.cancel)
+
+
+async def _serve(batches: AsyncGenerator[Batch, None], requests: asyncio.Queue[_Reply]) -> None:
+    """Answer each request with the next batch. Return at the end of `batches`, or after passing on its error."""
+    async with aclosing(batches):
+        while True:
+            reply = await requests.get()
+            try:
+                reply.set_result(await anext(batches))
+            except StopAsyncIteration:
+                reply.set_result(())
+                return
+            except Exception as error:  # noqa: BLE001 - the caller's wait raises it
+                fail(reply, error)
+                return

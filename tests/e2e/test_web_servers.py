@@ -1,0 +1,95 @@
+"""The manual's examples for web servers and workers, under the real gunicorn, Django, uvicorn and FastAPI."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+import sys
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+import shoal
+from tests.support.fixtures.http_node import running_node
+from tests.support.processes.shoald import clean_environ
+
+pytestmark = pytest.mark.slow
+
+PAGE = (Path(__file__).parents[2] / "docs/web-servers.md").read_text()
+EXAMPLES = dict(re.findall(r"^```python (\w+)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL))
+DJANGO_PROJECT = """
+from django.conf import settings
+from django.core.signals import request_started
+from django.core.wsgi import get_wsgi_application
+from django.db import connection
+
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+settings.configure(ROOT_URLCONF="shop", ALLOWED_HOSTS=["*"], DATABASES={"default": database})
+app = get_wsgi_application()
+
+import shop
+
+shop.store.streams.exists("visits")  # so that a preloading server forks with open connections
+
+def query(**_):
+    connection.cursor().execute("SELECT 1")  # Django refuses this if it sees an event loop
+
+request_started.connect(query)
+"""
+GUNICORN = "gunicorn project:app --workers 2 --bind fd://{fd} --no-control-socket"
+SERVERS = {
+    "preload": ("django", f"{GUNICORN} --preload"),
+    "preload-gevent": ("django", f"{GUNICORN} --preload --worker-class gevent"),
+    "gevent": ("django", f"{GUNICORN} --worker-class gevent"),
+    "uvicorn": ("fastapi", "uvicorn shop:app --fd {fd}"),
+}
+
+
+@asynccontextmanager
+async def running(command, folder, url, fds=()):
+    """Run a module until the block ends. It must then end on SIGTERM, without a traceback."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", *command.split()),
+        cwd=folder,
+        env=clean_environ() | {"SHOAL_URL": url.replace("127.0.0.1", "localhost")},
+        pass_fds=fds,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+    )
+    try:
+        yield process
+    finally:
+        process.terminate()
+        complaints = (await process.communicate())[1].decode()
+        assert not re.search("Traceback|Unclosed|SIGKILL", complaints), complaints
+
+
+@pytest.mark.parametrize(("example", "command"), SERVERS.values(), ids=SERVERS)
+async def test_each_request_appends_one_event(tmp_path, example, command):
+    (tmp_path / "shop.py").write_text(EXAMPLES[example])
+    (tmp_path / "project.py").write_text(DJANGO_PROJECT)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        fd, port = listener.fileno(), listener.getsockname()[1]
+        async with (
+            running_node(tmp_path / "board") as node,
+            running(command.format(fd=fd), tmp_path, node.url, [fd]),
+            aiohttp.ClientSession(raise_for_status=True, timeout=aiohttp.ClientTimeout(60)) as session,
+        ):
+
+            async def visit():
+                async with session.post(f"http://127.0.0.1:{port}/visits") as response:
+                    return (await response.json())["version"]
+
+            assert sorted(await asyncio.gather(*(visit() for _ in range(40)))) == list(range(40))
+
+
+async def test_the_worker_ends_on_sigterm_with_its_events_acknowledged(tmp_path):
+    (tmp_path / "worker.py").write_text(EXAMPLES["worker"])
+    async with running_node(tmp_path / "board") as node, shoal.connect(node.url) as store:
+        await store.streams.append("visits", shoal.NO_STREAM, [shoal.NewEvent("visited", {})] * 3)
+        async with running("worker", tmp_path, node.url) as worker:
+            await worker.stdout.readuntil(b"visit 2")
+        assert (worker.returncode, (await store.subscriptions.stats("greeter")).lag) == (0, 0)
