@@ -24,7 +24,7 @@ DJANGO_PROJECT = """
 from django.conf import settings
 from django.core.signals import request_started
 from django.core.wsgi import get_wsgi_application
-from django.db import connection
+from django.db import connections
 
 database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 settings.configure(ROOT_URLCONF="shop", ALLOWED_HOSTS=["*"], DATABASES={"default": database})
@@ -35,7 +35,8 @@ import shop
 shop.store.streams.exists("visits")  # so that a preloading server forks with open connections
 
 def query(**_):
-    connection.cursor().execute("SELECT 1")  # Django refuses this if it sees an event loop
+    # Django refuses this if it sees an event loop. Its shared connection would not survive gevent's late patching.
+    connections.create_connection("default").cursor().execute("SELECT 1")
 
 request_started.connect(query)
 """
@@ -71,13 +72,18 @@ async def running(command, folder, url, fds=()):
 async def test_each_request_appends_one_event(tmp_path, example, command):
     (tmp_path / "shop.py").write_text(EXAMPLES[example])
     (tmp_path / "project.py").write_text(DJANGO_PROJECT)
+    (tmp_path / "gunicorn.conf.py").write_text("def post_worker_init(worker): print('ready', flush=True)")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         fd, port = listener.fileno(), listener.getsockname()[1]
         async with (
             running_node(tmp_path / "board") as node,
-            running(command.format(fd=fd), tmp_path, node.url, [fd]),
+            running(command.format(fd=fd), tmp_path, node.url, [fd]) as server,
             aiohttp.ClientSession(raise_for_status=True, timeout=aiohttp.ClientTimeout(60)) as session,
         ):
+            for _ in range(
+                2 if example == "django" else 0
+            ):  # a worker that is still starting would miss SIGTERM
+                await server.stdout.readuntil(b"ready")
 
             async def visit():
                 async with session.post(f"http://127.0.0.1:{port}/visits") as response:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import copy
-import gc
 import json
 import shlex
 import shutil
 import subprocess
 import sys
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -210,12 +208,8 @@ class Cluster:
     def client(self) -> Iterator[shoal.sync.Store]:
         urls = [board.url for board in self.running]
         options = {"token": self.token, "ca_file": self.ca_file, "timeout_ms": PATIENCE_S * 1000}
-        # A closed blocking client does not wait for the TLS shutdown of a request that it has abandoned for a faster
-        # node. The garbage collector closes that socket, with a warning that would fail whichever test runs then.
-        with warnings.catch_warnings(action="ignore", category=ResourceWarning):
-            with shoal.sync.connect(*urls, **options) as store:
-                yield store
-            gc.collect()
+        with shoal.sync.connect(*urls, **options) as store:
+            yield store
 
     def write(self, appends: int = 1, *, streams: tuple[str, ...] = STREAMS[:2], size: int = 20) -> None:
         """Append to the streams in turn. The events have `size` characters of random text."""

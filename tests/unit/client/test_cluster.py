@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
@@ -19,12 +21,14 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from shoal import sync
 from shoal.client import RetryPolicy
 from shoal.errors import (
     NoLeader,
     OutcomeUnknown,
     ShoalError,
     StreamTombstoned,
+    Timeout,
     TooBusy,
     Unreachable,
     WrongExpectedVersion,
@@ -439,6 +443,25 @@ def certificate(directory: Path) -> tuple[ssl.SSLContext, str]:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(directory / "board.pem")
     return context, pem.decode()
+
+
+def test_closing_leaves_no_socket_of_an_abandoned_tls_request(tmp_path):
+    context, pem = certificate(tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
+        # The node answers neither the requests nor the client's wish to end TLS.
+        accepted = [
+            pool.submit(lambda: context.wrap_socket(listener.accept()[0], server_side=True)) for _ in "ab"
+        ]
+        url = f"https://127.0.0.1:{listener.getsockname()[1]}"
+        with sync.connect(url, tls=ssl.create_default_context(cadata=pem), timeout_ms=500) as store:
+            with pytest.raises(Timeout):
+                store.streams.read("s")
+            sockets = list(store._store._transport._exchange._sockets)
+        left = [each for each in sockets if each.fileno() >= 0]
+        for each in accepted:
+            each.result().close()
+    assert sockets
+    assert left == []
 
 
 async def test_the_certificate_is_verified_with_the_given_tls_context(clients, tmp_path):

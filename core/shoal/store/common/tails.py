@@ -54,7 +54,7 @@ class BatchedTail(AsyncIterator[Event | CaughtUp]):
         if not reply.done():
             raise ShuttingDown("this tail was cancelled with all tasks of its event loop; call tail again")
         self._reply = None
-        self._closed = task.done()
+        self._closed = task.done() and not task.cancelled()
         self._ready.extend(reply.result())
 
     async def aclose(self) -> None:
