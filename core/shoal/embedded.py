@@ -146,7 +146,8 @@ class _Token:
 
 def _alias(original: T, **own: object) -> T:
     """Return another object that shares all attributes with `original`, except for those in `own`."""
-    alias = object.__new__(_with_slots(type(original), tuple(own)))
+    base: type = type(original)
+    alias: object = object.__new__(_with_slots(base, tuple(own)))
     alias.__dict__ = original.__dict__
     for name, value in own.items():
         setattr(alias, name, value)

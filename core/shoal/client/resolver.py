@@ -31,7 +31,7 @@ def _look_up(host: str, port: int, family: socket.AddressFamily) -> list[Resolve
     return [
         ResolveResult(
             hostname=host,
-            host=socket.getnameinfo(address, _NUMERIC)[0],  # type: ignore[arg-type]  # keeps the scope of IPv6
+            host=socket.getnameinfo(address, _NUMERIC)[0],  # keeps the scope of IPv6
             port=port,
             family=kind,
             proto=protocol,

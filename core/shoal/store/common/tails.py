@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 from functools import partial
+from typing import Any
 
 from shoal.base.futures import cancel_and_wait, fail, run_detached
 from shoal.base.processes import Home
@@ -48,7 +49,8 @@ class BatchedTail(AsyncIterator[Event | CaughtUp]):
             self._reply = home.loop.create_future()
             self._requests.put_nowait(self._reply)
         reply = self._reply
-        await asyncio.wait([reply, task], return_when=asyncio.FIRST_COMPLETED)
+        awaited: list[asyncio.Future[Any]] = [reply, task]
+        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         if reply is not self._reply:  # another task has closed the tail, or taken this batch
             return
         if not reply.done():
