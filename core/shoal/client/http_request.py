@@ -275,7 +275,7 @@ class HttpExchange:
         if self._session is None:
             import aiohttp
 
-            from shoal.client.resolver import Resolver
+            from shoal.system.resolver import Resolver
 
             self._session = aiohttp.ClientSession(
                 # No connection limit, because live reads and long polls could occupy every connection indefinitely.
