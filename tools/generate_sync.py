@@ -37,7 +37,7 @@ from typing import Any, Literal
 from shoal.store import api
 from shoal.store.common.causation_walk import MAX_EVENTS, Chain, Graph, TracedEvent
 from shoal.sync.consumer import Consumer
-from shoal.sync.link import Link
+from shoal.sync.link import Runner
 from shoal.sync.tail import Tail
 from shoal.types import {types}
 '''
@@ -46,12 +46,9 @@ CLASS = '''
 class {name}:
     """`shoal.store.api.{name}` with blocking calls."""
 
-    def __init__(self, loop: Link) -> None:
+    def __init__(self, loop: Runner, {target}: api.{name}) -> None:
         self._loop = loop
-
-    @property
-    def _{target}(self) -> api.{name}:
-        return self._loop.store.{target}
+        self._{target} = {target}
 '''
 
 

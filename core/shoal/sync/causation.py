@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from shoal.store import api
 from shoal.store.common.causation_walk import MAX_EVENTS, Chain, Graph, TracedEvent
-from shoal.sync.link import Link
+from shoal.sync.link import Runner
 from shoal.types import Consistency, Event
 
 
@@ -12,12 +12,9 @@ from shoal.types import Consistency, Event
 class Causation:
     """`shoal.store.api.Causation` with blocking calls."""
 
-    def __init__(self, loop: Link) -> None:
+    def __init__(self, loop: Runner, causation: api.Causation) -> None:
         self._loop = loop
-
-    @property
-    def _causation(self) -> api.Causation:
-        return self._loop.store.causation
+        self._causation = causation
 
     def get_cause(
         self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None

@@ -12,7 +12,7 @@ from shoal.base.futures import resolve
 from shoal.base.processes import inherited_error
 from shoal.store import api
 from shoal.store.consumer.consumer import PullingConsumer
-from shoal.sync.link import Link
+from shoal.sync.link import Runner, thread_of
 from shoal.sync.loop import LoopCall
 from shoal.sync.mailbox import Mailbox, new_mailbox
 from shoal.types import Delivered, NackAction
@@ -45,9 +45,9 @@ def _failure_of(handler: Callable[[Delivered], object], event: Delivered) -> Exc
 class Consumer(Iterator[Delivered]):
     """`shoal.store.api.Consumer` with blocking calls. Use it with `with`, and iterate over it in one thread only."""
 
-    def __init__(self, link: Link, consumer: api.Consumer) -> None:
-        self._link = link  # keeps the store open
-        self._loop = link.thread
+    def __init__(self, loop: Runner, consumer: api.Consumer) -> None:
+        self._runner = loop  # keeps the store open
+        self._loop = thread_of(loop)
         self._consumer = consumer
 
     def __enter__(self) -> Self:

@@ -63,6 +63,10 @@ class Link:
         """The async store."""
         return self._current().store
 
+    def part(self, name: str) -> Any:
+        """Return a stand-in for the attribute `name` of `store`, which stays right after a fork."""
+        return _Part(self, name)
+
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine of `store`, and wait for its result."""
         return self._current().thread.call(coroutine)
@@ -72,6 +76,23 @@ class Link:
         self._closed = True
         if (running := self._running.get(os.getpid())) is not None:
             running.thread.stop()
+
+
+Runner = Link | LoopThread
+
+
+def thread_of(runner: Runner) -> LoopThread:
+    """Return the thread on which `runner` makes its calls in this process."""
+    return runner.thread if isinstance(runner, Link) else runner
+
+
+class _Part:
+    def __init__(self, link: Link, name: str) -> None:
+        self._link = link
+        self._name = name
+
+    def __getattr__(self, method: str) -> Any:
+        return getattr(getattr(self._link.store, self._name), method)
 
 
 def _start(make: Make) -> _Running:

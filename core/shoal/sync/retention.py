@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 
 from shoal.store import api
-from shoal.sync.link import Link
+from shoal.sync.link import Runner
 from shoal.types import RetentionPlan, RetentionPolicy
 
 
@@ -13,12 +13,9 @@ from shoal.types import RetentionPlan, RetentionPolicy
 class Retention:
     """`shoal.store.api.Retention` with blocking calls."""
 
-    def __init__(self, loop: Link) -> None:
+    def __init__(self, loop: Runner, retention: api.Retention) -> None:
         self._loop = loop
-
-    @property
-    def _retention(self) -> api.Retention:
-        return self._loop.store.retention
+        self._retention = retention
 
     def set(
         self,

@@ -25,9 +25,9 @@ class Store:
     def __init__(self, make: Callable[[], AbstractAsyncContextManager[api.Store]]) -> None:
         self._loop = Link(make)
         self.name = self._store.name
-        self.streams = Streams(self._loop)
-        self.snapshots = Snapshots(self._loop)
-        self.subscriptions = Subscriptions(self._loop)
+        self.streams = Streams(self._loop, self._loop.part("streams"))
+        self.snapshots = Snapshots(self._loop, self._loop.part("snapshots"))
+        self.subscriptions = Subscriptions(self._loop, self._loop.part("subscriptions"))
 
     @property
     def _store(self) -> api.Store:
@@ -39,11 +39,11 @@ class Store:
 
     @property
     def retention(self) -> Retention:
-        return Retention(self._loop)
+        return Retention(self._loop, self._loop.part("retention"))
 
     @property
     def causation(self) -> Causation:
-        return Causation(self._loop)
+        return Causation(self._loop, self._loop.part("causation"))
 
     def aggregate(
         self,

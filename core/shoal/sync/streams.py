@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from shoal.store import api
-from shoal.sync.link import Link
+from shoal.sync.link import Runner
 from shoal.sync.tail import Tail
 from shoal.types import (
     ANY_VERSION,
@@ -36,12 +36,9 @@ from shoal.types import (
 class Streams:
     """`shoal.store.api.Streams` with blocking calls."""
 
-    def __init__(self, loop: Link) -> None:
+    def __init__(self, loop: Runner, streams: api.Streams) -> None:
         self._loop = loop
-
-    @property
-    def _streams(self) -> api.Streams:
-        return self._loop.store.streams
+        self._streams = streams
 
     def append(
         self,
@@ -323,12 +320,9 @@ class Streams:
 class Snapshots:
     """`shoal.store.api.Snapshots` with blocking calls."""
 
-    def __init__(self, loop: Link) -> None:
+    def __init__(self, loop: Runner, snapshots: api.Snapshots) -> None:
         self._loop = loop
-
-    @property
-    def _snapshots(self) -> api.Snapshots:
-        return self._loop.store.snapshots
+        self._snapshots = snapshots
 
     def save(self, stream_id: str, version: int, data: Any, metadata: Metadata | None = None) -> None:
         self._loop.call(self._snapshots.save(stream_id, version, data, metadata))

@@ -8,7 +8,7 @@ from typing import Any
 
 from shoal.store import api
 from shoal.sync.consumer import Consumer
-from shoal.sync.link import Link
+from shoal.sync.link import Runner
 from shoal.types import (
     DEFAULT_COUNT,
     Beginning,
@@ -26,12 +26,9 @@ from shoal.types import (
 class Subscriptions:
     """`shoal.store.api.Subscriptions` with blocking calls."""
 
-    def __init__(self, loop: Link) -> None:
+    def __init__(self, loop: Runner, subscriptions: api.Subscriptions) -> None:
         self._loop = loop
-
-    @property
-    def _subscriptions(self) -> api.Subscriptions:
-        return self._loop.store.subscriptions
+        self._subscriptions = subscriptions
 
     def subscribe(
         self,

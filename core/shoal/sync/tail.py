@@ -6,16 +6,16 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, Self
 
-from shoal.sync.link import Link
+from shoal.sync.link import Runner, thread_of
 from shoal.types import CaughtUp, Event
 
 
 class Tail(Iterator[Event | CaughtUp]):
     """A blocking iterator over new events. Use it with `with`, or call `close`, to end its connection."""
 
-    def __init__(self, link: Link, events: AsyncIterator[Event | CaughtUp]) -> None:
-        self._link = link  # keeps the store open
-        self._loop = link.thread
+    def __init__(self, loop: Runner, events: AsyncIterator[Event | CaughtUp]) -> None:
+        self._runner = loop  # keeps the store open
+        self._loop = thread_of(loop)
         self._ready: list[Event | CaughtUp] = []
         """The next item. It waits here, so that it is not lost if Ctrl-C interrupts the call that has read it."""
         self._events = events
