@@ -24,10 +24,12 @@ from tests.e2e.test_manual import DEFAULT_URL, PYTHON, Block, activated, assert_
 from tests.support.processes import recipe_faults
 from tests.support.processes.shoald import Shoald
 
-RECIPES = [block for block in PYTHON if block.page in {"event-sourcing", "recipes"}]
+RECIPES = [
+    block for block in PYTHON if block.page in {"event-sourcing", "recipes"} or "def decode(" in block.text
+]
 """The programs that may be run again. The other examples append again in each run."""
 OPENING = re.compile(rf'\.open\("main", [^)]*\)|\.connect\("{DEFAULT_URL}"\)')
-SAMPLE_STEP = 13
+SAMPLE_STEP = 17
 
 
 def page_of(block: Block) -> str:
@@ -85,9 +87,7 @@ async def losing_first_responses(url: str, lost: set[tuple[bytes, bytes]]) -> As
     [
         pytest.param(
             block,
-            marks=pytest.mark.slow
-            if block in RECIPES and "subscribe(" not in block.text
-            else pytest.mark.soak,
+            marks=pytest.mark.slow if block in RECIPES else pytest.mark.soak,
         )
         for block in PYTHON
         # The reference shows single calls, some of which rightly report a lost response as an unknown outcome.
@@ -95,11 +95,7 @@ async def losing_first_responses(url: str, lost: set[tuple[bytes, bytes]]) -> As
     ],
     ids=page_of,
 )
-async def test_a_program_survives_the_loss_of_each_first_response(
-    block: Block, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Each lost batch of a subscription is redelivered after 30 seconds.
-    monkeypatch.setattr("tests.e2e.test_manual.PATIENCE_S", 110)
+async def test_a_program_survives_the_loss_of_each_first_response(block: Block, tmp_path: Path) -> None:
     node, lost = Shoald(tmp_path / "data"), set[tuple[bytes, bytes]]()
     try:
         await node.start()

@@ -43,7 +43,7 @@ def run(text: str, directory: Path, on_line: Callable[[int], None]) -> tuple[int
     with output.open("w", buffering=1) as file, redirect_stdout(file), redirect_stderr(file):
         sys.settrace(trace)
         try:
-            exec(compile(text, FILE, "exec"), {"__name__": "__main__"})  # noqa: S102 - the manual's own text
+            exec(compile(text, FILE, "exec", dont_inherit=True), {"__name__": "__main__"})  # noqa: S102 - the manual's own text
         except BaseException:  # noqa: BLE001 - the child must not return into the parent's code
             traceback.print_exc()
             os._exit(1)
