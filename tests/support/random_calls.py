@@ -94,6 +94,14 @@ _DATA = (
     ),
     {"raw": b"", "exact": Decimal("1.00000000000000000001")},
 )
+_SELECTORS = {
+    "all": (None,),
+    "stream": _STREAMS,
+    "event_type": (*_TYPES, ["t", "u"], (Name.t,)),
+    "event_pattern": _PATTERNS,
+    "event_payload": ({"raw": "AP8="}, {"big": 2**70}, {"n": Decimal("0.10")}, {"raw": b""}, {"n": Name.a}),
+    "tags": (["x"], ("x", Name.x), {"tags": ["x", "y"], "match": Name.all}),
+}
 _VARYING = frozenset(
     {"created_us", "epoch_us", "lease", "leases", "actual_history", "age_counts", "note", "notes"}
 )
@@ -136,9 +144,7 @@ class Calls:
         if method == "subscriptions.create":
             # No event may be delivered again by a timer, which would fire at another call in each store.
             named |= {"backoff_ms": [3_600_000], "ack_timeout_ms": 3_600_000, "consumer_timeout_ms": 600_000}
-            named["selector"] = {"stream": self._pick(*_STREAMS), "event_type": self._pick(*_TYPES)}.get(
-                named["type"]
-            )
+            named["selector"] = self._pick(*_SELECTORS[named["type"]])
         if named and random.random() < 0.3:
             name = random.choice([*named])
             named[name] = self._odd(method, name)
@@ -258,7 +264,7 @@ _VALUES = {
     "data": _DATA,
     "metadata": ({}, {"by": "me"}, {"raw": b"\1"}),
     "fold": ("left", Name.right),
-    "type": ("all", "all", Name.stream, "event_type"),
+    "type": ("all", "all", Name.stream, *_SELECTORS),
     "name": ("sub", "sub", Name.sub, "s/ü"),
     "consumer": ("default", Name.a),
     "start_from to": ("beginning", "end", 0, Number.one),
