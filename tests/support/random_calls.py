@@ -100,11 +100,9 @@ _SELECTORS = {
     "event_type": (*_TYPES, ["t", "u"], (Name.t,)),
     "event_pattern": _PATTERNS,
     "event_payload": ({"raw": "AP8="}, {"big": 2**70}, {"n": Decimal("0.10")}, {"raw": b""}, {"n": Name.a}),
-    "tags": (["x"], ("x", Name.x), {"tags": ["x", "y"], "match": Name.all}),
+    "tags": (["x"], ("x", Name.x), {"all": [Name.x, "y"]}),
 }
-_VARYING = frozenset(
-    {"created_us", "epoch_us", "lease", "leases", "actual_history", "age_counts", "note", "notes"}
-)
+_VARYING = frozenset({"created_us", "epoch_us", "lease", "leases", "actual_history", "age_counts", "notes"})
 """The fields that depend on the clock or on chance."""
 
 
@@ -296,6 +294,11 @@ class Caller:
         except ShoalError as error:
             return comparable(error)
         if call.method == "subscriptions.pull":
+            # A batch may end early, depending on what the store has in memory, so pull until it is full.
+            count, more = named.get("count", 100), result
+            while more and not call.args and len(result) < count:
+                more = await self._store.subscriptions.pull(**named | {"count": count - len(result)})
+                result = result + more
             self._leases[:0] = [event.lease for event in result]
         return comparable(result)
 

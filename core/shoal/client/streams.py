@@ -47,7 +47,14 @@ from shoal.model.reads.query import (
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.store.api import Streams
 from shoal.store.common.arguments import plain_arguments
-from shoal.store.common.checks import check_each, check_flag, flag, is_backward, removal_flags
+from shoal.store.common.checks import (
+    check_consistency,
+    check_each,
+    check_flag,
+    flag,
+    is_backward,
+    removal_flags,
+)
 from shoal.types import (
     ANY_VERSION,
     NO_STREAM,
@@ -269,6 +276,7 @@ class RemoteStreams(Streams):
         return (await self._get(path, {}, consistency, event_json.ReadEvent)).event()
 
     async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
+        check_consistency(consistency)
         if len(path := stream_path(stream_id)) > _HEAD_PATH_BYTES:
             return await self._version_by_reading(stream_id, consistency)
         try:

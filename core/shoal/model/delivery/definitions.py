@@ -11,6 +11,7 @@ from typing import Any, Final, cast, get_args
 
 import msgspec
 
+from shoal.base.text import plain_text
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import check_event_type, check_stream_id, check_tags, check_text
 from shoal.model.encoding.strict_json import check_json
@@ -70,10 +71,17 @@ def make_definition(type: Any, selector: Any, start_from: Any, limits: Limits) -
         raise InvalidRequest(
             f"type must be one of {', '.join(_TYPES)}, not {_describe(type)}", pointer="/type"
         )
-    encoded = _encode(_CHECKS[type](selector, limits))
+    if type == "tags" and isinstance(selector, Mapping):
+        selector = {key: _plain_texts(tags) for key, tags in selector.items()}
+    encoded = _encode(_CHECKS[type](_plain_texts(selector), limits))
     if len(encoded) > limits.selector_bytes:
         raise _too_large(limits)
     return Definition(type, encoded, _check_start(start_from))
+
+
+def _plain_texts(value: Any) -> Any:
+    """Replace the enums in a list of types or tags with their texts. Return any other value unchanged."""
+    return [*map(plain_text, value)] if isinstance(value, (list, tuple)) else value
 
 
 def round_numbers(definition: Definition) -> Definition:
