@@ -75,6 +75,8 @@ class _Sending:
         self.ask = ask
         self.sent = 0
         self.taken = 0
+        self.index: int | None = None
+        """An entry that the copy includes, once its state is fixed."""
         self.moved = asyncio.Event()
 
 
@@ -163,6 +165,8 @@ class CatchUp:
             if sending is not None and sending.ask.transfer == message.transfer:
                 sending.taken = message.count
                 sending.moved.set()
+                if sending.index is not None:
+                    self._node.erasure.copy_is_sent(sending.index)
         elif message.transfer == self._transfer and self._receiving is not None:
             self._chunks.put_nowait(message)
 
@@ -210,6 +214,8 @@ class CatchUp:
             self._send(sending.node_id, CopyEnded(sending.ask.transfer, "a witness does not store databases"))
             return
         await self._send_all(sending, exporter.events())
+        sending.index = self._node.engine.applied_index
+        self._node.erasure.copy_is_sent(sending.index)
         await self._node.hold(exporter.hold)
         await self._send_all(sending, exporter.rest())
 

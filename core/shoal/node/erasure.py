@@ -30,6 +30,8 @@ POLL_S = 0.25
 RETRY_S = 2.0
 LAGGING_S = 10.0
 """How long the journal is kept for a member that lacks entries. After that, the member gets a copy of the databases."""
+INSTALLING_S: Final = 60.0
+"""How long the journal is kept for a member that has been sent such a copy, and needs the entries that follow it."""
 CLOSING_S: Final = 60.0
 """How long a node that is closing continues to erase. The rest is done after its next start."""
 
@@ -82,6 +84,7 @@ class Erasure:
         self._task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
         self._give_up_at = float("inf")
+        self._copy_sent = (0, float("-inf"))
         self._done_index = 0
         self._has_older = False
         self._waits_until = ""
@@ -113,6 +116,10 @@ class Erasure:
         until = _DAMAGED if self._engine.damage else self._waits_until
         state = f"waits until {until}" if until else "is under way"
         return [f"erasure is pending: deleted data is still in this node's files, and erasing it {state}"]
+
+    def copy_is_sent(self, index: int) -> None:
+        """Note that a member is receiving the databases as of entry `index`. Frequent deletes must not outrun it."""
+        self._copy_sent = (index, self._loop.time())
 
     async def close(self, *, finish: bool) -> None:
         """Stop erasing. With `finish`, first complete what is pending, unless that has to wait."""
@@ -225,8 +232,9 @@ class Erasure:
     async def _clean_journal(self, through: int) -> None:
         journal, consensus = self._journal, self._consensus
         patience = self._loop.time() + LAGGING_S
-        while consensus.replicated_index < through and self._loop.time() < patience:
-            if self._closing.is_set():
+        while consensus.replicated_index < through and not self._closing.is_set():
+            copied, sent_at = self._copy_sent
+            if self._loop.time() >= max(patience, sent_at + INSTALLING_S if copied < through else 0):
                 break
             await self._pause(POLL_S)
         while self._has_databases() and (await self._writer.checkpoint()).durable_index < through:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -38,7 +39,13 @@ async def test_all_members_erase_and_a_witness_waits_for_the_member_that_is_down
         returned = await cluster.start("n2")
         await until(returned.shoald.must_reopen.is_set)  # it has received a copy of the databases
         await cluster.stop("n2")
+        # The next erasure must keep the entries that follow the copy, or the member would need another one.
+        await node.store("main").streams.delete("another", hard=True)
+        await until(lambda: node.erasure.erased_index == node._journal.erasing_index)
+        await asyncio.sleep(0.3)
+        assert node.erasure.is_pending
         await cluster.start("n2")
+        await erased(node)
         await until(lambda: holders(tmp_path) == [])
         await cluster.ready("n2")
         found = await cluster.up["n2"].http.call("GET", "/v1/streams/kept?consistency=local")
