@@ -102,8 +102,10 @@ _SELECTORS = {
     "event_payload": ({"raw": "AP8="}, {"big": 2**70}, {"n": Decimal("0.10")}, {"raw": b""}, {"n": Name.a}),
     "tags": (["x"], ("x", Name.x), {"all": [Name.x, "y"]}),
 }
-_VARYING = frozenset({"created_us", "epoch_us", "lease", "leases", "actual_history", "age_counts", "notes"})
-"""The fields that depend on the clock or on chance."""
+_VARYING = frozenset(
+    {"created_us", "epoch_us", "lease", "leases", "actual_history", "age_counts", "waiting", "notes"}
+)
+"""The fields that depend on the clock, on chance, or on how far a store has read ahead."""
 
 
 class Lease(NamedTuple):

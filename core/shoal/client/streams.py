@@ -36,7 +36,7 @@ from shoal.errors import (
     StreamTombstoned,
 )
 from shoal.model import event_json
-from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
+from shoal.model.encoding.names import check_text, check_writable_stream_id
 from shoal.model.machine.commands import ProposedEvent, Write
 from shoal.model.machine.payload import prepare_all
 from shoal.model.reads.query import (
@@ -212,7 +212,7 @@ class RemoteStreams(Streams):
         dry_run: bool = False,
         archive: str | None = None,
     ) -> ScavengedStreams:
-        check_stream_id(pattern, UNLIMITED, "pattern")
+        check_text(pattern, UNLIMITED.stream_id_bytes, "pattern")
         fields = _removal_fields(before_version, before, keep_versions)
         fields |= _removal_options(require_snapshot, force, dry_run, archive)
         fields["limit"] = limit

@@ -13,6 +13,7 @@ from shoal.errors import ShoalError
 from shoal.model.encoding.names import check_stream_id
 from shoal.store.api import Store, documented_by
 from shoal.store.common.arguments import plain_arguments
+from shoal.store.common.time_bounds import check_bounds
 from shoal.store.copies import LocalCopies
 from shoal.store.documents import PrivateDocument, RevisedDocuments
 from shoal.store.pipeline.context import StoreContext
@@ -127,6 +128,7 @@ class LocalStore:
         )
         check_stream_id(stream_id, self._context.limits)
         await self._context.read_barrier(consistency)
+        await check_bounds(self.streams, {"until": until}, "local")
         return await aggregation.result(self.snapshots.latest_up_to)
 
     async def __aenter__(self) -> Self:

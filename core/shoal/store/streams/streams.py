@@ -191,6 +191,7 @@ class LocalStreams(Streams):
         require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
         check_removal(before_version, before, keep_versions, limit)
         self._check_archive(archive)
+        await check_bounds(self, {"before": before}, None)
         done: list[Scavenged] = []
         uncovered: list[str] = []
         events = visited = 0
