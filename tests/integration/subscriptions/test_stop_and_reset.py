@@ -32,7 +32,9 @@ async def store(request, tmp_path):
 
 
 def ledger(store):
-    return store.subscriptions.subscribe("stream", "account", "ledger", ordered=True)
+    consumer = store.subscriptions.subscribe("stream", "account", "ledger")
+    consumer._resets = int  # as if another process made the resets, so that only a refused lease reveals them
+    return consumer
 
 
 async def test_stop_lets_the_handler_finish_and_sends_its_ack(store):
