@@ -156,6 +156,8 @@ class Calls:
         value = self._pick(*ODD)
         if name == "correlation_id" and value is _TOO_LONG:
             return ""  # A remote store refuses what does not fit into a URL.
+        if name == "ordered":
+            return self._pick(None, "false", 1)
         if name.endswith("_ms") or (method == "retention.set" and name.startswith("max")):
             return self._pick(
                 -1, 1.5, "1", True, [], 10**30
@@ -198,7 +200,8 @@ class Calls:
         )
 
     def _options(self) -> dict[str, Any]:
-        options = (("max_retries", 0), ("ordered", True), ("max_in_flight", Number.two), ("pool_size", 2))
+        # What an ordered subscription delivers next depends on where a batch ends, which varies from run to run.
+        options = (("max_retries", 0), ("ordered", False), ("max_in_flight", Number.two), ("pool_size", 2))
         return dict(self._some(options, 0, 1))
 
     def _new_events(self) -> list[Any]:

@@ -13,14 +13,13 @@ from tests.support.random_calls import Caller, Calls
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
 CALLS = 150
-NAMES = ("alike-embedded", "alike-remote")
 
 
 @pytest.mark.filterwarnings("ignore::shoal.errors.TruncatedReadWarning")
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(150, otherwise=3)))
 async def test_every_store_responds_alike_to_random_calls(shoald, seed):
     async with AsyncExitStack() as stack:
-        for name in NAMES:
+        for name in ("alike-embedded", "alike-remote"):
             await shoald._node.create_store(name)
             stack.push_async_callback(shoald._node.drop_store, name)
         embedded = Caller(shoald._node.store("alike-embedded"))
@@ -32,10 +31,6 @@ async def test_every_store_responds_alike_to_random_calls(shoald, seed):
         calls = Calls(seed)
         for number in range(CALLS):
             call = calls.draw()
-            if call.method == "subscriptions.pull":
-                # A batch may end where the database does, and an ordered subscription then holds back the rest.
-                for name in NAMES:
-                    await shoald._node.store(name).wait_written()
             expected = await embedded.outcome(call)
             for kind, other in others.items():
                 assert await other.outcome(call) == expected, f"{kind}, call {number}: {call!a:.2000}"
