@@ -7,6 +7,7 @@ from typing import Any
 
 from shoal.errors import InvalidRequest, StorageError
 from shoal.model.encoding.names import PRIVATE_PREFIX
+from shoal.salvage.directory import DamagedStore
 from shoal.salvage.evidence import COPIED, Evidence, Source
 from shoal.salvage.names import Names
 from shoal.storage.transfer.backup_file import BackupFile
@@ -85,6 +86,23 @@ def chain_of(last: Backup, backups: Sequence[Backup]) -> list[Backup]:
             return []
         chain.append(by_digest[base])
     return chain
+
+
+def recognise(backups: Sequence[Backup], stores: Sequence[DamagedStore]) -> None:
+    """Find the backups of the directory's history, if neither the journal nor the catalogue says which that is.
+
+    A backup has it if a store's file ends at the same entry, at the same position and in the same microsecond.
+    """
+    for backup in backups:
+        for store in stores:
+            own = store.meta or {}
+            if own.get("position") and store.applied_index == backup.index:
+                theirs = backup.meta(store.name)
+                if all(theirs.get(key) == own.get(key) for key in ("position", "epoch_us")):
+                    for each in backups:
+                        if each.file.head.history == backup.file.head.history:
+                            each.same_history = each.related = True
+                    return
 
 
 def shared_through(evidence: Evidence, backup: Backup, key: tuple[str, int]) -> int:

@@ -48,6 +48,8 @@ _SCRATCH: Final = """
         source INTEGER, stream INTEGER, version, chain, known_from, epoch_us, total, life_from, uncounted
     );
     CREATE INDEX deletion_by_stream ON deletion (stream);
+    CREATE TABLE removal (stream INTEGER, name TEXT PRIMARY KEY, visible_from, tombstoned, recreated_from);
+    CREATE INDEX removal_by_stream ON removal (stream);
     CREATE TABLE reclaim (stream INTEGER PRIMARY KEY);
     CREATE TABLE first_size (stream INTEGER PRIMARY KEY, bytes INTEGER);
     CREATE TABLE other (tree TEXT, source INTEGER, fields BLOB);
@@ -70,6 +72,7 @@ _SCRATCH: Final = """
   `by_id` also gets the ids in the rows, which are not `indexed`.
 - `claim` has each name that some witness gives to the id of a stream, type or tag. `named` has the true ones.
 - `head` and `deletion` have the copies of these rows that match their digests, however old they are.
+- `removal` has how far each stream was deleted or cut in any state of the file, even a later one than can be read.
 - `other` has the rows of the tables that are copied as they are.
 - `kept` has the events of the new store. One without a candidate is lost, and gets a placeholder. It is
   `verified` if its position is known.
@@ -127,6 +130,8 @@ class Evidence:
         """The pages of streams that are not known to be free, but that the seemingly whole table does not lead to."""
         self.counted_events = 0
         """The number of event rows, according to the table of types."""
+        self.vacated: dict[str, int] = {}
+        """The streams whose lost versions lack placeholders, each with the first version that the replay leaves."""
         try:
             self.execute(_SCRATCH).fetchall()
         except BaseException:
@@ -193,6 +198,25 @@ class Evidence:
                 if tree in _READ and (tree in ("event", "stream", "deletion") or not self.is_whole(tree)):
                     self._add_found(tree, item)
             tick()
+
+    def read_removals(self, file: SqliteFile) -> None:
+        """Collect the deletes and cuts that the file's other states show, as far as their rows match their digests."""
+        for number, name, version, visible_from, tombstoned, chain, digest in file.other_versions("stream"):
+            fields = (name, version, visible_from, bool(tombstoned), chain)
+            if (visible_from or tombstoned) and (head := mended(fields, digest)):
+                self.execute(
+                    "INSERT INTO removal VALUES (?1, ?2, ?4, ?5, iif(?4 > ?3, ?4, 0)) ON CONFLICT DO UPDATE SET "
+                    "visible_from = max(visible_from, ?4), tombstoned = max(tombstoned, ?5), "
+                    "recreated_from = max(recreated_from, excluded.recreated_from)",
+                    (number, *head[:4]),
+                )
+        for values in file.other_versions("deletion"):
+            if row := mended(values[:-1], values[-1]):
+                number, version, *_, life_from, _ = row
+                self.execute(
+                    "UPDATE removal SET recreated_from = max(recreated_from, ?) WHERE stream = ?",
+                    (version + 1 if life_from is None else life_from, number),
+                )
 
     def _add_found(self, tree: str, item: Found) -> None:
         source = Source[item.origin.name]

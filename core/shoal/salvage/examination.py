@@ -29,13 +29,22 @@ Step = Callable[[str, int], Callable[[], None]]
 
 WITHHELD: Final = "withheld"
 """A store's `meta` key. It says that placeholders may stand for deleted events, so no backup may replace them."""
-_WITH_SECRETS: Final = tuple(PRIVATE_PREFIX + name for name in WITH_CREDENTIALS)
+_WITH_CREDENTIALS: Final = tuple(PRIVATE_PREFIX + name for name in WITH_CREDENTIALS)
 _PARTS: Final = {
     "snapshot": "Some snapshots, alarms, connectors or records of devices",
     "subscription": "Some subscriptions",
     "parked": "Some parked events of subscriptions",
     "deleted_id": "Some ids of removed events, by which late retries are recognised,",
 }
+
+
+def is_session(document_id: str) -> bool:
+    """Whether this is the document of an MQTT input whose secret is its client id."""
+    return document_id.startswith(PRIVATE_PREFIX + "inputs/") and document_id.endswith("/session")
+
+
+def _has_secrets(document_id: str) -> bool:
+    return document_id.startswith(_WITH_CREDENTIALS) or is_session(document_id)
 
 
 class Examination:
@@ -58,25 +67,25 @@ class Examination:
         self._store = store
         self._key = (store.name, store.created_index)
         self._step = step
+        self._used: set[Backup] = set()
 
     def of_backups(self, chain: Sequence[Backup], level: int) -> None:
         """Take the store as it is in a backup. `chain` begins with the last increment."""
         with open_database(self._store.path, STORE_MIGRATIONS, opener=self._directory.opener) as file:
             rows = (item.values for item in file.walk("snapshot") if isinstance(item, Found))
             documents = {
-                row[:2]: row[:-1]
-                for row in rows
-                if row[0].startswith(_WITH_SECRETS) and row_digest(row[:-1]) == row[-1]
+                row[:2]: row[:-1] for row in rows if _has_secrets(row[0]) and row_digest(row[:-1]) == row[-1]
             }
+            self.evidence.read_removals(file)
         for _, _, command in commands_of(self._directory, self._store):
             saved = command.document if isinstance(command, AppendAndSave) else command
-            if isinstance(saved, SaveSnapshot) and saved.stream_id.startswith(_WITH_SECRETS):
+            if isinstance(saved, SaveSnapshot) and _has_secrets(saved.stream_id):
                 fields = (saved.stream_id, saved.version, 0, saved.data, None, saved.metadata, None)
                 documents[fields[:2]] = fields
         self._add_backups(chain)
         for table, row in chain[0].rows(self._store.name, *COPIED):
             source = Source.TREE
-            if table == "snapshot" and row[0].startswith(_WITH_SECRETS):
+            if table == "snapshot" and _has_secrets(row[0]):
                 # A backup leaves secrets out, but the file or the journal may have them.
                 own = documents.get((row[0], row[1]))
                 source = Source.BACKUP
@@ -91,6 +100,7 @@ class Examination:
         evidence, store = self.evidence, self._store
         with open_database(store.path, STORE_MIGRATIONS, opener=self._directory.opener) as file:
             evidence.read(file, lambda: progress(min(file.pages_read, file.page_count), file.page_count))
+            evidence.read_removals(file)
         if not file.page_count:
             self.losses.report.unknown.append(
                 f"{store.path} is missing or empty. If the store has a data_dir of its own, pass the node's "
@@ -120,12 +130,35 @@ class Examination:
         self._decide(meta, reached, level, current_backup=current)
         if meta is None and newest is not None and CORRECTIONS in (older := newest.meta(store.name)):
             self.settings[CORRECTIONS] = older[CORRECTIONS]
+        unused = [str(each.file.path) for each in backups if each not in self._used]
+        if unused and evidence.one("SELECT 1 FROM kept WHERE candidate IS NULL"):
+            self.losses.report.unknown.append(
+                "These backups may have lost events, but were not used, because nothing that is left of this store "
+                f"shows that they belong to its history: {listed(unused)}. To get the store as it is in a backup, "
+                "use `shoal restore`."
+            )
         fate = "lost" if newest is None else "lost or as old as the backup"
         self.losses.report.dropped += [
             f"{what} may be {fate}, because their table is damaged."
             for tree, what in _PARTS.items()
             if not evidence.is_whole(tree)
         ]
+
+    def vacate(self, first_left: Callable[[str], int]) -> bool:
+        """Correct the evidence if a replay has removed placeholders that may stand for events of unknown streams.
+
+        `first_left` returns the first version of a stream that the replay has left. Returns whether anything changed.
+        """
+        report = self.losses.report
+        if self.start.heads_known and not report.lost_positions:
+            return False
+        if not Gaps(self.evidence, self.state.position, lambda: None).vacate(self.names, first_left):
+            return False
+        report.lost_positions = []
+        sql = "SELECT version, position FROM kept WHERE stream = ? AND candidate IS NULL ORDER BY version"
+        for version, position in self.evidence.execute(sql, (self.names.id_of(LOST_STREAM),)):
+            self.losses.lose(LOST_STREAM, version, position, estimated=False)
+        return True
 
     def _add_backups(self, earlier: Sequence[Backup], others: Sequence[Backup] = ()) -> None:
         """Add all of the `earlier` backups, and those events of the `others` that the file once had."""
@@ -137,6 +170,7 @@ class Examination:
                 # The backups that a shared increment continues are shared too.
                 for each in chain_of(backup, others) or [backup]:
                     each.related, through[each] = True, max(position, through.get(each, 0))
+        self._used.update(through)
         for backup in through:
             add_names(evidence, backup, self._store.name, heads=backup in earlier)
         self.names.resolve()

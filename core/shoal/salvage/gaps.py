@@ -212,8 +212,32 @@ class Gaps:
         for position in self._unexplained():
             self._execute("INSERT INTO guess VALUES (?, 0, 0)", (position,))
             self._tick()
-        if not self._one("SELECT 1 FROM guess"):
-            return
+        if self._one("SELECT 1 FROM guess"):
+            self._add_to_lost(names)
+
+    def vacate(self, names: Names, first_left: Callable[[str], int]) -> bool:
+        """Give `$lost` the guessed positions of the versions that the replay removes. Returns whether there are any.
+
+        Such a position may have held an event of an unknown stream, which would then have no placeholder.
+        """
+        self._execute("DELETE FROM guess")
+        for stream, name in self._execute("SELECT id, name FROM stream WHERE id IN (SELECT stream FROM run)"):
+            first = first_left(name)
+            self._execute(
+                "INSERT INTO guess SELECT position, 0, 0 FROM kept k WHERE stream = ?1 AND version < ?2 "
+                "AND candidate IS NULL AND NOT verified AND NOT EXISTS "
+                "(SELECT 1 FROM by_id WHERE position = k.position AND stream = ?1)",
+                (stream, first),
+            )
+            if self._evidence.connection.changes():
+                self._evidence.vacated[name] = first
+        if self._evidence.vacated:
+            self._execute("DELETE FROM kept WHERE position IN (SELECT position FROM guess)")
+            self._add_to_lost(names)
+        return bool(self._evidence.vacated)
+
+    def _add_to_lost(self, names: Names) -> None:
+        """Add the positions in the table `guess` to the stream `$lost`."""
         stream = names.add_stream(LOST_STREAM)
         self._execute(
             "INSERT OR IGNORE INTO stream VALUES (?,?,-1,0,0,0,1,?,NULL)", (stream, LOST_STREAM, GENESIS)

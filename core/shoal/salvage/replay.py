@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from itertools import chain
 from pathlib import Path
 
 import msgspec
@@ -26,24 +27,30 @@ from shoal.model.machine.commands import (
     ResetSubscription,
     Settle,
 )
+from shoal.model.machine.deleted_ids import Deletion
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import (
     PolicyCommand,
     RowsAppended,
     StoreCommand,
+    StreamCut,
+    StreamDeleted,
     decide,
     simple_changes,
 )
+from shoal.model.machine.removed_positions import Removed
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.rows import POSITION, STREAM_ID, VERSION
 from shoal.raft.log import Kind
 from shoal.salvage.directory import DamagedDirectory, DamagedStore, proposal_of
 from shoal.salvage.evidence import Evidence
-from shoal.salvage.losses import Losses
+from shoal.salvage.losses import Losses, listed
 from shoal.storage.disk.files import Files
 from shoal.storage.engine.sql_view import SqlView
 from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.queries.placeholders import note_new_placeholders
+from shoal.storage.tables.deletions_db import has_deletions, save_deletion
+from shoal.storage.tables.hash_chain import GENESIS
 from shoal.storage.tables.oversized import ROW_BYTES, without_oversized
 from shoal.types import ANY_VERSION, LOST_MARK, Query
 
@@ -82,7 +89,7 @@ class _View(SqlView):
             "SELECT DISTINCT name FROM kept k JOIN stream s ON s.id = k.stream WHERE candidate IS NULL AND NOT EXISTS "
             "(SELECT 1 FROM by_id i WHERE i.position = k.position AND i.stream = k.stream)"
         )
-        self._ids_lost = {name for (name,) in evidence.execute(sql)}
+        self._ids_lost = {name for (name,) in evidence.execute(sql)} | evidence.vacated.keys()
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
         found = super().stored_id(stream_id, event_id)
@@ -126,6 +133,8 @@ class Replayer:
         self._start = start
         self._doubted = Counter[str]()
         """How many events of each stream were stored although they may originally have been refused."""
+        self._first_unsure: dict[str, int] = {}
+        """For each stream, the first replayed event that may originally have had a later version."""
         self._shifted = not start.exact
         """Whether entries were skipped, so that later events may not get their original versions and positions."""
         # If a whole table of streams does not add up to the last position, any of its pages may be outdated.
@@ -159,7 +168,71 @@ class Replayer:
             if size >= _COMMIT_BYTES:
                 commit(record.index)
                 size = 0
+        self._repeat_lost_removals()
         return last
+
+    def _repeat_lost_removals(self) -> None:
+        """Carry out the deletes and cuts whose entries are lost, but which some state of the file shows."""
+        # The vacated versions must go even if this replay went differently from the first.
+        vacated = ((name, first, False, 0) for name, first in self._evidence.vacated.items())
+        shown = self._evidence.execute("SELECT name, visible_from, tombstoned, recreated_from FROM removal")
+        repeated = []
+        for name, visible_from, tombstoned, recreated_from in chain(shown, vacated):
+            head = self._view.head(name) or Head(-1)
+            end = head.version + 1
+            before = min(visible_from, self._first_unsure.get(name, end))
+            if head.tombstoned or not (tombstoned or before > head.visible_from):
+                continue
+            repeated.append(name)
+            if tombstoned:
+                self._store.apply(
+                    [StreamDeleted(name, Head(head.version, end, tombstoned=True))], self._store.state
+                )
+            else:
+                self._remove(name, head, before, max(head.recreated_from, min(recreated_from, before)))
+        if repeated:
+            self._losses.new_history = True
+            self._losses.report.unknown.append(
+                "The entries that deleted or shortened these streams are lost, perhaps with appends. The removals "
+                f"were repeated from what the write-ahead log shows: {listed(repeated)}."
+            )
+
+    def _remove(self, stream_id: str, head: Head, before: int, recreated_from: int) -> None:
+        """Remove the versions below `before`. Those below `recreated_from` were deleted, and the others were cut."""
+        store, version, removed = self._store, head.version, Removed()
+        if not has_deletions(store.connection):
+            store.apply([StreamDeleted(stream_id, Head(version, before))], store.state)
+            return
+        if recreated_from < before:
+            # Assume the worst, so that a condition which a removed event may have failed is still refused.
+            types, tags = (
+                {name: store.state.position for (name,) in store.connection.execute(sql)}
+                for sql in ("SELECT name FROM type", "SELECT name FROM tag")
+            )
+            removed = Removed(store.state.position, types, tags)
+            if before > version:  # A cut leaves an event, so a later one is lost.
+                self._lose(stream_id, 1)
+                version += 1
+        after = Head(version, before, deletion=Deletion(0, 0, before, recreated_from, 0))
+        self._cut(StreamCut(stream_id, after, removed))
+        sql = "DELETE FROM snapshot WHERE stream = ? AND version < ?"
+        store.connection.execute(sql, (stream_id, recreated_from))
+
+    def _cut(self, change: StreamCut) -> None:
+        """Apply a cut. A store takes the hash that it continues from the last removed row, which may be vacated."""
+        store, head = self._store, change.head
+        store.flush()
+        number = store.connection.execute("SELECT id FROM stream WHERE name = ?", (change.stream_id,)).get
+        version, last_hash = store.connection.execute(
+            "SELECT version, chain FROM event WHERE stream = ?1 AND version < ?2 UNION ALL "
+            "SELECT version, chain FROM deletion WHERE stream = ?1 ORDER BY version DESC LIMIT 1",
+            (number, head.visible_from),
+        ).get or (-1, GENESIS)
+        if version < head.visible_from - 1:  # The store forgets parked events only up to a row that it finds.
+            store.apply([replace(change, head=replace(head, visible_from=version + 1))], store.state)
+        store.apply([change], store.state)
+        if version < head.visible_from - 1 and head.deletion is not None:
+            save_deletion(store.connection, number, head.visible_from - 1, last_hash, head.deletion)
 
     def _skip(self, first: int, last: int) -> None:
         self._shifted = self._losses.new_history = True
@@ -196,6 +269,9 @@ class Replayer:
             return  # otherwise the command also failed when it was first applied
         if change is None:
             return
+        if isinstance(change, StreamCut):
+            self._cut(change)
+            return
         self._store.apply([change], state)
         for each in simple_changes([change]):
             if isinstance(each, RowsAppended):
@@ -205,6 +281,7 @@ class Replayer:
                 for row in each.rows:
                     if self._shifted or not self._knows_head(row[STREAM_ID]):
                         self._losses.distrust(row[STREAM_ID], row[VERSION])
+                        self._first_unsure.setdefault(row[STREAM_ID], row[VERSION])
 
     def _knows_head(self, stream_id: str) -> bool:
         sql = "SELECT certain FROM stream WHERE name = ?"

@@ -18,7 +18,7 @@ from shoal.model.machine.shared_tokens import encode_shared
 from shoal.node.restore import begin_restoring, claiming, make_journal
 from shoal.raft.history import history_id
 from shoal.raft.log import Configuration
-from shoal.salvage.backups import Backup
+from shoal.salvage.backups import Backup, recognise
 from shoal.salvage.directory import DamagedDirectory, DamagedStore, Role
 from shoal.salvage.losses import listed
 from shoal.salvage.report import Report, StoreReport
@@ -104,6 +104,8 @@ def salvage(
         identity = directory.identity
         history = None if identity is None else history_id(directory.configuration, identity.cluster_id, 0)
         given = [Backup(file, history) for file in backups]
+        if history is None:
+            recognise(given, stores)
         stack.enter_context(claiming(layout))
         stack.enter_context(_explaining(target.data_dir))
         begin_restoring(dependencies.files, layout)

@@ -7,11 +7,12 @@ https://www.sqlite.org/fileformat2.html.
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from typing import Final
 
 from shoal.salvage.sources import Source, read_around_errors
 from shoal.salvage.sqlite_cells import FILE_HEADER_BYTES
-from shoal.salvage.sqlite_wal import PAGE_SIZES, Wal
+from shoal.salvage.sqlite_wal import PAGE_SIZES, Wal, logged_pages
 
 ROOT_PAGE, FREE_PAGE, CHILD_PAGE = 1, 2, 5
 """Types of entries in the pointer map. Types 3 and 4 are overflow pages."""
@@ -59,6 +60,14 @@ class Pager:
         return (
             data.ljust(self.page_bytes, b"\0") if data.count(0) < len(data) or (data and not errors) else None
         )
+
+    def other_versions(self) -> Iterator[bytes]:
+        """Yield the pages in the log and in the file that `page` does not return, because it has another version."""
+        used = set(self._wal.offsets.values())
+        places = [(self._log, at) for at in logged_pages(self._log, self._wal) if at not in used]
+        places += [(self._file, (number - 1) * self.page_bytes) for number in self._wal.offsets]
+        for source, at in places:
+            yield read_around_errors(source, at, self.page_bytes)[0].ljust(self.page_bytes, b"\0")
 
     def is_cut_off(self, number: int) -> bool:
         """Whether the last commit shortened the database so that this page is no longer part of it."""

@@ -155,6 +155,14 @@ class SqliteFile:
             if data is not None and data[0] in (INDEX_INNER, INDEX_LEAF, TABLE_LEAF):
                 yield from self._stray_rows(walk, number, data)
 
+    def other_versions(self, table: str) -> Iterator[Values]:
+        """Yield what looks like rows of a table in older and newer states, such as those after damage to the log."""
+        shape = self._known[table].shape
+        for data in self._pager.other_versions():
+            for cell in parse_page(data, shape.leaf).cells if data[0] == shape.leaf else ():
+                if cell and len(cell.local) == cell.size and (values := shape.decode(cell, cell.local)):
+                    yield values
+
     # -- the schema ------------------------------------------------------------------------------
 
     def _find_roots(self, migrations: tuple[str, ...]) -> dict[str, int]:
@@ -458,7 +466,7 @@ def open_database(
         database = SqliteFile(file, log, wal, migrations)
         if wal.offsets:
             # If the end of the log is lost after a checkpoint copied it, the rest would put old pages over new ones.
-            alone = SqliteFile(file, log, Wal(wal.page_bytes, hides_commits=wal.hides_commits), migrations)
+            alone = SqliteFile(file, log, msgspec.structs.replace(wal, offsets={}, page_count=0), migrations)
             if _is_newer(alone, database):
                 database = alone
         yield database

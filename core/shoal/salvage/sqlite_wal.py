@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
@@ -25,12 +26,14 @@ class Wal(msgspec.Struct, frozen=True):
     - `offsets` says where the log has the newest content of each page.
     - `page_count` is the size of the database after that commit, or 0 if there is no such commit.
     - `hides_commits` says that the log has a later commit, which cannot be used because a frame is damaged.
+    - `salt` is the mark of the log's frames, or None if its header is damaged.
     """
 
     page_bytes: int = DEFAULT_PAGE_BYTES
     offsets: dict[int, int] = {}
     page_count: int = 0
     hides_commits: bool = False
+    salt: bytes | None = None
 
 
 def _checksum(data: bytes, seed: _Sum, order: str) -> _Sum:
@@ -67,14 +70,23 @@ def read_wal(source: Source) -> Wal:
             pending.clear()
             page_count = pages_after
         at += frame_bytes
-    return Wal(page_bytes, offsets, page_count, _has_commit(source, at, page_bytes, salt))
+    return Wal(page_bytes, offsets, page_count, _has_commit(source, at, page_bytes, salt), salt)
 
 
 def _has_commit(source: Source, start: int, page_bytes: int, salt: bytes | None) -> bool:
-    """Whether a frame from `start` on claims to end a transaction. Frames with another salt are from an older log."""
+    """Whether a frame from `start` on claims to end a transaction."""
+    return any(pages_after for _, pages_after in _frames(source, start, page_bytes, salt))
+
+
+def logged_pages(source: Source, wal: Wal) -> Iterator[int]:
+    """Yield the offset of the page in each frame of the log, even if the frame is damaged or follows damage."""
+    return (at + _FRAME.size for at, _ in _frames(source, _HEADER.size, wal.page_bytes, wal.salt))
+
+
+def _frames(source: Source, start: int, page_bytes: int, salt: bytes | None) -> Iterator[tuple[int, int]]:
+    """Yield the offset and the commit mark of each frame. Frames with another salt are from an older log."""
     for at in range(start, source.size - _FRAME.size + 1, _FRAME.size + page_bytes):
         head = read_around_errors(source, at, _FRAME.size)[0].ljust(_FRAME.size, b"\0")
         page, pages_after, frame_salt, _, _ = _FRAME.unpack(head)
-        if page and pages_after and salt in (None, frame_salt):
-            return True
-    return False
+        if page and salt in (None, frame_salt):
+            yield at, pages_after

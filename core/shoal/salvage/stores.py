@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
+from copy import deepcopy
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -17,7 +18,7 @@ from shoal.model.machine.feature_levels import FIRST_LEVEL
 from shoal.salvage.backups import Backup, chain_of
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import Evidence
-from shoal.salvage.examination import Examination
+from shoal.salvage.examination import Examination, is_session
 from shoal.salvage.losses import Losses, listed
 from shoal.salvage.rebuild import Rebuilder
 from shoal.salvage.replay import Replayer
@@ -72,19 +73,40 @@ class StoreSalvage:
             examination = self._examine(store, stack)
             path = self.path_of(store)
             make_directory(self._dependencies.files, path.parent)
-            opened = partial(StoreDb, path, cache_bytes=CACHE_BYTES, vfs=self._dependencies.vfs)
-            with closing(opened(schema=SCHEMAS[self._level].store)) as new:
-                old = self._rebuild(examination, new)
-            with closing(opened(schema=SCHEMAS[self._level].store)) as new:
-                self._replay(examination, store, new)
-                if old := [name for name in old if _lacks_secrets(new, name)]:
-                    examination.losses.report.dropped.append(
-                        "These records are as old as the backup, and lack their passwords and keys: "
-                        f"{listed([name.removeprefix(PRIVATE_PREFIX) for name in old])}."
-                    )
-                self.rechained |= not examination.losses.nothing or examination.losses.report.from_backups > 0
-                self._count(new, examination.losses.finish(partial(_first_readable, new)))
-        return examination.losses
+            losses = self._write(examination, store)
+            with self._open(store) as new:
+                again = examination.vacate(partial(_first_left, new))
+            if again:  # Only a replay shows which of the journal's deletes and cuts are accepted.
+                for each in path.parent.glob(path.name + "*"):
+                    self._dependencies.files.unlink(each)
+                losses = self._write(examination, store)
+            with self._open(store) as new:
+                self.rechained |= not losses.nothing or losses.report.from_backups > 0
+                self._count(new, losses.finish(partial(_first_readable, new)))
+        return losses
+
+    def _open(self, store: DamagedStore) -> closing[StoreDb]:
+        schema, vfs = SCHEMAS[self._level].store, self._dependencies.vfs
+        return closing(StoreDb(self.path_of(store), cache_bytes=CACHE_BYTES, schema=schema, vfs=vfs))
+
+    def _write(self, examination: Examination, store: DamagedStore) -> Losses:
+        """Write the file and replay the journal. Returns the losses of the examination and those of the replay."""
+        losses = deepcopy(examination.losses)
+        with self._open(store) as new:
+            old = self._rebuild(examination, new)
+        with self._open(store) as new:
+            self._replay(examination, losses, store, new)
+            old = [name for name in old if _lacks_secrets(new, name)]
+        if records := [name.removeprefix(PRIVATE_PREFIX) for name in old if not is_session(name)]:
+            losses.report.dropped.append(
+                f"These records are as old as the backup, and lack their passwords and keys: {listed(records)}."
+            )
+        if inputs := [name.split("/")[-2] for name in old if is_session(name)]:
+            losses.report.dropped.append(
+                "These MQTT inputs have lost their client ids, so they will not get the messages that the broker has "
+                f"kept for them: {listed(inputs)}."
+            )
+        return losses
 
     def _examine(self, store: DamagedStore, stack: ExitStack) -> Examination:
         """Take the store from the journal alone if that is possible, because a replay cannot miss any damage."""
@@ -142,14 +164,14 @@ class StoreSalvage:
         rebuilder.write(examination.state, self._step(f"writing {examination.losses.report.name}", total))
         return rebuilder.from_backup
 
-    def _replay(self, examination: Examination, store: DamagedStore, new: StoreDb) -> None:
+    def _replay(self, examination: Examination, losses: Losses, store: DamagedStore, new: StoreDb) -> None:
         def commit(index: int) -> None:
             _commit(new)
             self._progress(
                 f"replaying the journal for {store.name}", index, self._directory.journal.last_index
             )
 
-        replayer = Replayer(new, examination.evidence, examination.losses, examination.start)
+        replayer = Replayer(new, examination.evidence, losses, examination.start)
         aside = (self._dependencies.files, self._layout.root / "oversized")
         commit(replayer.replay(self._directory, store, aside, commit))
 
@@ -193,6 +215,12 @@ def _lacks_secrets(store: StoreDb, document_id: str) -> bool:
 def _first_readable(store: StoreDb, stream_id: str) -> int:
     head = queries.head(store.connection, stream_id)
     return 0 if head is None else head.visible_from
+
+
+def _first_left(store: StoreDb, stream_id: str) -> int:
+    """Return the first version whose row the stream needs. After a soft delete at feature level 1, it needs all."""
+    head = queries.head(store.connection, stream_id)
+    return head.visible_from if head is not None and (head.tombstoned or head.deletion is not None) else 0
 
 
 def _commit(store: StoreDb) -> None:

@@ -1,0 +1,148 @@
+"""Salvages in which deletes, cuts or backups meet damage to several files."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from shoal.config import Config
+from shoal.model.lost import LOST_STREAM
+from shoal.node.node import Node
+from shoal.types import ANY_VERSION, NewEvent
+from tests.damage.test_salvage_cases import (
+    age,
+    change,
+    events_in,
+    file_of,
+    fill,
+    main_of,
+    reading,
+    salvaged,
+)
+from tests.support.fixtures.backups import back_up
+from tests.support.fixtures.nodes import commit, image, opened, small
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def config(tmp_path: Path) -> Config:
+    """A node whose stream `a` has the versions 0 to 99, and a snapshot."""
+    config = small(tmp_path / "old")
+    async with opened(config) as node:
+        await fill(node)
+        await node.store("main").snapshots.save("a", 5, {})
+        await age(node)
+    return config
+
+
+def wipe(config: Config, pattern: str) -> None:
+    """Overwrite all pages of the tables and indexes whose names match."""
+    pages = change(config, f"SELECT pageno FROM dbstat WHERE name GLOB '{pattern}'")
+    with file_of(config).open("r+b") as file:
+        for (page,) in pages:
+            file.seek((page - 1) * 4096)
+            file.write(bytes(4096))
+
+
+async def remove(node: Node, how: str) -> None:
+    streams = node.store("main").streams
+    if how == "cut after appends":
+        await streams.append("a", ANY_VERSION, [reading(n) for n in range(500, 505)])
+        await streams.scavenge("a", before_version=103, require_snapshot=False)
+    elif how == "cut":
+        await streams.scavenge("a", before_version=95, require_snapshot=False)
+    else:
+        await streams.delete("a", hard=how == "hard")
+    if how == "recreated":
+        await streams.append("a", ANY_VERSION, [reading(500)])
+
+
+@pytest.mark.parametrize(
+    ("how", "left"),
+    [
+        ("hard", []),
+        ("soft", []),
+        ("recreated", []),
+        ("cut", [95, 96, 97, 98, 99]),
+        ("cut after appends", [100]),
+    ],
+)
+async def test_a_removal_behind_a_damaged_frame_is_repeated(
+    config: Config, tmp_path: Path, how: str, left: list[int]
+) -> None:
+    async with opened(config) as node:
+        await remove(node, how)
+        # This event takes the freed pages, because a file that shrinks gets a checkpoint at once.
+        await node.store("main").streams.append("c", ANY_VERSION, [NewEvent("e", "x" * 40_000)])
+        await commit(node)
+        killed = small(image(config.data_dir, tmp_path / "killed"))
+    shutil.rmtree(killed.data_dir / "journal")
+    log = Path(f"{file_of(killed)}-wal")
+    content = bytearray(log.read_bytes())
+    content[50] ^= 1  # in the checksum of the first frame
+    log.write_bytes(content)
+    report, new = await salvaged(killed)
+    events = (await events_in(new)).values()
+    assert [each.version for each in events if each.stream_id == "a"] == left
+    assert sum(each.stream_id == "b" for each in events) == 100
+    assert main_of(report).kept["snapshots"] == how.startswith("cut")
+    assert any(each.endswith("write-ahead log shows: a.") for each in main_of(report).unknown)
+
+
+@pytest.mark.parametrize(("how", "left"), [("hard", 0), ("soft", 0), ("cut", 5)])
+async def test_a_replayed_removal_leaves_a_placeholder_at_each_guessed_position(
+    config: Config, tmp_path: Path, how: str, left: int
+) -> None:
+    async with opened(config) as node:
+        await remove(node, how)
+        killed = small(image(config.data_dir, tmp_path / "killed"))
+    change(killed, "DELETE FROM stream WHERE name = 'b'")
+    wipe(killed, "event*")
+    report, new = await salvaged(killed)
+    events = await events_in(new)
+    assert list(events) == list(range(1, 201))
+    assert sum(each.stream_id == LOST_STREAM for each in events.values()) == 200 - left
+    assert main_of(report).lost_events == 200
+
+
+@pytest.mark.parametrize("current", [True, False])
+async def test_without_journal_and_catalogue_a_backup_is_recognised_or_reported(
+    config: Config, tmp_path: Path, current: bool
+) -> None:
+    async with opened(config) as node:
+        await node.store("main").streams.append("a", ANY_VERSION, [reading(500)])
+        backup = await back_up(node, tmp_path / "backup")
+        if not current:
+            await node.store("main").streams.append("a", ANY_VERSION, [reading(501)])
+    wipe(config, "event*")
+    shutil.rmtree(config.data_dir / "journal")
+    (file_of(config).parent / "catalog.db").unlink()
+    main = main_of((await salvaged(config, backup))[0])
+    assert main.events == (201 if current else 0)
+    assert any(str(backup.path) in each and "`shoal restore`" in each for each in main.unknown) != current
+
+
+@pytest.mark.parametrize("in_file", [True, False])
+async def test_the_client_id_of_an_mqtt_input_is_kept_or_reported(
+    config: Config, tmp_path: Path, in_file: bool
+) -> None:
+    async def session(node: Node) -> tuple[bytes | None, bytes | None]:
+        return (await node.store("main").documents.load("inputs/hall/session", lambda *both: both)).value
+
+    async with opened(config) as node:
+        documents = node.store("main").documents
+        await documents.save(await documents.load("inputs/hall/session", lambda *both: both), b"{}", b'"id"')
+        await node.drop_store("filler")
+        await age(node)
+        backup = await back_up(node, tmp_path / "backup")
+    change(config, "DELETE FROM stream")  # so that the store is taken from the backup alone
+    wipe(config, "event*")
+    if not in_file:
+        wipe(config, "snapshot")
+    report, new = await salvaged(config, backup)
+    async with opened(new) as node:
+        assert await session(node) == (b"{}", b'"id"' if in_file else None)
+    assert any(each.endswith("kept for them: hall.") for each in main_of(report).dropped) != in_file
