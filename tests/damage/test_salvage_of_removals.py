@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import closing
 from pathlib import Path
 
+import apsw
 import pytest
 
 from shoal.config import Config
 from shoal.model.lost import LOST_STREAM
 from shoal.node.node import Node
-from shoal.types import ANY_VERSION, NewEvent
+from shoal.types import ANY_VERSION
 from tests.damage.test_salvage_cases import (
     age,
     change,
@@ -22,7 +24,8 @@ from tests.damage.test_salvage_cases import (
     salvaged,
 )
 from tests.support.fixtures.backups import back_up
-from tests.support.fixtures.nodes import commit, image, opened, small
+from tests.support.fixtures.nodes import image, opened, small
+from tests.support.released import data as released
 
 pytestmark = pytest.mark.slow
 
@@ -45,6 +48,18 @@ def wipe(config: Config, pattern: str) -> None:
         for (page,) in pages:
             file.seek((page - 1) * 4096)
             file.write(bytes(4096))
+
+
+def hide_in_log(file: Path, later: Path) -> None:
+    """Give `file` a write-ahead log that leads to the state of `later`, but whose first frame is damaged."""
+    before, log = file.read_bytes(), Path(f"{file}-wal")
+    with closing(apsw.Connection(str(later))) as source, closing(apsw.Connection(str(file))) as target:
+        with target.backup("main", source, "main") as copy:
+            copy.step()
+        frames = bytearray(log.read_bytes())
+    frames[50] ^= 1  # in its checksum
+    file.write_bytes(before)
+    log.write_bytes(frames)
 
 
 async def remove(node: Node, how: str) -> None:
@@ -73,23 +88,51 @@ async def remove(node: Node, how: str) -> None:
 async def test_a_removal_behind_a_damaged_frame_is_repeated(
     config: Config, tmp_path: Path, how: str, left: list[int]
 ) -> None:
+    killed = small(image(config.data_dir, tmp_path / "killed"))
     async with opened(config) as node:
         await remove(node, how)
-        # This event takes the freed pages, because a file that shrinks gets a checkpoint at once.
-        await node.store("main").streams.append("c", ANY_VERSION, [NewEvent("e", "x" * 40_000)])
-        await commit(node)
-        killed = small(image(config.data_dir, tmp_path / "killed"))
+    hide_in_log(file_of(killed), file_of(config))
     shutil.rmtree(killed.data_dir / "journal")
-    log = Path(f"{file_of(killed)}-wal")
-    content = bytearray(log.read_bytes())
-    content[50] ^= 1  # in the checksum of the first frame
-    log.write_bytes(content)
     report, new = await salvaged(killed)
     events = (await events_in(new)).values()
     assert [each.version for each in events if each.stream_id == "a"] == left
     assert sum(each.stream_id == "b" for each in events) == 100
     assert main_of(report).kept["snapshots"] == how.startswith("cut")
     assert any(each.endswith("write-ahead log shows: a.") for each in main_of(report).unknown)
+
+
+async def test_a_repeated_cut_spares_a_later_event_whose_version_has_moved(
+    config: Config, tmp_path: Path
+) -> None:
+    before = file_of(config).read_bytes()
+    async with opened(config) as node:
+        await remove(node, "cut after appends")
+        await node.drop_store("filler")
+        await age(node)
+    async with opened(config) as node:
+        await node.store("main").streams.append("a", ANY_VERSION, [reading(n) for n in range(600, 605)])
+        killed = small(image(config.data_dir, tmp_path / "killed"))
+    Path(f"{file_of(killed)}-wal").unlink(missing_ok=True)
+    file_of(killed).write_bytes(before)
+    hide_in_log(file_of(killed), file_of(config))
+    events = (await events_in((await salvaged(killed))[1])).values()
+    assert [each.data for each in events if each.stream_id == "a"] == [
+        reading(n).data for n in range(600, 605)
+    ]
+
+
+async def test_a_soft_delete_is_repeated_at_the_first_feature_level(tmp_path: Path) -> None:
+    config = small(released.unpack("d7668b9", released.BOARD, tmp_path / "old"))
+    async with opened(config) as node:
+        await node.store("main").streams.append("a", ANY_VERSION, [reading(1), reading(2)])
+    killed = small(image(config.data_dir, tmp_path / "killed"))
+    async with opened(config) as node:
+        await remove(node, "recreated")
+    hide_in_log(file_of(killed), file_of(config))
+    shutil.rmtree(killed.data_dir / "journal")
+    report, new = await salvaged(killed)
+    assert report.level_before == 1
+    assert "a" not in {each.stream_id for each in (await events_in(new)).values()}
 
 
 @pytest.mark.parametrize(("how", "left"), [("hard", 0), ("soft", 0), ("cut", 5)])
