@@ -133,7 +133,7 @@ class Examination:
         unused = [str(each.file.path) for each in backups if each not in self._used]
         if unused and evidence.one("SELECT 1 FROM kept WHERE candidate IS NULL"):
             self.losses.report.unknown.append(
-                "These backups may have lost events, but were not used, because nothing that is left of this store "
+                "These backups may hold what is lost, but were not used, because nothing that is left of this store "
                 f"shows that they belong to its history: {listed(unused)}. To get the store as it is in a backup, "
                 "use `shoal restore`."
             )
