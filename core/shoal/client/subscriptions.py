@@ -25,7 +25,7 @@ from shoal.errors import (
     Unavailable,
     not_processed,
 )
-from shoal.model.capabilities import IDEMPOTENCY_KEY
+from shoal.model.capabilities import PULL_ID
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.machine.commands import Definition
 from shoal.store.api import Consumer, Subscriptions
@@ -250,7 +250,7 @@ class RemoteSubscriptions(Subscriptions):
         """
         body, wait_ms = wire.plain_body(fields), max(0, fields["wait_ms"])
         # With the key, a repeat gets the events of the lost response, which `ack_through` would otherwise cover unseen.
-        headers = {IDEMPOTENCY_KEY: uuid4().hex}
+        headers = {PULL_ID: uuid4().hex}
         request = Request(
             "POST", f"{_path(name)}/pull", Effect.LEASED, body=body, wait_ms=wait_ms, headers=headers
         )

@@ -28,7 +28,7 @@ from shoal.http.protocol.context import CLIENT, HISTORY, Call
 from shoal.http.protocol.negotiation import SSE
 from shoal.http.protocol.pacing import LARGE_BYTES, disconnect
 from shoal.http.protocol.routing import request_target
-from shoal.model.capabilities import IDEMPOTENCY_KEY, SUPPORTS
+from shoal.model.capabilities import PULL_ID, SUPPORTS
 
 CONNECT_S: Final = 3.0
 GRACE_S: Final = 0.5
@@ -40,7 +40,7 @@ STALLED_AFTER_S: Final = 1.0
 STALLED_BYTES: Final = 1024 * 1024
 """The size of the buffers of a forwarded response whose client has stopped reading."""
 _PIECE_BYTES: Final = 32 * 1024
-_TO_LEADER: Final = ("Content-Type", "Accept", "Last-Event-ID", HISTORY, IDEMPOTENCY_KEY)
+_TO_LEADER: Final = ("Content-Type", "Accept", "Last-Event-ID", HISTORY, PULL_ID)
 _FROM_LEADER: Final = (
     *("Content-Type", "Content-Encoding", "Content-Length", "Link", "Location", "ETag", "Retry-After"),
     *("Cache-Control", "Vary", "X-Accel-Buffering", HISTORY, "Shoal-Position", "Shoal-Node", "Shoal-Role"),

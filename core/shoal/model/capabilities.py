@@ -16,5 +16,5 @@ SUPPORTS: Final = "Shoal-Supports"
 SUPPORTED: Final = ", ".join(get_args(Capability))
 """The value of the header `SUPPORTS` in this release."""
 
-IDEMPOTENCY_KEY: Final = "Idempotency-Key"
-"""The header by which a node recognises a repeated pull. It needs no capability, as earlier releases ignore it."""
+PULL_ID: Final = "Shoal-Pull-Id"
+"""The header by which a node recognises a repeated pull. Earlier releases ignore it, but refuse `Idempotency-Key`."""

@@ -31,7 +31,7 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import LARGE_BYTES, LargeResponse
 from shoal.http.protocol.params import NoQuery, ReadQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
-from shoal.model.capabilities import IDEMPOTENCY_KEY
+from shoal.model.capabilities import PULL_ID
 from shoal.response_json import AllStats, Attended, Checkpoint, Processed, Replayed, Skipped
 from shoal.store.api import SubscriptionCheck
 from shoal.store.common.read_memory import charged_to
@@ -141,7 +141,7 @@ async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
     Response("The delivered events, possibly none", bodies.DeliveredEvents),
     Body(bodies.SentPull, max_bytes=FREE_BYTES),
     problems=(NotFound, AlreadyExists),
-    headers=(IDEMPOTENCY_KEY,),
+    headers=(PULL_ID,),
     by_leader=True,
 )
 async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -153,7 +153,7 @@ async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
 
 async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
     """Lease events, or return an empty list if the server shuts down first. Raises the errors of `cancellation.run`."""
-    count, key = call.page_limit(sent.count), call.header(IDEMPOTENCY_KEY) or ""
+    count, key = call.page_limit(sent.count), call.header(PULL_ID) or ""
 
     # One coroutine does both the access check and the pull, so the subscription cannot be replaced between them.
     async def pulled() -> list[Delivered]:
