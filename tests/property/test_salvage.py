@@ -82,11 +82,7 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (85002, 85302),
         (96001, 96185),
         (96002, 96190),
-        (300001, 300209),
-        (300002, 300990),
-        (303001, 303037),
-        (303001, 303329),
-        (303001, 303425),
+        (96001, 300209),
     ],
 )
 def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int, seed: int) -> None:

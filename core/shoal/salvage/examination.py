@@ -307,7 +307,17 @@ class Examination:
             if self.start.heads_known
             else self.evidence.execute("SELECT name FROM stream WHERE NOT certain")
         )
+        only_indexed = self.evidence.execute(
+            "SELECT name FROM stream s WHERE version >= visible_from AND NOT EXISTS "
+            "(SELECT 1 FROM kept WHERE stream = s.id AND candidate NOT NULL AND verified) AND id > 0 AND name IN "
+            "(SELECT name FROM claim WHERE kind = 'stream' AND id IN (0, s.id) GROUP BY name "
+            "HAVING min(witness = 'index'))"
+        )
         for names, sentence in (
+            (
+                [name for (name,) in only_indexed],
+                "Only an index has the names of these streams, so damage may have changed them",
+            ),
             (
                 findings.withheld,
                 "It cannot be known whether these streams were deleted, so their events are left out",

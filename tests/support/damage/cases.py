@@ -29,6 +29,7 @@ from tests.support.fixtures.nodes import inline, opened
 _LATER_US = START_US + 30 * 86_400 * 10**6
 _EVENT_TREES = {"event", "event_by_stream", "event_by_id", "event_by_type"}
 _WITHHELD = "so their events are left out: "
+_UNCHECKED_NAMES = "so damage may have changed them: "
 
 
 @dataclass
@@ -187,9 +188,22 @@ class _StoreJudge:
     def _indexes_deny(self, life: Life) -> bool:
         """Whether replaced pages of all three indexes look like a delete, and the report names the stream."""
         all_hit = self.stale and self.hits.trees >= _EVENT_TREES - {"event"}
-        lists = (each.partition(_WITHHELD)[2].removesuffix(".") for each in self.listed.unknown)
-        named = any(life.event.stream_id in each.split(", ") or each.endswith(" more") for each in lists)
-        return all_hit and named and _key(life.event) in self.lost
+        return all_hit and self._is_named(life.event, _WITHHELD) and _key(life.event) in self.lost
+
+    def _is_named(self, event: Event, sentence: str) -> bool:
+        lists = (each.partition(sentence)[2].removesuffix(".") for each in self.listed.unknown)
+        return any(event.stream_id in each.split(", ") or each.endswith(" more") for each in lists)
+
+    def _is_misnamed(self, event: Event, original: Event) -> bool:
+        """Whether both copies of the stream's name were hit, and the report doubts the one that is left."""
+        both_hit = original.stream_id in self.hits.streams and "sqlite_autoindex_stream_1" in self.hits.trees
+        invented = all(each.event.stream_id != event.stream_id for each in self.lives.values())
+        return (
+            both_hit
+            and invented
+            and event.version == original.version
+            and self._is_named(event, _UNCHECKED_NAMES)
+        )
 
     def _may_be_lost(self, life: Life) -> bool:
         if self._indexes_deny(life):
@@ -229,7 +243,7 @@ class _StoreJudge:
         elif _key(event) in self.estimated:
             if not self.in_doubt:
                 yield "a placeholder's position is a guess, and the report has no doubt"
-        elif life is None or _key(life.event) != _key(event):
+        elif life is None or not (_key(life.event) == _key(event) or self._is_misnamed(event, life.event)):
             yield "a placeholder has the wrong stream or version for its position"
         elif (
             life.died is not None
