@@ -124,12 +124,6 @@ async def store(served: tuple[StoreFactory, Shoald]) -> AsyncIterator[Store]:
         yield made
 
 
-@pytest.fixture
-def any_store(store: Store) -> Store:
-    """Another name for `store`."""
-    return store
-
-
 @asynccontextmanager
 async def _new_store(factory: StoreFactory, shoald: Shoald) -> AsyncIterator[Store]:
     name = next(names)

@@ -143,8 +143,8 @@ async def test_concurrent_appends_of_the_same_event_store_it_once(store):
     assert await store.streams.get_version("s") == 1
 
 
-async def test_a_late_retry_does_not_bring_a_deleted_stream_back(any_store):
-    streams = any_store.streams
+async def test_a_late_retry_does_not_bring_a_deleted_stream_back(store):
+    streams = store.streams
     await streams.append("s", NO_STREAM, batch("a", "b"))
     await streams.delete("s")
     for again in (batch("a", "b"), batch("b"), batch("new", "a"), [event("a", "other")]):
@@ -155,8 +155,8 @@ async def test_a_late_retry_does_not_bring_a_deleted_stream_back(any_store):
     assert not await streams.exists("s")
 
 
-async def test_reuse_ids_stores_deleted_events_again(any_store):
-    streams = any_store.streams
+async def test_reuse_ids_stores_deleted_events_again(store):
+    streams = store.streams
     await streams.append("s", NO_STREAM, batch("a", "b"))
     await streams.delete("s")
     reused = await streams.append("s", NO_STREAM, batch("a", "b", "c"), reuse_ids=1)
@@ -170,8 +170,8 @@ async def test_reuse_ids_stores_deleted_events_again(any_store):
         assert (again.first_version, again.duplicate) == (2, True)
 
 
-async def test_reuse_ids_applies_only_to_the_latest_deletion(any_store):
-    streams = any_store.streams
+async def test_reuse_ids_applies_only_to_the_latest_deletion(store):
+    streams = store.streams
     await streams.append("s", NO_STREAM, batch("a", "b"))
     await streams.delete("s")
     await streams.append("s", NO_STREAM, batch("a"), reuse_ids=1)
@@ -186,8 +186,8 @@ async def test_reuse_ids_applies_only_to_the_latest_deletion(any_store):
     assert await streams.append("s", ANY_VERSION, batch("b", "a"), reuse_ids=2) == 4
 
 
-async def test_each_write_has_its_own_reuse_ids(any_store):
-    streams = any_store.streams
+async def test_each_write_has_its_own_reuse_ids(store):
+    streams = store.streams
     for stream_id in ("s", "t"):
         await streams.append(stream_id, NO_STREAM, batch("a"))
         await streams.delete(stream_id)
@@ -209,11 +209,11 @@ async def test_an_invalid_reuse_ids_is_refused(store, wrong):
     assert "reuse_ids" in caught.value.detail
 
 
-async def test_the_error_names_the_id_that_is_already_stored(any_store):
-    await any_store.streams.append("s", NO_STREAM, batch("old", "older"))
+async def test_the_error_names_the_id_that_is_already_stored(store):
+    await store.streams.append("s", NO_STREAM, batch("old", "older"))
     for ids in (("old", "new"), ("new", "old"), ("new", "new-2", "old")):
         with pytest.raises(EventIdReused) as caught:
-            await any_store.streams.append("s", ANY_VERSION, batch(*ids))
+            await store.streams.append("s", ANY_VERSION, batch(*ids))
         assert caught.value.event_id == "old"
 
 
@@ -251,9 +251,9 @@ async def test_an_event_is_found_by_its_id(store):
     assert (await store.streams.find_event("order 1/ä?")).version == 1
 
 
-async def test_an_event_that_differs_only_beyond_double_precision_is_not_a_duplicate(any_store):
+async def test_an_event_that_differs_only_beyond_double_precision_is_not_a_duplicate(store):
     first, other = Decimal("0.1234567890123456789"), Decimal("0.1234567890123456788")
-    await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", first, event_id="a")])
-    assert (await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", first, event_id="a")])).duplicate
+    await store.streams.append("s", ANY_VERSION, [NewEvent("e", first, event_id="a")])
+    assert (await store.streams.append("s", ANY_VERSION, [NewEvent("e", first, event_id="a")])).duplicate
     with pytest.raises(EventIdReused):
-        await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", other, event_id="a")])
+        await store.streams.append("s", ANY_VERSION, [NewEvent("e", other, event_id="a")])

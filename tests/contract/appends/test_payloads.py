@@ -209,12 +209,12 @@ async def test_invalid_stream_names_are_refused(store, name):
             await call
 
 
-async def test_system_streams_refuse_appends_and_deletes(any_store):
+async def test_system_streams_refuse_appends_and_deletes(store):
     for name in ("$", "$link:x"):
         with pytest.raises(InvalidRequest):
-            await any_store.streams.append(name, ANY_VERSION, [NewEvent("e", 1)])
+            await store.streams.append(name, ANY_VERSION, [NewEvent("e", 1)])
         with pytest.raises(InvalidRequest):
-            await any_store.streams.delete(name)
+            await store.streams.delete(name)
         with pytest.raises(StreamNotFound):
-            await any_store.streams.read(name)
-        assert await any_store.streams.get_version(name) == -1
+            await store.streams.read(name)
+        assert await store.streams.get_version(name) == -1

@@ -36,33 +36,33 @@ def calls(store, time):
     ]
 
 
-async def test_an_event_time_in_another_unit_is_refused_and_the_unit_is_named(any_store):
+async def test_an_event_time_in_another_unit_is_refused_and_the_unit_is_named(store):
     for time, message in WRONG:
         with pytest.raises(InvalidRequest, match=message) as refused:
-            await any_store.streams.append("s", -2, [NewEvent("e", 1), NewEvent("e", 1, occurred_at=time)])
+            await store.streams.append("s", -2, [NewEvent("e", 1), NewEvent("e", 1, occurred_at=time)])
         assert refused.value.pointer == "/events/1/occurred_at"
         assert "microseconds" in refused.value.detail
-    assert not await any_store.streams.exists("s")
+    assert not await store.streams.exists("s")
 
 
-async def test_every_query_refuses_a_bound_in_another_unit(any_store):
-    await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", {})])
+async def test_every_query_refuses_a_bound_in_another_unit(store):
+    await store.streams.append("s", ANY_VERSION, [NewEvent("e", {})])
     for time, message in [*WRONG, (1, "looks like seconds")]:
-        for call in (*calls(any_store, time), lambda time=time: any_store.aggregate("s", until=time)):
+        for call in (*calls(store, time), lambda time=time: store.aggregate("s", until=time)):
             with pytest.raises(InvalidRequest, match=message):
                 await call()
 
 
-async def test_zero_and_dates_of_1970_are_bounds(any_store):
-    await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", {})])
+async def test_zero_and_dates_of_1970_are_bounds(store):
+    await store.streams.append("s", ANY_VERSION, [NewEvent("e", {})])
     for time in (0, "1970-01-01T00:00:00-05:00", datetime(1970, 1, 2, tzinfo=UTC)):
-        assert len(await any_store.streams.read("s", since=time)) == 1
-        for call in calls(any_store, time):
+        assert len(await store.streams.read("s", since=time)) == 1
+        for call in calls(store, time):
             await call()
 
 
-async def test_a_store_with_events_of_1970_accepts_their_timestamps_as_numbers(any_store):
-    streams = any_store.streams
+async def test_a_store_with_events_of_1970_accepts_their_timestamps_as_numbers(store):
+    streams = store.streams
     await streams.append("s", ANY_VERSION, [NewEvent("e", 1)])
     await streams.append("old", ANY_VERSION, [NewEvent("e", 1, occurred_at="1970-01-02T00:00:00Z")])
     (old,) = await streams.read_all(until=86_400_000_000)

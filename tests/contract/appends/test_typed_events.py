@@ -46,31 +46,29 @@ PAID = Paid(
 
 
 @pytest.mark.parametrize("metadata", [None, {"signature": b"\xff"}], ids=["json", "cbor"])
-async def test_events_and_snapshots_keep_every_digit(
-    any_store: Store, metadata: dict[str, bytes] | None
-) -> None:
-    await any_store.streams.append("order", NO_STREAM, [NewEvent("paid", PAID, metadata)])
-    await any_store.snapshots.save("order", 0, PAID, metadata)
-    for read in (*await any_store.streams.read("order"), await any_store.snapshots.load("order")):
+async def test_events_and_snapshots_keep_every_digit(store: Store, metadata: dict[str, bytes] | None) -> None:
+    await store.streams.append("order", NO_STREAM, [NewEvent("paid", PAID, metadata)])
+    await store.snapshots.save("order", 0, PAID, metadata)
+    for read in (*await store.streams.read("order"), await store.snapshots.load("order")):
         assert repr(read.data_as(Paid)) == repr(PAID)  # equality would ignore trailing zeros
         assert read.content_type is None
         assert read.data["lines"][1] == {"price": 1.1}
 
 
-async def test_metadata_may_be_typed(any_store: Store) -> None:
+async def test_metadata_may_be_typed(store: Store) -> None:
     line = Line(Decimal("2.50"))
     events = [NewEvent("paid", {}, line), NewEvent("paid", {}, {"signature": b"\xff"})]
-    await any_store.streams.append("order", NO_STREAM, events)
-    await any_store.snapshots.save("order", 0, {}, line)
-    assert (await any_store.streams.read("order"))[0].metadata_raw == b'{"price":2.50}'
-    assert (await any_store.snapshots.load("order")).metadata_raw == b'{"price":2.50}'
+    await store.streams.append("order", NO_STREAM, events)
+    await store.snapshots.save("order", 0, {}, line)
+    assert (await store.streams.read("order"))[0].metadata_raw == b'{"price":2.50}'
+    assert (await store.snapshots.load("order")).metadata_raw == b'{"price":2.50}'
 
 
-async def test_a_refusal_names_the_field_and_stores_nothing(any_store: Store) -> None:
+async def test_a_refusal_names_the_field_and_stores_nothing(store: Store) -> None:
     wrong = replace(PAID, lines=[Line(Decimal("NaN"))])
     with pytest.raises(InvalidRequest, match="/data/lines/0/price") as refused:
-        await any_store.streams.append("order", NO_STREAM, [NewEvent("paid", PAID), NewEvent("paid", wrong)])
+        await store.streams.append("order", NO_STREAM, [NewEvent("paid", PAID), NewEvent("paid", wrong)])
     assert refused.value.pointer == "/events/1/data/lines/0/price"
     with pytest.raises(InvalidRequest, match="/data/lines/0/price"):
-        await any_store.snapshots.save("order", 0, wrong)
-    assert not await any_store.streams.exists("order")
+        await store.snapshots.save("order", 0, wrong)
+    assert not await store.streams.exists("order")

@@ -10,12 +10,12 @@ from shoal.types import NO_STREAM, NewEvent
 EVENTS = [NewEvent("counted", {"n": n}) for n in range(3)]
 
 
-async def test_reads_snapshots_and_removals_accept_the_result_of_an_append(any_store):
-    streams, snapshots = any_store.streams, any_store.snapshots
+async def test_reads_snapshots_and_removals_accept_the_result_of_an_append(store):
+    streams, snapshots = store.streams, store.snapshots
     version = await streams.append("s", NO_STREAM, EVENTS)
     assert [event.version for event in await streams.read("s", version)] == [2]
     assert (await streams.read_event("s", version)).data == {"n": 2}
-    aggregate = await any_store.aggregate("s", at=version)
+    aggregate = await store.aggregate("s", at=version)
     assert (type(aggregate.version), aggregate.state) == (int, {"n": 2})
 
     await snapshots.save("s", version, {"n": 2})

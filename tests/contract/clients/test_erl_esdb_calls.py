@@ -110,8 +110,8 @@ async def test_the_gateway(shoald: Shoald) -> None:
     await shoald._node.drop_store("my_store")
 
 
-async def test_events_may_be_mappings_wherever_events_are_appended(any_store: Store) -> None:
-    streams = any_store.streams
+async def test_events_may_be_mappings_wherever_events_are_appended(store: Store) -> None:
+    streams = store.streams
     same = {"event_type": "e", "data": 1, "tags": ["t"], "event_id": "one"}
     await streams.append("s", ANY_VERSION, [same, NewEvent("e", 2)])
     assert (await streams.append("s", ANY_VERSION, [NewEvent(**same)])).duplicate
@@ -132,11 +132,11 @@ async def test_events_may_be_mappings_wherever_events_are_appended(any_store: St
         ("e", "/events/1"),
     ],
 )
-async def test_a_mapping_that_is_not_an_event_is_refused(any_store: Store, event: Any, pointer: str) -> None:
+async def test_a_mapping_that_is_not_an_event_is_refused(store: Store, event: Any, pointer: str) -> None:
     with pytest.raises(InvalidRequest) as refused:
-        await any_store.streams.append("s", ANY_VERSION, [*EVENTS, event])
+        await store.streams.append("s", ANY_VERSION, [*EVENTS, event])
     assert refused.value.pointer == pointer
-    assert not await any_store.streams.exists("s")
+    assert not await store.streams.exists("s")
 
 
 @pytest.mark.parametrize("options", [{"batch": 1}, {"count": 1, "limit": 1}, {"count": "all"}])

@@ -71,22 +71,22 @@ async def test_a_subscription_name_or_type_of_the_wrong_type_is_refused(store):
     assert await store.subscriptions.exists("sub")
 
 
-async def test_none_means_no_prefix_and_0_and_1_count_as_flags(any_store):
-    await any_store.streams.append("a", ANY_VERSION, [NewEvent("t", {})] * 2)
-    assert await any_store.streams.list_streams(None) == ["a"]
+async def test_none_means_no_prefix_and_0_and_1_count_as_flags(store):
+    await store.streams.append("a", ANY_VERSION, [NewEvent("t", {})] * 2)
+    assert await store.streams.list_streams(None) == ["a"]
     options = {"keep_versions": 1, "require_snapshot": 0, "force": 0, "dry_run": 1}
-    planned = await any_store.streams.scavenge("a", **options)
+    planned = await store.streams.scavenge("a", **options)
     assert planned.events == 1
     assert planned.dry_run is True
-    assert (await any_store.streams.scavenge_matching("*", **options)).streams == [planned]
+    assert (await store.streams.scavenge_matching("*", **options)).streams == [planned]
 
 
-async def test_require_snapshot_none_keeps_the_protection(any_store):
-    await any_store.streams.append("a", ANY_VERSION, [NewEvent("t", {})] * 2)
-    done = await any_store.streams.scavenge_matching("*", keep_versions=1, require_snapshot=None)
+async def test_require_snapshot_none_keeps_the_protection(store):
+    await store.streams.append("a", ANY_VERSION, [NewEvent("t", {})] * 2)
+    done = await store.streams.scavenge_matching("*", keep_versions=1, require_snapshot=None)
     assert done.uncovered == ["a"]
     with pytest.raises(InvalidRequest, match="snapshot"):
-        await any_store.streams.scavenge("a", keep_versions=1, require_snapshot=None)
+        await store.streams.scavenge("a", keep_versions=1, require_snapshot=None)
 
 
 @pytest.mark.parametrize("name", [7, ["main"], "\ud800"])
@@ -131,9 +131,9 @@ async def test_enums_count_as_their_values(store):
     await store.streams.delete("a", expected_version=IntEnum("Version", {"last": 2}).last)
 
 
-async def test_the_name_of_a_retention_policy_may_be_an_enum(any_store):
+async def test_the_name_of_a_retention_policy_may_be_an_enum(store):
     name = StrEnum("Policy", ["short"]).short
-    await any_store.retention.set("a*", name="short", max_count=5)
-    await any_store.retention.get(name)
-    await any_store.retention.remove(name)
-    assert await any_store.retention.list() == []
+    await store.retention.set("a*", name="short", max_count=5)
+    await store.retention.get(name)
+    await store.retention.remove(name)
+    assert await store.retention.list() == []

@@ -10,8 +10,8 @@ from shoal.store.api import Store
 
 
 @pytest.fixture
-def store(any_store: Store) -> Store:
-    return any_store
+def store(store: Store) -> Store:
+    return store
 
 
 async def append(store: Store, stream: str, event_id: str, cause: object = None, **metadata: object) -> None:

@@ -91,18 +91,18 @@ async def test_an_ordinary_store_has_no_system_streams(many):
 
 
 @pytest.mark.soak
-async def test_all_are_listed_however_many_there_are(any_store):
+async def test_all_are_listed_however_many_there_are(store):
     """Listing returns every stream, even with more than 10,000 streams or more than one page."""
     names = [f"s{number:05}" for number in range(10_100)]
     for first in range(0, len(names), 50):
         writes = [StreamWrite(name, NO_STREAM, [NewEvent("e", 1)]) for name in names[first : first + 50]]
-        await any_store.streams.append_many(writes)
-    assert await any_store.streams.list_streams() == names
+        await store.streams.append_many(writes)
+    assert await store.streams.list_streams() == names
 
 
-async def test_a_dot_is_a_valid_prefix_although_it_is_not_a_stream_id(any_store):
+async def test_a_dot_is_a_valid_prefix_although_it_is_not_a_stream_id(store):
     for name in (".a", "..b", "c"):
-        await any_store.streams.append(name, NO_STREAM, [NewEvent("e", 1)])
-    assert await any_store.streams.list_streams(".") == ["..b", ".a"]
-    assert await any_store.streams.list_streams("..") == ["..b"]
-    assert await any_store.streams.list_streams(after=".") == ["..b", ".a", "c"]
+        await store.streams.append(name, NO_STREAM, [NewEvent("e", 1)])
+    assert await store.streams.list_streams(".") == ["..b", ".a"]
+    assert await store.streams.list_streams("..") == ["..b"]
+    assert await store.streams.list_streams(after=".") == ["..b", ".a", "c"]

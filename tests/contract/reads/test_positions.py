@@ -36,29 +36,29 @@ STORED = {
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-async def test_positions_up_to_the_head_are_accepted_and_later_ones_refused(any_store, call):
-    await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", n) for n in range(3)])
+async def test_positions_up_to_the_head_are_accepted_and_later_ones_refused(store, call):
+    await store.streams.append("s", ANY_VERSION, [NewEvent("e", n) for n in range(3)])
     with pytest.raises(InvalidRequest) as refused:
-        await call(any_store, 4)
+        await call(store, 4)
     assert refused.value.facts["head"] == 3
-    await call(any_store, 3)
+    await call(store, 3)
 
 
-async def test_a_tail_after_the_head_has_caught_up(any_store):
-    await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", 1)])
-    assert await tail(any_store, 1) == CaughtUp(1)
+async def test_a_tail_after_the_head_has_caught_up(store):
+    await store.streams.append("s", ANY_VERSION, [NewEvent("e", 1)])
+    assert await tail(store, 1) == CaughtUp(1)
 
 
 @pytest.mark.parametrize("call", STORED.values(), ids=STORED)
-async def test_a_position_from_another_history_is_refused(any_store, call):
-    await any_store.streams.append("s", ANY_VERSION, [NewEvent("e", 1)])
-    await any_store.streams.read_all()
-    assert any_store.history
-    await call(any_store, any_store.history)
+async def test_a_position_from_another_history_is_refused(store, call):
+    await store.streams.append("s", ANY_VERSION, [NewEvent("e", 1)])
+    await store.streams.read_all()
+    assert store.history
+    await call(store, store.history)
     with pytest.raises(OtherHistory) as refused:
-        await call(any_store, "another")
+        await call(store, "another")
     assert refused.value.expected_history == "another"
-    assert refused.value.actual_history == any_store.history
+    assert refused.value.actual_history == store.history
 
 
 @pytest.mark.parametrize(

@@ -28,10 +28,10 @@ def data(events: list[Event]) -> list[int]:
     return [event.data for event in events]
 
 
-async def test_every_read_takes_since_and_until(any_store: Store) -> None:
-    events = await appended(any_store)
+async def test_every_read_takes_since_and_until(store: Store) -> None:
+    events = await appended(store)
     since, until = events[3].clock_time, events[8].clock_us
-    streams = any_store.streams
+    streams = store.streams
     span = {"since": since, "until": until}
     assert data(await streams.read("a", **span)) == [4, 6, 8]
     assert data(await streams.read("a", None, 2, "backward", **span)) == [8, 6]
@@ -55,9 +55,9 @@ async def test_every_read_takes_since_and_until(any_store: Store) -> None:
     ]
 
 
-async def test_read_until_read_range_and_version_at(any_store: Store) -> None:
-    events = await appended(any_store)
-    streams = any_store.streams
+async def test_read_until_read_range_and_version_at(store: Store) -> None:
+    events = await appended(store)
+    streams = store.streams
     noon = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=events[6].clock_us)
     assert data(await streams.read_until("a", noon)) == [0, 2, 4, 6]
     assert data(await streams.read_until("a", noon, 3, "backward")) == [6, 4, 2]
@@ -72,26 +72,26 @@ async def test_read_until_read_range_and_version_at(any_store: Store) -> None:
         await streams.version_at("a", "noon")
 
 
-async def test_a_tail_starts_at_a_timestamp(any_store: Store) -> None:
-    events = await appended(any_store)
+async def test_a_tail_starts_at_a_timestamp(store: Store) -> None:
+    events = await appended(store)
     selection = EventFilter(since=events[9].clock_us)
     for stream_id, wanted in ((None, [9, 10, 11]), ("b", [9, 11])):
         found = []
-        async for item in any_store.streams.tail(selection, stream_id=stream_id):
+        async for item in store.streams.tail(selection, stream_id=stream_id):
             if isinstance(item, CaughtUp):
                 break
             found.append(item.data)
         assert found == wanted
     with pytest.raises(InvalidRequest, match="no end"):
-        await anext(any_store.streams.tail(EventFilter(until=events[9].clock_us)))
+        await anext(store.streams.tail(EventFilter(until=events[9].clock_us)))
 
 
 @pytest.mark.parametrize(
     "wrong",
     ["yesterday", "2026-12-12", "2026-12-12T18:00:00", 1.5, True, datetime(2026, 12, 12), 10**18],  # noqa: DTZ001
 )
-async def test_an_invalid_time_is_refused_with_a_valid_example(any_store: Store, wrong: object) -> None:
-    await appended(any_store, 1)
-    for read in (any_store.streams.read("a", since=wrong), any_store.streams.read_all(until=wrong)):
+async def test_an_invalid_time_is_refused_with_a_valid_example(store: Store, wrong: object) -> None:
+    await appended(store, 1)
+    for read in (store.streams.read("a", since=wrong), store.streams.read_all(until=wrong)):
         with pytest.raises(InvalidRequest, match="2026-12-12T18:00:00\\+01:00"):
             await read

@@ -23,8 +23,8 @@ def events(count: int) -> list[NewEvent]:
     return [NewEvent("e", number, tags=["t"]) for number in range(count)]
 
 
-async def test_only_a_read_truncated_by_the_default_count_warns(any_store):
-    streams = any_store.streams
+async def test_only_a_read_truncated_by_the_default_count_warns(store):
+    streams = store.streams
     await streams.append("s", ANY_VERSION, events(100))
     for name, arguments in READS:
         assert len(await getattr(streams, name)(*arguments)) == 100  # any warning would fail the test

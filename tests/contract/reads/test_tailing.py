@@ -176,11 +176,11 @@ async def test_a_tail_of_a_stream_ends_when_the_stream_is_tombstoned(store, dele
 
 
 @pytest.mark.parametrize("selection", [EventFilter(types=("kept",)), EventFilter(tags=("t-2", "t-4"))])
-async def test_the_filter_also_applies_to_the_tail_of_one_stream(any_store, selection):
-    await append(any_store, 1)
-    await append(any_store, 2, event_type="kept")
-    async with aclosing(any_store.streams.tail(selection, 0, stream_id="s")) as tail:
+async def test_the_filter_also_applies_to_the_tail_of_one_stream(store, selection):
+    await append(store, 1)
+    await append(store, 2, event_type="kept")
+    async with aclosing(store.streams.tail(selection, 0, stream_id="s")) as tail:
         assert await take(tail, 2) == [2, CaughtUp(2)]
-        await append(any_store, 3)
-        await append(any_store, 4, event_type="kept")
+        await append(store, 3)
+        await append(store, 4, event_type="kept")
         assert await take(tail, 1) == [4]

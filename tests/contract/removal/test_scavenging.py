@@ -39,12 +39,12 @@ def reading(number: int) -> NewEvent:
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def ten(any_store):
+async def ten(store):
     """Appends ten readings to stream `s`, at positions 2 to 11. Stream `other` gets one event before and one after."""
-    await any_store.streams.append("other", NO_STREAM, [NewEvent("first", 0)])
-    await any_store.streams.append("s", NO_STREAM, [reading(number) for number in range(10)])
-    await any_store.streams.append("other", 0, [NewEvent("last", 0)])
-    return any_store
+    await store.streams.append("other", NO_STREAM, [NewEvent("first", 0)])
+    await store.streams.append("s", NO_STREAM, [reading(number) for number in range(10)])
+    await store.streams.append("other", 0, [NewEvent("last", 0)])
+    return store
 
 
 async def cut(store, before: int = 6):
