@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from shoal.base.async_only import AsyncOnly
 from shoal.base.futures import run_detached
 from shoal.config import Config, StoreConfig
 from shoal.errors import ConfigError
@@ -29,7 +30,7 @@ With a suffix added, the name must fit the 255-byte limit of a file name.
 """
 
 
-class _Opening(AbstractAsyncContextManager[LocalStore]):
+class _Opening(AsyncOnly, AbstractAsyncContextManager[LocalStore]):
     """The result of `open`. Use it with `async with`, or await it and close the store yourself."""
 
     def __init__(self, start: Callable[[], Awaitable[LocalStore]]) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self
 from urllib.parse import quote
 
+from shoal.base.async_only import AsyncOnly
 from shoal.base.clock import Clock, SystemClock
 from shoal.base.ids import EventIds
 from shoal.base.tagged import read_tag
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
 
 @documented_by(Store)
 @plain_arguments(Store)
-class RemoteStore:
+class RemoteStore(AsyncOnly):
     """A `shoal.store.api.Store` that is accessed over HTTP. Use it with `async with`, or call `close`."""
 
     def __init__(self, name: str, transport: HttpTransport, ids: EventIds) -> None:

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 import pytest_asyncio
 
+import shoal
 from shoal import sync
 from shoal.errors import NotFound, StreamNotFound, WrongExpectedVersion
 from shoal.types import NO_STREAM, CaughtUp, EventFilter, NewEvent, StreamWrite
@@ -78,3 +79,10 @@ async def test_tails(blocking):
             return first.data, caught_up, next(tail).data
 
     assert await blocking(script) == (1, CaughtUp(1), 2)
+
+
+async def test_a_plain_with_on_an_awaited_store_names_the_blocking_api(shoald, tmp_path):
+    async with shoal.connect(*shoald.urls) as remote:
+        for awaited in (remote, shoal.open("main", tmp_path)):
+            with pytest.raises(TypeError, match=r"use shoal\.sync\.open or shoal\.sync\.connect"), awaited:
+                pass
