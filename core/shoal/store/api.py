@@ -345,12 +345,12 @@ class Streams(Protocol):
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
     ) -> None:
-        """Delete a stream and its events. Does nothing if the stream does not exist.
+        """Delete a stream and its events. A stream that does not exist is no error.
 
         After a soft delete (the default), the stream can be appended to again, and its versions continue. The ids of
-        its events are refused for 30 days. After a `hard` delete, the stream id can never be used again, and
-        every node erases the stream's data, metadata and snapshots from its files in the background. Raises
-        WrongExpectedVersion.
+        its events are refused for 30 days. After a `hard` delete, the stream id can never be used again, even if
+        the stream did not exist, and every node erases the stream's data, metadata and snapshots from its files in the
+        background. Raises WrongExpectedVersion.
         """
 
     async def scavenge(
