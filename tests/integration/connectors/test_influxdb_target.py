@@ -15,7 +15,7 @@ from aiohttp.test_utils import RawTestServer
 from msgspec.structs import replace
 
 from shoal.features.connectors.outputs.engine import create_target
-from shoal.features.connectors.outputs.influxdb import failure_of
+from shoal.features.connectors.outputs.influxdb_replies import Reply
 from shoal.features.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
 from shoal.model.lost import placeholder
 from shoal.types import BINARY, Event
@@ -160,11 +160,10 @@ async def test_points_beyond_the_retention_policy_are_refused(server, database):
     server.query(f"CREATE RETENTION POLICY week ON {database} DURATION 7d REPLICATION 1")
     old = [event(version, 1, clock_raw=10**15) for version in (0, 1)]
     async with connected(server.url(database) + "?rp=week") as target:
-        assert await target.send(old) == dict.fromkeys(
-            (1, 2), "the event is older than InfluxDB's retention policy allows"
-        )
-        with pytest.raises(Refused, match="beyond retention policy"):
-            await target.send([*old, event(2, 1, clock_raw=time.time_ns() // 1000)])
+        for batch in (old, [old[0], event(2, 1, clock_raw=time.time_ns() // 1000), old[1]]):
+            refused = await target.send(batch)
+            assert list(refused) == [1, 2]
+            assert "older than InfluxDB's retention policy allows" in refused[1]
 
 
 async def test_a_wrong_setup_names_its_remedy(server, database):
@@ -202,7 +201,7 @@ async def test_version_2_gets_its_token_and_compressed_points():
     [
         (200, "", WrongSetup),
         (302, "", WrongSetup),
-        (400, "", WrongSetup),
+        (400, "", Refused),
         (413, "", Refused),
         (422, "failure writing points to database: partial write", Refused),
         (429, "", Outage),
@@ -212,7 +211,7 @@ async def test_version_2_gets_its_token_and_compressed_points():
     ],
 )
 def test_only_errors_about_content_park_events(status, message, kind):
-    assert type(failure_of(status, message)) is kind
+    assert type(Reply(status, message).failure()) is kind
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Sends events to InfluxDB 1 or 2. Sending a point twice is harmless, because InfluxDB overwrites it."""
+"""Sends events to InfluxDB 1, 2 or 3. Sending a point twice is harmless, because InfluxDB overwrites it."""
 
 from __future__ import annotations
 
@@ -6,54 +6,50 @@ import asyncio
 import gzip
 import re
 from base64 import b64encode
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
 import aiohttp
-import msgspec
 from yarl import URL
 
-from shoal.base.text import escape_controls
 from shoal.features.connectors.definitions import server_of
-from shoal.features.connectors.outputs.influxdb_points import to_lines
+from shoal.features.connectors.outputs.influxdb_points import Field, Point, measurements_with, rename, to_points
+from shoal.features.connectors.outputs.influxdb_replies import Reply, read_reply
 from shoal.features.connectors.outputs.target import Outage, Refused, WrongSetup, url_options
 from shoal.outbound.attempt import RESPONSE_BYTES, verifying_context
 from shoal.types import Event
 
 _FORMS: Final = (
     "write influxdb://USER:PASSWORD@HOST/DATABASE for InfluxDB 1, "
-    "or influxdb://TOKEN@HOST?org=ORGANISATION&bucket=BUCKET for InfluxDB 2"
+    "or influxdb://TOKEN@HOST?org=ORGANISATION&bucket=BUCKET for InfluxDB 2 and 3"
 )
-_POINT_ERRORS: Final = re.compile(r"partial write|unable to parse|field type conflict|max key length")
-_TOO_OLD: Final = re.compile(r"partial write: points beyond retention policy dropped=(\d+)$")
-_CONFLICT: Final = re.compile(r'input field "(.*?)" on measurement "(.*?)" is type (\w+), already exists')
+_BAD_NAME: Final = re.compile(r"\b(db|database|bucket|namespace) name", re.IGNORECASE)
 _MAX_CONFLICTS: Final = 16
 """The maximum number of field type conflicts that are resolved within one batch.
 
 Each conflict costs another request. A batch with more conflicts is split in half to avoid a timeout.
 """
-_REMEDIES: Final = {
-    401: "correct the user and the password, or the token, in the URL",
-    403: "allow the user or the token to write to this database or bucket",
-    404: "create the database or bucket, or correct the URL; InfluxDB 1 takes a database instead of org and bucket",
-}
-
-
-class _Problem(msgspec.Struct):
-    """The body of an error. InfluxDB 1 sets `error`, and InfluxDB 2 sets `message`."""
-
-    error: str = ""
-    message: str = ""
+_MAX_CONFLICTS_OF_EVENT: Final = 250
+"""An event with more conflicts is parked, because its requests might never fit into the timeout."""
+_TOO_OLD: Final = (
+    "the event is older than InfluxDB's retention policy allows; lengthen the retention and run "
+    "`shoal output replay`, or dismiss such events with `shoal output skip`"
+)
+_VALUES: Final = {"float": "numbers", "string": "texts", "boolean": "booleans"}
 
 
 class Influxdb:
-    """Posts each batch of events as compressed line protocol. The constructor raises ValueError for a wrong URL."""
+    """Posts each batch of events as compressed line protocol. The constructor raises ValueError for a wrong URL.
+
+    `warn` is called with a text for the user whenever a field has to be renamed.
+    """
 
     _session: aiohttp.ClientSession | None = None
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, warn: Callable[[str], None]) -> None:
+        self._warn = warn
         server, query = server_of(url, "output"), url_options(url, ("db", "rp", "org", "bucket"))
         self._headers = {"Content-Type": "text/plain", "Content-Encoding": "gzip", "User-Agent": "shoal"}
         name = "bucket" if "org" in query else "db"
@@ -83,45 +79,111 @@ class Influxdb:
             headers=self._headers,
             cookie_jar=aiohttp.DummyCookieJar(),
         )
-        status, message = await self._post(_compress(()))
-        # InfluxDB 2 may reject the empty write with the message "requires points", which counts as success.
-        if status != HTTPStatus.NO_CONTENT and "requires points" not in message:
-            failure = failure_of(status, message)
-            raise WrongSetup(f"{failure}; check the URL") if isinstance(failure, Refused) else failure
+        reply = await self._write(())
+        if reply.status == HTTPStatus.BAD_REQUEST:
+            # InfluxDB 2 and 3 refuse an empty write once they have accepted the credentials. A server that expects TLS
+            # responds with 400 too, but does so to every request.
+            if _BAD_NAME.search(reply.message) or not (reply.is_json or await self._understands_requests()):
+                raise reply.wrong_setup()
+        elif reply.status != HTTPStatus.NO_CONTENT:
+            failure = reply.failure()
+            raise reply.wrong_setup() if isinstance(failure, Refused) else failure
         return str(self._url)
+
+    async def _understands_requests(self) -> bool:
+        return (await self._request("GET", self._url.with_path("/ping"))).status != HTTPStatus.BAD_REQUEST
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
         """Write a point for each event.
 
-        If InfluxDB already has a field with a different type, the field is renamed and the batch is sent again.
+        If InfluxDB already has a field with a different type, the field is renamed and the points are sent again.
         """
-        conflicts: set[tuple[str, ...]] = set()
-        while True:
-            lines, refused = await asyncio.to_thread(to_lines, events, conflicts)
-            if not lines:
-                return refused
-            status, message = await self._post(await asyncio.to_thread(_compress, lines.values()))
-            if status == HTTPStatus.NO_CONTENT:
-                return refused
-            found = set(_CONFLICT.findall(message.replace("\\", "")))
-            if found <= conflicts or (len(conflicts) >= _MAX_CONFLICTS and len(lines) > 1):
-                break
-            conflicts |= found
-        # If InfluxDB rejects every point as too old, report all the events as refused. This is common when a store's
-        # old events are first sent. Raising `Refused` would make the caller split the batch repeatedly, at two requests
-        # per event.
-        if (too_old := _TOO_OLD.search(message)) and too_old[1] == str(len(lines)):
-            return refused | dict.fromkeys(
-                lines, "the event is older than InfluxDB's retention policy allows"
-            )
-        raise failure_of(status, message)
+        points, refused = await asyncio.to_thread(to_points, events)
+        waiting, conflicts = [points], 0
+        while waiting:
+            if not (points := waiting.pop()) or (reply := await self._refusal_of(points)) is None:
+                continue
+            if conflict := reply.conflict():
+                conflicts += 1
+                if conflicts > (_MAX_CONFLICTS if len(events) > 1 else _MAX_CONFLICTS_OF_EVENT):
+                    raise Refused(reply.reason)
+                if not (groups := await self._resolve(points, *conflict)):
+                    raise Refused(reply.reason)
+                waiting += groups
+                continue
+            points = sorted(points, key=lambda point: point.time_ns)
+            count = await self._count_refused(points, reply)
+            reason = _TOO_OLD if reply.too_old else reply.reason
+            refused |= {point.position: reason for point in points[:count]}
+            waiting.append(points[count:])
+        return refused
 
-    async def _post(self, body: bytes) -> tuple[int, str]:
-        """Return the response's status, and its message if it is an error from InfluxDB."""
+    async def _resolve(
+        self, points: list[Point], name: str, measurement: str | None, kind: str
+    ) -> list[list[Point]]:
+        """Rename a field that has another type in InfluxDB. Return the groups of points to send again, if that helps."""
+        if measurement is None:
+            suspects = await asyncio.to_thread(measurements_with, points, name, kind)
+            if len(suspects) != 1:
+                # The field must keep its name in the measurements that have no conflict, so send them apart.
+                half = set(suspects[::2])
+                first = [point for point in points if point.measurement in half]
+                return [[point for point in points if point.measurement not in half], first] if first else []
+            measurement = suspects[0].replace("\\", "")
+        names = await asyncio.to_thread(rename, points, Field(name, measurement, kind))
+        for new in sorted(names):
+            self._warn(
+                f'{_VALUES[kind]} of the field "{name}" are written to "{new}" where InfluxDB already has another type '
+                f'in "{measurement}". Query both fields, and give events with different types of value different '
+                "event types (see --type-template for an input)"
+            )
+        return [points] if names else []
+
+    async def _count_refused(self, points: list[Point], reply: Reply) -> int:
+        """Return how many of the oldest `points` InfluxDB refuses. Raises Refused if the batch has to be split instead.
+
+        Splitting would cost two requests for each event of a history that is older than the retention policy.
+        """
+        if count := reply.dropped:
+            if count == len(points):
+                return count
+            if count < len(points):
+                oldest = await self._refusal_of(points[:count])
+                if oldest and oldest.dropped == count and not oldest.conflict():
+                    return count
+        elif reply.too_old:
+            if count := await self._count_too_old(points):
+                return count
+        elif len(points) == 1 and await self._write(()) == reply:
+            raise reply.wrong_setup()
+        raise Refused(reply.reason)
+
+    async def _count_too_old(self, points: list[Point]) -> int:
+        """Search `points`, which are sorted by time, for the first that is not too old. Start with the newest."""
+        low, high, middle = 0, len(points), len(points) - 1
+        while low < high:
+            reply = await self._refusal_of([points[middle]])
+            low, high = (middle + 1, high) if reply and reply.too_old else (low, middle)
+            middle = (low + high) // 2
+        return low
+
+    async def _refusal_of(self, points: Sequence[Point]) -> Reply | None:
+        """Write the points. Return the response if InfluxDB refuses some of them. Raises Outage, WrongSetup."""
+        reply = await self._write(points)
+        if reply.status == HTTPStatus.NO_CONTENT:
+            return None
+        if isinstance(failure := reply.failure(), Refused):
+            return reply
+        raise failure
+
+    async def _write(self, points: Sequence[Point]) -> Reply:
+        return await self._request("POST", self._url, await asyncio.to_thread(_compress, points))
+
+    async def _request(self, method: str, url: URL, body: bytes | None = None) -> Reply:
         if self._session is None:
             raise Outage("not connected to InfluxDB")
         try:
-            async with self._session.post(self._url, data=body, allow_redirects=False) as response:
+            async with self._session.request(method, url, data=body, allow_redirects=False) as response:
                 try:
                     text = await response.content.readexactly(RESPONSE_BYTES)
                 except asyncio.IncompleteReadError as end:
@@ -134,14 +196,7 @@ class Influxdb:
             raise Outage(
                 "InfluxDB sent no valid response; if this repeats, check the scheme and the port"
             ) from None
-        try:
-            problem = msgspec.json.decode(text, type=_Problem)
-        except ValueError:
-            # The body is not valid JSON: it may be a proxy's HTML page, or a long error that was truncated. Return only
-            # a known error phrase from the body.
-            known = _POINT_ERRORS.search(text.decode(errors="replace"))
-            return response.status, known[0] if known else ""
-        return response.status, problem.message or problem.error
+        return read_reply(response.status, text)
 
     async def close(self) -> None:
         """Close the connection."""
@@ -149,24 +204,5 @@ class Influxdb:
             await self._session.close()
 
 
-def _compress(lines: Iterable[str]) -> bytes:
-    return gzip.compress("".join(lines).encode(), compresslevel=3, mtime=0)
-
-
-def failure_of(status: int, message: str) -> Outage | Refused | WrongSetup:
-    """Return the exception for an InfluxDB response whose status is not 204.
-
-    `Refused` causes the connector to park the events. It is therefore returned only if InfluxDB clearly rejected their
-    size or content.
-    """
-    reason = f"InfluxDB responded with {status}" + (f": {escape_controls(message)}" if message else "")
-    # Some releases of InfluxDB 2 report a partial write with the status 500.
-    if status in {413, 422} or (status in {400, 500} and _POINT_ERRORS.search(message)):
-        return Refused(reason)
-    if "retention policy not found" in message:
-        return WrongSetup(f"{reason}; create the retention policy, or correct rp in the URL")
-    if status in {408, 429} or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        return Outage(reason)
-    return WrongSetup(
-        f"{reason}; {_REMEDIES.get(status, 'check the scheme, the host and the port in the URL')}"
-    )
+def _compress(points: Sequence[Point]) -> bytes:
+    return gzip.compress("".join(map(Point.line, points)).encode(), compresslevel=3, mtime=0)

@@ -7,7 +7,7 @@ from base64 import b64encode
 from collections.abc import Sequence
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from shoal.model.lost import LOST_TYPE
 from shoal.types import Event
@@ -35,26 +35,78 @@ These are control characters, and any backslash that InfluxDB would read as an e
 """
 
 
-def to_lines(
-    events: Sequence[Event], conflicts: set[tuple[str, ...]]
-) -> tuple[dict[int, str], dict[int, str]]:
-    """Convert events to InfluxDB line protocol.
+class Field(NamedTuple):
+    """A field with the type of its value. The names have no backslashes, because InfluxDB's errors alter those."""
 
-    Return two maps keyed by event position. The first holds the lines. The second says why an event could not be
-    converted. `conflicts` holds the unescaped (field, measurement, type) triples that InfluxDB has already refused.
-    """
-    lines, refused = {}, {}
+    name: str
+    measurement: str
+    kind: str
+
+
+class Point(NamedTuple):
+    """An event as InfluxDB's point. The names are escaped, and `fields` maps each name to its written value."""
+
+    position: int
+    measurement: str
+    tags: str
+    fields: dict[str, str]
+    time_ns: int
+
+    def typed_fields(self) -> dict[Field, str]:
+        """Return each field with its escaped name."""
+        measurement = self.measurement.replace("\\", "")
+        return {
+            Field(name.replace("\\", ""), measurement, _kind(value)): name for name, value in self.fields.items()
+        }
+
+    def line(self) -> str:
+        """Return the point in line protocol."""
+        fields = ",".join(f"{name}={value}" for name, value in self.fields.items())
+        return f"{self.measurement}{self.tags} {fields} {self.time_ns}\n"
+
+
+def to_points(events: Sequence[Event]) -> tuple[list[Point], dict[int, str]]:
+    """Convert events to points. Also return why an event could not be converted, keyed by its position."""
+    points, refused = [], {}
     for event in events:
         try:
-            lines[event.position] = _line(event, conflicts)
+            points.append(_point(event))
         except ValueError as error:
             refused[event.position] = str(error)
         except OverflowError:
             refused[event.position] = "a number is too large for InfluxDB's floats"
-    return lines, refused
+    return points, refused
 
 
-def _line(event: Event, conflicts: set[tuple[str, ...]]) -> str:
+def measurements_with(points: Sequence[Point], name: str, kind: str) -> list[str]:
+    """Return the escaped measurements in which some point has a field of this name and type."""
+    return sorted(
+        {
+            point.measurement
+            for point in points
+            if any((field.name, field.kind) == (name, kind) for field in point.typed_fields())
+        }
+    )
+
+
+def rename(points: Sequence[Point], field: Field) -> set[str]:
+    """Append `_<type>` to the field's name in each point that has the field. Return the new names."""
+    names = set()
+    for point in points:
+        if (old := point.typed_fields().get(field)) is not None:
+            new = old
+            while new in point.fields:
+                new += f"_{field.kind}"
+            point.fields[new] = point.fields.pop(old)
+            names.add(new.replace("\\", ""))
+    return names
+
+
+def _kind(value: str) -> str:
+    return "string" if value[0] == '"' else "boolean" if value in {"true", "false"} else "float"
+
+
+def _point(event: Event) -> Point:
     time_ns = event.clock_us * 1000 + event.version % SPREAD_NS
     if abs(time_ns) > MAX_NS:
         raise ValueError("InfluxDB stores only times from September 1677 to April 2262")
@@ -70,23 +122,8 @@ def _line(event: Event, conflicts: set[tuple[str, ...]]) -> str:
     data = {"version": event.version} if event.lost else event.data
     _add_fields(fields, "", data if isinstance(data, dict) else {"value": data})
     if not fields:  # InfluxDB requires at least one field in every point.
-        fields["event_id"] = f"event_id={_quote(event.event_id)}"
-    if conflicts:
-        _rename_conflicting(fields, measurement, conflicts)
-    return f"{measurement}{tags} {','.join(fields.values())} {time_ns}\n"
-
-
-def _rename_conflicting(fields: dict[str, str], measurement: str, conflicts: set[tuple[str, ...]]) -> None:
-    """Rename each field that InfluxDB refused because of its type. Append `_<type>` until the name has no conflict."""
-    for plain, field in list(fields.items()):
-        name, value = plain, field[len(plain) + 1 :]
-        kind = "string" if value[0] == '"' else "boolean" if value in {"true", "false"} else "float"
-        while (name.replace("\\", ""), measurement.replace("\\", ""), kind) in conflicts or (
-            name != plain and name in fields
-        ):
-            name += f"_{kind}"
-        del fields[plain]
-        fields[name] = f"{name}={value}"
+        fields["event_id"] = _quote(event.event_id)
+    return Point(event.position, measurement, tags, fields, time_ns)
 
 
 def _series_tags(event: Event) -> str:
@@ -119,7 +156,7 @@ def _add_fields(fields: dict[str, str], path: str, members: dict[str, Any] | lis
             name = _key(name, ',=" ')
             if name in fields:
                 raise ValueError(f"two values in the data would both become the field {name[:80]!r}")
-            fields[name] = f"{name}={_value(value)}"
+            fields[name] = _value(value)
 
 
 def _value(value: str | bytes | float | Decimal) -> str:
