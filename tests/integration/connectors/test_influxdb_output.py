@@ -12,7 +12,7 @@ from aiohttp.test_utils import RawTestServer
 
 from shoal.features.connectors.connector import Activity
 from shoal.features.connectors.outputs.target_warnings import MAX_WARNINGS, SHOWN_DAYS, TargetWarnings
-from shoal.testing import FakeClock
+from shoal.testing.clock import FakeClock
 from shoal.types import timestamp
 from tests.support.fakes.influxdb_releases import FakeInfluxdb2, FakeInfluxdb3
 from tests.support.fakes.output_target import set_output, until_status
@@ -29,7 +29,7 @@ def reading(data, event_type="message", days_ago=0):
 
 
 async def append(node, *events):
-    reply = await node.call("POST", "/v1/streams/cellar/events", {"events": events})
+    reply = await node.call("POST", "/v1/streams/cellar", {"events": events})
     assert reply.status < 300, reply.body
 
 
@@ -86,7 +86,7 @@ async def test_events_that_are_too_old_arrive_after_following_the_remedy(tmp_pat
         status = await until_status(node, lag=0, parked=10)
         assert "lengthen the retention and run `shoal output replay`" in status["refusals"][0]["reason"]
         server.query(f"ALTER RETENTION POLICY autogen ON {database} DURATION 365d")
-        await node.call("POST", "/v1/subscriptions/$output:out/parked/replay", {})
+        await node.call("POST", "/v1/subscriptions/$output:out/parked/replay")
         await until_status(node, transferred=20, parked=0)
     assert server.query("SELECT count(n) FROM message", database)[0]["count"] == 20
 

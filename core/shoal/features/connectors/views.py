@@ -28,7 +28,8 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     For an input, `skipped` counts the messages that were left out on purpose, and `lost` counts the messages that could
     not be stored.
 
-    `refusals` gives the reasons for the most recently parked or lost items.
+    `refusals` gives the reasons for the most recently parked or lost items. `warnings` describes what was
+    transferred, but not in the way that a user would expect.
     """
 
     lag: int | None = None
@@ -36,6 +37,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     parked: int = 0
     lost: int = 0
     refusals: list[Refusal] = []
+    warnings: list[str] = []
 
 
 class Status(Counts, frozen=True, kw_only=True):

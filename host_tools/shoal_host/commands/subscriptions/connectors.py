@@ -189,6 +189,8 @@ def _print_list(kind: Kind, found: list[Input | Output]) -> None:
         for refusal in status.refusals:
             what = "had a problem with" if kind == "input" else "parked"
             note(one_line(f"{each.name} {what} {refusal.subject}: {refusal.reason}"))
+        for warning in status.warnings:
+            note(one_line(f"{each.name} warns: {warning}"))
 
 
 def _to_second(time: str | None) -> str:

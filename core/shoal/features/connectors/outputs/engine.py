@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 from urllib.parse import quote
@@ -21,6 +21,7 @@ from shoal.errors import InvalidRequest, StreamNotFound
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import PORTS, OutputDefinition
 from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Target, WrongSetup
+from shoal.features.connectors.outputs.target_warnings import TargetWarnings
 from shoal.features.connectors.views import Counts, Refusal
 from shoal.model.encoding.names import check_text, check_writable_stream_id
 from shoal.model.machine.sizes import row_bytes
@@ -55,11 +56,13 @@ class _Saved(msgspec.Struct, frozen=True):
 
     `after` is the output's starting point: it sends the events that follow this position. `created` is the store's head
     position when the output was created. `target_id` identifies the external system that received the events.
+    `warnings` is `TargetWarnings.days`.
     """
 
     after: int
     created: int
     target_id: str | None = None
+    warnings: dict[str, int] = {}
 
 
 class Output:
@@ -72,6 +75,8 @@ class Output:
         self._url = _checked_url(definition, context)
         self._saved = msgspec.json.decode(context.saved, type=_Saved | None)
         self._initial = _Saved(store.head if definition.start == "now" else 0, store.head)
+        days = self._saved.warnings if self._saved else {}
+        self._warnings = TargetWarnings(days, context.activity, context.clock)
         self._prepared = asyncio.Event()
         self._batch_events = BATCH_EVENTS
         self._timeout_factor = 1
@@ -120,7 +125,11 @@ class Output:
         safe = self._context.activity.safe
         refusals = [Refusal(event.event_id, safe(event.reason)) for event in parked]
         return Counts(
-            lag=stats.lag, parked=stats.parked, lost=await self._count_lost(name), refusals=refusals
+            lag=stats.lag,
+            parked=stats.parked,
+            lost=await self._count_lost(name),
+            refusals=refusals,
+            warnings=self._warnings.shown(),
         )
 
     async def remove(self) -> None:
@@ -152,7 +161,7 @@ class Output:
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[tuple[Target, str | None]]:
-        target = create_target(self._url, _origin(self._context))
+        target = create_target(self._url, _origin(self._context), self._warnings.add)
         try:
             async with asyncio.timeout(CONNECT_S):
                 target_id = await target.connect()
@@ -188,6 +197,7 @@ class Output:
                 await feed.saved()
                 raise
             self._batch_events, self._failures = min(BATCH_EVENTS, 2 * self._batch_events), 0
+            await self._save_warnings()
             await feed.finish(rows, refused)
             activity.succeeded(len(events) - len(refused))
             self._log_refusals(refused)
@@ -206,6 +216,12 @@ class Output:
                 return {**first, **await self._deliver(target, events[half:], timeout_s)}
             refused = {events[0].position: str(error)}
         return {position: self._context.activity.safe(reason) for position, reason in refused.items()}
+
+    async def _save_warnings(self) -> None:
+        if self._saved is not None and self._saved.warnings != self._warnings.days:
+            saved = replace(self._saved, warnings=self._warnings.days)
+            await self._context.save(msgspec.json.encode(saved))
+            self._saved = saved
 
     def _log_refusals(self, refused: Mapping[int, str]) -> None:
         if refused and (now_ms := self._context.clock.monotonic_ms()) >= self._warn_after_ms:
@@ -235,9 +251,10 @@ class Output:
         return self._lost
 
 
-def create_target(url: str, origin: Origin) -> Target:
+def create_target(url: str, origin: Origin, warn: Callable[[str], None] = _log.warning) -> Target:
     """Return an unconnected client for the external system at `url`.
 
+    The client calls `warn` if it has to alter events in order to store them.
     Raises ValueError, whose message never quotes the URL.
     """
     # Imported late, so that a node loads only the libraries of the targets that it uses.
@@ -253,7 +270,7 @@ def create_target(url: str, origin: Origin) -> Target:
         case "influxdb" | "influxdbs":
             from shoal.features.connectors.outputs.influxdb import Influxdb
 
-            return Influxdb(url)
+            return Influxdb(url, warn)
         case "mqtt" | "mqtts":
             from shoal.features.connectors.outputs.mqtt import MqttBroker
 

@@ -15,9 +15,15 @@ import aiohttp
 from yarl import URL
 
 from shoal.features.connectors.definitions import server_of
-from shoal.features.connectors.outputs.influxdb_points import Field, Point, measurements_with, rename, to_points
+from shoal.features.connectors.outputs.influxdb_points import (
+    Field,
+    Point,
+    measurements_with,
+    rename,
+    to_points,
+)
 from shoal.features.connectors.outputs.influxdb_replies import Reply, read_reply
-from shoal.features.connectors.outputs.target import Outage, Refused, WrongSetup, url_options
+from shoal.features.connectors.outputs.target import Outage, Refused, url_options
 from shoal.outbound.attempt import RESPONSE_BYTES, verifying_context
 from shoal.types import Event
 
@@ -121,7 +127,7 @@ class Influxdb:
     async def _resolve(
         self, points: list[Point], name: str, measurement: str | None, kind: str
     ) -> list[list[Point]]:
-        """Rename a field that has another type in InfluxDB. Return the groups of points to send again, if that helps."""
+        """Rename a field that has another type in InfluxDB. Return the groups of points to send again, or none."""
         if measurement is None:
             suspects = await asyncio.to_thread(measurements_with, points, name, kind)
             if len(suspects) != 1:

@@ -56,7 +56,8 @@ class Point(NamedTuple):
         """Return each field with its escaped name."""
         measurement = self.measurement.replace("\\", "")
         return {
-            Field(name.replace("\\", ""), measurement, _kind(value)): name for name, value in self.fields.items()
+            Field(name.replace("\\", ""), measurement, _kind(value)): name
+            for name, value in self.fields.items()
         }
 
     def line(self) -> str:

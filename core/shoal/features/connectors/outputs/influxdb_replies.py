@@ -85,7 +85,7 @@ class Reply(NamedTuple):
         if _STORAGE_ERRORS.search(message):
             return Outage(self.reason)
         # Some releases of InfluxDB 2 report a partial write with the status 500.
-        if status in {400, 413, 422} or (status == 500 and (self.dropped or _POINT_ERRORS.search(message))):  # noqa: PLR2004
+        if status in {400, 413, 422} or (status == 500 and (self.dropped or _POINT_ERRORS.search(message))):
             return Refused(self.reason)
         if status in {408, 429} or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             return Outage(self.reason)
@@ -93,7 +93,9 @@ class Reply(NamedTuple):
 
     def wrong_setup(self) -> WrongSetup:
         """Return the exception for a refusal that does not depend on the points."""
-        remedy = "it refuses every write, so correct the database or bucket in the URL, or the cause that it names"
+        remedy = (
+            "it refuses every write, so correct the database or bucket in the URL, or the cause that it names"
+        )
         return WrongSetup(f"{self.reason}; {remedy if self.is_json else _CHECK_ADDRESS}")
 
 

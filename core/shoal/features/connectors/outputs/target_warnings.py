@@ -12,7 +12,7 @@ from shoal.features.connectors.connector import Activity
 MAX_WARNINGS: Final = 8
 SHOWN_DAYS: Final = 30
 _DAY_US: Final = 86_400_000_000
-_MORE: Final = "there are more warnings like these; they appear once these have been resolved"
+_MORE: Final = "there are more warnings like these, which are not listed"
 
 _log = logging.getLogger("shoal.connectors")
 

@@ -52,6 +52,7 @@ function connectorCard(kind, { name, url, topics, stream_pattern, status }, cont
 			status.refusals.map(({ subject, reason }) =>
 				warning(kind === "input" ? "Problem with " : "Parked: ", text(subject, 200), ": ", text(reason, 300)),
 			),
+			(status.warnings ?? []).map((each) => warning(text(each, 500))),
 		),
 		controls,
 	);
