@@ -36,6 +36,7 @@ _CHECK: Final = b',"check":"%08x"}'
 _LINE: Final = b"%b" + _CHECK + b"\n"
 _CHECK_BYTES: Final = len(_CHECK % 0)
 _OWN_LINE: Final = b'{"shoal":'
+_END_LINE: Final = b'{"shoal":"end",'
 _PLACEHOLDER_LINE: Final = b'{"shoal":null,'
 _ERROR_LINE: Final = b'{"error":'
 """How the last line begins if damage has interrupted an export over HTTP."""
@@ -187,7 +188,7 @@ class Reader:
                 yield Beginning(item.stream_id, item.version, snapshot)
             elif isinstance(item, Header):
                 raise self._damaged("is a second header: pass each file separately")
-            elif next(self._lines, None) is None:
+            elif not any(map(bytes.strip, self._lines)):
                 return
             else:
                 raise self._damaged("follows the end line: remove it, or pass each file separately")
@@ -242,7 +243,11 @@ class Reader:
             raise self._damaged(f"cannot be read, because {error}. Copy or export the file again") from error
         except archive.MissingLibrary as error:
             raise InvalidRequest(str(error)) from error
-        if held:
+        # Editors and shells drop the last line end. The checksum shows whether the end line is whole.
+        if held.startswith(_END_LINE) and held.removesuffix(b"\r").endswith(b'"}'):
+            self.size += len(held)
+            yield bytes(held)
+        elif held.strip():
             raise self._damaged(
                 "has no line end: the file is cut off or is not an export. Copy or export it again"
             )

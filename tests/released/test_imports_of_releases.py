@@ -55,7 +55,9 @@ async def test_what_a_release_imported_is_not_stored_again(release: Path, tmp_pa
         async with shoal.connect(node.url) as store:
             assert [event.data["n"] for event in await store.streams.read("rain")] == [1, 2, 2, 3, 4, 4, 5, 6]
             await store.streams.scavenge("rain", before_version=3, require_snapshot=False)
-        assert "(already there)" in await send(node, rain, days(1, 2, 2, 3, 4, 4, 5, 6), *TYPED)
+        assert "(5 of 8 already there, 3 of 8 removed" in await send(
+            node, rain, days(1, 2, 2, 3, 4, 4, 5, 6), *TYPED
+        )
 
         await send(node, text, "place,n\n,°C\nshed,4\n", by=release)
         assert "1 of 2 already" in await send(node, text, "place,n\n,°C\nshed,4\nbarn,5\n")

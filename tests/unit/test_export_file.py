@@ -32,7 +32,7 @@ def read(content: bytes) -> list[Event | Beginning]:
 def test_a_file_is_read_back_and_refused_if_it_is_cut_anywhere(compression: Compression | None) -> None:
     content = written(compression)
     assert read(content) == ITEMS
-    for size in range(len(content)):
+    for size in range(len(content) - (compression is None)):  # The last line end may be missing.
         with pytest.raises(DamagedFile):
             read(content[:size])
 
@@ -65,6 +65,15 @@ def test_missing_moved_and_added_lines_are_found(order: str, message: str) -> No
 
 def test_windows_line_ends_and_a_byte_order_mark_change_nothing() -> None:
     assert read(b"\xef\xbb\xbf" + written().replace(b"\n", b"\r\n")) == ITEMS
+
+
+@pytest.mark.parametrize("end", [b"", b"\r", b"\n\n", b"\r\n\r\n \t\n", b"\n  "])
+def test_white_space_at_the_end_changes_nothing_and_hides_nothing(end: bytes) -> None:
+    whole = written().rstrip()
+    assert read(whole + end) == ITEMS
+    for damaged in (whole[:-1], whole.rpartition(b"\n")[0], whole + b"\n\nmore"):
+        with pytest.raises(DamagedFile):
+            read(damaged + end)
 
 
 def test_a_later_format_is_refused() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from typing import Any, Final
@@ -28,6 +29,11 @@ _TABLE: Final = re.compile(rb"[^\[{]*[,;\t][^\[{]*")
 _ONE_ARRAY: Final = "--format jsonl reads each line as one value, even if the line is an array"
 _PRINTED_PAGE: Final = re.compile(rb'\s*\{(?:[^{\["]|"(?:[^"\\]|\\.)*+")*?"events"\s*:\s*\[')
 """Matches the beginning of what `shoal read --json` and `shoal query --json` print, up to the first event."""
+_NOT_FINITE: Final = re.compile(rb"(?i)nan|inf")
+_TEXT_OR_NOT_FINITE: Final = re.compile(
+    rb'(?P<text>"(?:[^"\\]|\\.)*+"?)(?P<colon>\s*:)?|(?<![\w.+-])[-+]?(?:nan|inf|infinity)\b', re.IGNORECASE
+)
+_NAMES_COUNTED: Final = 20
 
 
 class _WholeEvent(msgspec.Struct, forbid_unknown_fields=True):
@@ -85,7 +91,37 @@ def whole_event(raw: bytes, place: str) -> NewEvent:
     return NewEvent(whole.event_type, data, metadata, whole.tags, whole.event_id, content_type, time)
 
 
-def read_whole_events(lines: Lines, *, of_file: bool) -> Iterator[Record]:
+def _with_nulls(raw: bytes) -> tuple[bytes, list[bytes]]:
+    """Return `raw` with null for each NaN and infinity, and the name that precedes each of them."""
+    names: list[bytes] = []
+    name = b"data"
+
+    def replaced(found: re.Match[bytes]) -> bytes:
+        nonlocal name
+        if found["text"] is None:
+            names.append(name)
+            return b"null"
+        if found["colon"]:
+            name = found["text"][1:-1]
+        return found[0]
+
+    return _TEXT_OR_NOT_FINITE.sub(replaced, raw) if _NOT_FINITE.search(raw) else raw, names
+
+
+def allowing_nan(make: MakeEvent, no_readings: Counter[str]) -> MakeEvent:
+    """Return `make` for JSON in which NaN and the infinities mean null. They are counted by name in `no_readings`."""
+
+    def make_with_nulls(raw: bytes, place: str) -> NewEvent:
+        raw, names = _with_nulls(raw)
+        event = make(raw, place)
+        for name in map(bytes.decode, names):
+            no_readings[name if name in no_readings or len(no_readings) < _NAMES_COUNTED else "..."] += 1
+        return event
+
+    return make_with_nulls
+
+
+def read_whole_events(lines: Lines, no_readings: Counter[str], *, of_file: bool) -> Iterator[Record]:
     """Read events with all their fields from JSON input, which may also be the output of `shoal read --json`."""
     if _next_object(lines).strip() == b"{":  # a lone "{" starts an indented document, such as jq's output
         number, document = lines.number + 1, bytearray()
@@ -99,7 +135,7 @@ def read_whole_events(lines: Lines, *, of_file: bool) -> Iterator[Record]:
         return
     while _PRINTED_PAGE.match(_next_object(lines)):
         yield from _printed_events(next(lines), lines.number, lines.warn)
-    yield from read_json_events(lines, whole_event, arrays=True, of_file=of_file)
+    yield from read_json_events(lines, allowing_nan(whole_event, no_readings), arrays=True, of_file=of_file)
 
 
 def _next_object(lines: Lines) -> bytes:
@@ -184,7 +220,7 @@ def _line_events(lines: Lines, make: MakeEvent, *, of_file: bool) -> Iterator[Re
 
 def _is_truncated(line: bytes) -> bool:
     """Return whether `line` is a truncated JSON value."""
-    text = line.decode(errors="ignore")  # the line may end in the middle of a character
+    text = _with_nulls(line)[0].decode(errors="ignore")  # the line may end in the middle of a character
     for rest in ("", "0"):  # appending "0" completes a number that was cut off, such as "1."
         try:
             msgspec.json.decode(text + rest)
@@ -196,7 +232,7 @@ def _is_truncated(line: bytes) -> bool:
 
 def _is_json(raw: bytes) -> bool:
     try:
-        msgspec.json.decode(raw)
+        msgspec.json.decode(_with_nulls(raw)[0])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return False
     return True

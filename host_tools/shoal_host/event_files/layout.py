@@ -25,9 +25,9 @@ _SEPARATOR_LINE: Final = re.compile(rb'\s*"?sep=(.)"?\s*')
 """Matches a first line such as `sep=;`, which tells Excel the separator."""
 _MARK: Final = "\ufeff"
 """The byte-order mark, which appears in the middle of the input when files were concatenated."""
-_VALUE: Final = re.compile(r"[-+\u2212]?[.,]?\d[\d.,eE+-]*$|\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d")
+VALUE: Final = re.compile(r"[-+\u2212]?[.,]?\d[\d.,eE+-]*$|\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d")
 """Matches a number, a date or a time, as opposed to a column name or a unit."""
-_TIME: Final = re.compile(r"\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d|\d{10}")
+TIME: Final = re.compile(r"\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d|\d{10}")
 _TIME_NAME: Final = re.compile(r"time|date|zeit|datum|heure|hora|fecha|tijd|\bts\b|_at\b", re.IGNORECASE)
 _TIME_UNIT: Final = re.compile(r"local|iso|unix|epoch|(milli)?sec|yy|hh|jj", re.IGNORECASE)
 _UNIT: Final = re.compile(
@@ -47,11 +47,13 @@ class TableOptions(NamedTuple):
     time_format: str | None = None
     time_zone: tzinfo | None = None
     decimal: str | None = None
+    stream_column: str | None = None
+    stream_prefix: str = ""
 
     @property
     def own_columns(self) -> list[str]:
-        """The columns that supply an event's type and time, and are therefore left out of its data."""
-        return [*filter(None, [self.type_column]), *self.time_columns]
+        """The columns that supply an event's stream, type and time, and are therefore left out of its data."""
+        return [*filter(None, [self.stream_column, self.type_column]), *self.time_columns]
 
     @property
     def literal_names(self) -> list[str]:
@@ -66,6 +68,7 @@ class Layout(NamedTuple):
     separator: str
     unit_rows: list[list[str]]
     first_row: list[str]
+    has_dashes: bool = False  # a row such as `,,-,-` follows `unit_rows`, and earlier releases stored it
 
 
 class _Header(NamedTuple):
@@ -90,7 +93,7 @@ class _Header(NamedTuple):
     @property
     def has_values(self) -> bool:
         """Whether this candidate header row contains a number, a date or a time, as in `Serial,12345`."""
-        return any(map(_VALUE.match, self.names))
+        return any(map(VALUE.match, self.names))
 
     @property
     def first_values(self) -> list[str]:
@@ -99,7 +102,7 @@ class _Header(NamedTuple):
         Only `UNIT_ROWS` + 1 rows are searched.
         """
         rows = (fitted(row, self.names) for row in self.below[: UNIT_ROWS + 1])
-        return next((row for row in rows if any(map(_VALUE.match, row))), [])
+        return next((row for row in rows if any(map(VALUE.match, row))), [])
 
     def _fits(self, cells: list[str]) -> bool:
         row = fitted(cells, self.names)
@@ -153,21 +156,33 @@ def find_layout(lines: Lines, form: TableOptions) -> Layout:
         both = " and ".join(_SEPARATORS[separator] for separator in found)
         raise InvalidRequest(
             f"line {lines.number + header.at + 1} has {both} between the column names: put names that contain a "
-            "separator in quotes"
+            "separator in quotes, or name a column with --time-column or --number-column"
         )
     units = _unit_rows(header, form)
-    first_row = next(iter(header.below[units:]), [])
+    first_row, second_row, *_ = [*header.below[units : units + 2], [], []]
+    # Without an empty cell or a missing time, dashes are a row in which no sensor gave a reading.
+    has_dashes = (
+        not form.time_columns
+        and header.fitting > units
+        and _only_dashes(first_row)
+        and ("" in first_row or any(map(TIME.match, second_row)))
+    )
+    first_row = second_row if has_dashes else first_row
     if header.has_values and not form.literal_names and _kinds(header.names) == _kinds(first_row):
         lines.warn(
             f"line {lines.number + header.at + 1} looks like a row of data, but gives the columns their names and is "
             "not stored: if the table has no column names, add them and import it into another stream"
         )
-    return Layout(header.at, header.separator, header.below[:units], first_row)
+    return Layout(header.at, header.separator, header.below[:units], first_row, has_dashes)
+
+
+def _only_dashes(row: list[str]) -> bool:
+    return not any(cell.strip("-\u2212\u2013\u2014") for cell in row)
 
 
 def _kinds(row: list[str]) -> list[tuple[bool, bool]]:
     """Return two flags for each cell: whether it looks like a data value, and whether it looks like a time."""
-    return [(bool(_VALUE.match(cell)), bool(_TIME.match(cell))) for cell in row]
+    return [(bool(VALUE.match(cell)), bool(TIME.match(cell))) for cell in row]
 
 
 def _without_header(sample: list[str], form: TableOptions) -> Layout:
@@ -202,7 +217,7 @@ def _best(sample: list[str], form: TableOptions) -> _Header | None:
 
 def _may_be_title(header: _Header) -> bool:
     """Return whether the line chosen as the header might be a title instead of the column names."""
-    has_words_below = any(not any(map(_VALUE.match, row)) for row in header.below[:UNIT_ROWS])
+    has_words_below = any(not any(map(VALUE.match, row)) for row in header.below[:UNIT_ROWS])
     return _could_be_data(header.names) and (header.has_values or has_words_below)
 
 
@@ -255,7 +270,7 @@ def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool)
     The check is strict, because mistaking a data row for the header would drop all data above that row.
     """
     names, values = header.names, header.first_values
-    if header.has_values or any(map(NO_READING.fullmatch, names)):
+    if header.has_values or _may_lack_readings(header, above):
         return False
     if not above:
         return header.fitting >= min(header.at, 2, len(header.below))
@@ -263,16 +278,29 @@ def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool)
     if len(values) != len(names) or could_be_units:
         return False
     as_wide = [row for row in (fitted(row, names) for row in above) if len(row) == len(names)]
-    times = [at for at, name in enumerate(names) if _TIME_NAME.search(name) and _TIME.match(values[at])]
+    times = [at for at, name in enumerate(names) if _TIME_NAME.search(name) and TIME.match(values[at])]
     if times:
-        return not any(_TIME.match(row[at]) for row in as_wide for at in times)
-    only_values = all(map(_VALUE.match, filter(None, values)))
+        return not any(TIME.match(row[at]) for row in as_wide for at in times)
+    only_values = all(map(VALUE.match, filter(None, values)))
     if as_wide:
-        return only_values and all(
-            not _VALUE.match(row[0]) and any(map(_VALUE.match, row)) for row in as_wide
-        )
+        return only_values and all(not VALUE.match(row[0]) and any(map(VALUE.match, row)) for row in as_wide)
     has_details = bool(re.search(r"[\d:]", "".join(above[0])))
     return only_values or _unit_rows(header, TableOptions()) > 0 or (after_gap and has_details)
+
+
+def _may_lack_readings(header: _Header, above: list[list[str]]) -> bool:
+    """Return whether `header` may be a row of data with words such as "error" in place of its readings."""
+    words = [name != "#" and bool(NO_READING.fullmatch(name)) for name in header.names]
+    if not any(words):
+        return False
+    below = next(iter(header.below[_unit_rows(header, TableOptions()) :]), [])
+    # Another name above a value shows that the words are names too.
+    return not any(
+        name
+        and not is_word
+        and (TIME.match(cell) and _TIME_NAME.search(name) if above else VALUE.match(cell))
+        for name, is_word, cell in zip(header.names, words, below, strict=False)
+    )
 
 
 def _separators(line: str, form: TableOptions) -> list[str]:
@@ -295,16 +323,18 @@ def _unit_rows(header: _Header, form: TableOptions) -> int:
         return count
     # Without a declared number or time column, a word such as "m" could be data instead of a unit. So count these rows
     # as units only if the row after them contains a number, a date or a time.
-    return count if any(_VALUE.match(cell) for row in rows[count : count + 1] for cell in row) else 0
+    return count if any(VALUE.match(cell) for row in rows[count : count + 1] for cell in row) else 0
 
 
 def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
     names = header.names
     row = fitted(row, names)
     times = [find_columns(name, names)[0] for name in form.time_columns]
-    if any(_VALUE.match(cell) for at, cell in enumerate(row) if at not in times):
+    if any(VALUE.match(cell) for at, cell in enumerate(row) if at not in times):
         return False
     numbers = {at for pattern in form.number_columns for at in find_columns(pattern, names, wildcards=True)}
+    if times and _only_dashes(row) and "" in row:
+        return True
     if times:
         return _has_units_beside_time(row, " ".join(row[at] for at in times), numbers, header.first_values)
     words = [row[at] for at in numbers or range(len(row)) if row[at]]
@@ -320,16 +350,14 @@ def _has_units_beside_time(row: list[str], time: str, numbers: set[int], values:
 
     `time` is the text in the row's time columns, and may be empty.
     """
-    if _VALUE.fullmatch(time.strip()) or re.search(
+    if VALUE.fullmatch(time.strip()) or re.search(
         r"\d\d", re.sub(r"[+\u2212-]\d\d?:?\d\d\b|(UTC|GMT) ?.[\d:]+|8601|1970|24 ?h", "", time)
     ):
         return False
     if zones_in(time) or _TIME_UNIT.search(time) or any(map(_UNIT.fullmatch, set(time.split()) - {"-"})):
         return True
     texts = {
-        at
-        for at, cell in enumerate(values)
-        if cell and not (_VALUE.match(cell) or NO_READING.fullmatch(cell))
+        at for at, cell in enumerate(values) if cell and not (VALUE.match(cell) or NO_READING.fullmatch(cell))
     }
     return any(
         (at not in texts and _UNIT.fullmatch(cell)) or (at in numbers and " " not in cell)

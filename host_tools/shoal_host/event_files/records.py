@@ -35,6 +35,7 @@ class Report:
     def __init__(self, show: Callable[[str], None] | None) -> None:
         self.no_readings: Counter[str] = Counter()  # per column, the number of cells such as "n/a"
         self.warnings: list[str] = []
+        self.noun = "cell"  # what `no_readings` counts
         self._show = show
         self._more = 0
 
@@ -55,7 +56,7 @@ class Report:
         count = self.no_readings.total()
         columns = ", ".join(f"{cells} in {shown(name)}" for name, cells in self.no_readings.items())
         return (
-            f"; {count} {'cell' if count == 1 else 'cells'} without a reading became null ({columns})"
+            f"; {count} {self.noun}{'' if count == 1 else 's'} without a reading became null ({columns})"
             if count
             else ""
         )

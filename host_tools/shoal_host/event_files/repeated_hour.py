@@ -24,6 +24,7 @@ class TimedRow(NamedTuple):
     event: NewEvent
     when: datetime
     misread: datetime | None = None  # the wrong time that an import by an older shoal release may have stored
+    stream: str = ""  # the stream's id, if the table has a column for it
 
     @property
     def since_epoch(self) -> timedelta:

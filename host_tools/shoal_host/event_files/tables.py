@@ -17,16 +17,19 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from shoal.errors import InvalidRequest
+from shoal.model.encoding.names import check_writable_stream_id
 from shoal.model.time.timestamps import EARLIEST_US, LATEST_US
 from shoal.system.text_files import not_utf8
-from shoal.types import JSON, Metadata, NewEvent, timestamp
-from shoal_host.event_files.cells import number_reader, shown
+from shoal.types import JSON, Limits, Metadata, NewEvent, timestamp
+from shoal_host.event_files.by_stream import by_stream
+from shoal_host.event_files.cells import NotNumberError, number_reader, shown
 from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, unescape_formulas
 from shoal_host.event_files.layout import Layout, TableOptions, cleaned, find_columns, find_layout, fitted
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record
 from shoal_host.event_files.repeated_hour import TimedRow, resolved
 from shoal_host.event_files.times import EPOCH, checked_format, misread_time, time_reader
+from shoal_host.event_files.totals import is_totals, may_be_totals
 
 CELL_CHARS: Final = 16 * 1024 * 1024
 """The maximum length of a cell. A longer cell has probably lost its closing quote."""
@@ -39,6 +42,10 @@ _CLOCK_NAME: Final = re.compile(r"(time|hour|(uhr)?zeit|heure|hora|ora|tijd)(?![
 _DATE_NAME: Final = re.compile(r"(date|day|datum|fecha|data)(?![a-z])", re.IGNORECASE)
 _HALF_DAY: Final = re.compile(r"[ap]\.? ?m\.?", re.IGNORECASE)
 _HALF_DAY_NAME: Final = re.compile(r"a\.?m\W*_?p\.?m|meridie|period", re.IGNORECASE)
+_HISTORY: Final = ["entity_id", "state", "last_changed"]
+"""The first columns of Home Assistant's history. Only the rows of thermostats and the like have further cells."""
+_TOTALS_ROWS: Final = 10
+_LIMITS: Final = Limits()
 _encode = msgspec.json.encode
 _Value = TypeVar("_Value")
 
@@ -62,6 +69,36 @@ def read_table_events(
 
     In a number column, a word such as "n/a" becomes null. Such cells are counted per column in `no_readings`.
     """
+    units, rows = _open(lines, form, common, no_readings)
+    yield from units
+    yield from _records(rows, lines, form)
+
+
+def read_table_streams(
+    lines: Lines,
+    form: TableOptions,
+    common: NewEvent,
+    no_readings: Counter[str],
+    on_row: Callable[[], object],
+) -> Iterator[tuple[str, Iterator[Record]]]:
+    """Read a whole table that has a stream column, and then yield each stream's id and events.
+
+    `on_row` is called for each row that is read. Raises InvalidRequest, OSError.
+    """
+
+    def counted() -> Iterator[TimedRow]:
+        for row in _open(lines, form, common, no_readings)[1]:
+            on_row()
+            yield row
+
+    for stream_id, rows in by_stream(counted()):
+        yield stream_id, _records(rows, lines, form)
+
+
+def _open(
+    lines: Lines, form: TableOptions, common: NewEvent, no_readings: Counter[str]
+) -> tuple[list[Record], Iterator[TimedRow]]:
+    """Read the headings. Return the rows of units that earlier releases stored, and the rows of data."""
     csv.field_size_limit(CELL_CHARS)
     layout = find_layout(lines, form)
     titles = list(islice(lines, layout.title_lines))
@@ -71,23 +108,52 @@ def read_table_events(
     rows = _rows(lines, layout.separator)
     header = next(rows, None)
     if header is None:
-        return
+        return [], iter(())
     if (
         tuple(header.cells[: len(OWN_COLUMNS)]) == OWN_COLUMNS
     ):  # the table was written by `shoal read` or `shoal export`
         header, rows = _unescape_row(header), map(_unescape_row, rows)
         if LOST_COLUMN in header.cells:
             lines.warn(f"the column {LOST_COLUMN} marks lost events, whose rows become ordinary events")
-    table = _Table(header, layout, form, common, no_readings)
+    table = _Table(header, layout, form, common, no_readings, warn=lines.warn)
     if len(table.times) > len(form.time_columns):
         lines.warn(f"times are read from the columns {table.named(table.times)} together")
     headings = [header.cells]
-    for units in islice(rows, len(layout.unit_rows)):
+    once_stored = []
+    for at, units in enumerate(islice(rows, len(layout.unit_rows) + layout.has_dashes)):
         lines.warn(f"left out line {units.line}, a row of units: {shown(layout.separator.join(units.cells))}")
-        headings.append(units.cells)
-        if not (form.time_columns or form.number_columns or units.undecodable):
-            yield Record(units.line, table.event(units)[0], is_units=True)
-    events = _events(_complete(rows, lines, table, headings), lines, table)
+        is_dashes = at == len(layout.unit_rows)
+        if not is_dashes:
+            headings.append(units.cells)
+        if not (form.time_columns or form.stream_column or units.undecodable) and (
+            is_dashes or not form.number_columns
+        ):
+            once_stored.append(Record(units.line, table.event(units)[0], is_units=True))
+    no_readings.clear()  # A dash among the units is not a missing reading.
+    rows = _without_totals(rows, lines, layout, table.times)
+    return once_stored, _events(_complete(rows, lines, table, headings), lines, table)
+
+
+def _without_totals(rows: Iterator[_Row], lines: Lines, layout: Layout, times: list[int]) -> Iterator[_Row]:
+    """Yield the rows, except for the rows of totals that end the table."""
+    held: list[_Row] = []
+    last = None
+    for row in rows:
+        if last is not None and len(held) < _TOTALS_ROWS and is_totals(row.cells, layout.first_row, times):
+            held.append(row)
+            continue
+        yield from held
+        held, last = [], row
+        yield row
+    for row in held:
+        lines.warn(f"left out line {row.line}, a row of totals: {shown(layout.separator.join(row.cells))}")
+    if last is not None and not times and may_be_totals(last.cells):
+        lines.warn(
+            f"line {last.line} may be a row of totals, but is stored because it could also be a reading"
+        )
+
+
+def _records(events: Iterator[TimedRow], lines: Lines, form: TableOptions) -> Iterator[Record]:
     if not form.time_columns:
         yield from (Record(row.line, row.event) for row in events)
         return
@@ -159,7 +225,7 @@ def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[
         short = None
         if row.cells in headings and (table.times or lines.follows_zeros):
             lines.warn(f"left out line {row.line}, which repeats the column names or units")
-        elif len(fitted(row.cells, table.names)) < len(table.names):
+        elif len(fitted(row.cells, table.names)) < table.fewest_cells:
             if lines.follows_zeros:
                 lines.warn(f"left out the rest of line {row.line}, which has too few cells")
             else:
@@ -178,6 +244,7 @@ def _events(rows: Iterator[_Row], lines: Lines, table: _Table) -> Iterator[Timed
     for row in rows:
         try:
             event, when = table.event(row)
+            stream_id = table.stream_id(row)
         except _BadCell as error:
             first_is_cut = lines.follows_zeros and error.facts["column"] == 1
             last_is_cut = not lines.has_end and error.facts["column"] == len(row.cells)
@@ -187,14 +254,21 @@ def _events(rows: Iterator[_Row], lines: Lines, table: _Table) -> Iterator[Timed
             continue
         began = True
         lines.warn_of_missing_part()
-        yield TimedRow(row.line, event, when, table.misread_time(row, when))
+        yield TimedRow(row.line, event, when, table.misread_time(row, when), stream_id)
 
 
 class _Table:
     """Converts the rows of a table to events, according to the table's header and the caller's options."""
 
     def __init__(
-        self, header: _Row, layout: Layout, form: TableOptions, common: NewEvent, no_readings: Counter[str]
+        self,
+        header: _Row,
+        layout: Layout,
+        form: TableOptions,
+        common: NewEvent,
+        no_readings: Counter[str],
+        *,
+        warn: Callable[[str], None],
     ) -> None:
         if header.undecodable:
             raise InvalidRequest(header.undecodable)
@@ -202,7 +276,10 @@ class _Table:
         self._common = common
         self._no_readings = no_readings
         self._type = None if form.type_column is None else self._find_columns(form.type_column)[0]
+        self._stream = None if form.stream_column is None else self._find_columns(form.stream_column)[0]
         self._form = form
+        self._warn = warn
+        self._with_text: set[int] = set()
         time_format = form.time_format and checked_format(form.time_format)
         self.times = self._find_time_columns(time_format, layout.first_row)
         self._check_time_is_whole(time_format, layout.first_row)
@@ -213,11 +290,14 @@ class _Table:
         headings = [fitted(row, self.names) for row in (self.names, *layout.unit_rows)]
         heading = " ; ".join(row[at] for row in headings for at in self.times)
         self._read_time = time_reader(time_format, form.time_zone, heading)
-        self._read_number = number_reader(form.decimal, with_commas_between=layout.separator == ",")
+        self._read_number = number_reader(form.decimal, warn, with_commas_between=layout.separator == ",")
         self._numbers = {
             at for pattern in form.number_columns for at in self._find_columns(pattern, wildcards=True)
         }
-        self._data = [at for at in range(len(self.names)) if at != self._type and at not in self.times]
+        own = {self._stream, self._type, *self.times} - {None}
+        self._data = [at for at in range(len(self.names)) if at not in own]
+        is_history = self._stream is not None and self.names[: len(_HISTORY)] == _HISTORY and own <= {0, 1, 2}
+        self.fewest_cells = len(_HISTORY if is_history else self.names)
         # Name each field as the caller spelled its column, even if the file's header uses a different letter case.
         spelled = {self._find_columns(name)[0]: name for name in form.literal_names}
         self._fields = [spelled.get(at, name) for at, name in enumerate(self.names)]
@@ -235,17 +315,22 @@ class _Table:
             raise _BadCell(
                 row.undecodable, column=next((at for at, cell in enumerate(cells, 1) if "\ufffd" in cell), 0)
             )
-        if len(cells) != len(self.names):
+        if not self.fewest_cells <= len(cells) <= len(self.names):
             raise InvalidRequest(
                 f"line {line} has {len(cells)} cells, but line {self._line} has {len(self.names)} column names: put "
                 "cells that contain the separator in quotes, and complete or remove rows that are cut short"
+                + (
+                    ""
+                    if self._form.literal_names
+                    else f". If line {self._line} is a title, name a column with --time-column or --number-column"
+                )
             )
         if cells == self.names:
             raise InvalidRequest(
                 f"line {line} has the column names again: remove it, or send what follows as a file of its own"
             )
         when = self._read(line, self.times, cells, self._time) if self.times else EPOCH
-        members = [self._member(line, at, cells) for at in self._data]
+        members = [self._member(line, at, cells) for at in self._data if at < len(cells)]
         event = msgspec.structs.replace(
             self._common,
             event_type=self._common.event_type if self._type is None else cells[self._type],
@@ -253,6 +338,24 @@ class _Table:
             data_content_type=JSON,
         )
         return event, when
+
+    def stream_id(self, row: _Row) -> str:
+        """Return the id of a row's stream, or "" if there is no stream column. Raises InvalidRequest."""
+        if self._stream is None:
+            return ""
+        return self._read(row.line, [self._stream], fitted(row.cells, self.names), self._stream_id)
+
+    def _stream_id(self, cell: str) -> str:
+        if not cell:
+            raise ValueError("names no stream: fill in the cell, or remove the row")
+        stream_id = self._form.stream_prefix + cell
+        try:
+            check_writable_stream_id(stream_id, _LIMITS, "the id")
+        except InvalidRequest as error:
+            raise ValueError(
+                f"cannot name a stream ({error.detail}): change the cell or the prefix"
+            ) from error
+        return stream_id
 
     def misread_time(self, row: _Row, when: datetime) -> datetime | None:
         """Return the time that older releases of shoal parsed from `row`, or None if they parsed it correctly.
@@ -289,7 +392,19 @@ class _Table:
             )
         if at not in self._numbers:
             return self._keys[at] + _encode(cell)
-        number = self._read(line, [at], cells, self._read_number)
+        try:
+            number = self._read(line, [at], cells, self._read_number)
+        except _BadCell as error:
+            # Where sensors share a column, some report numbers and others report states such as "on".
+            if self._stream is None or not isinstance(error.__cause__, NotNumberError):
+                raise
+            if at not in self._with_text:
+                self._with_text.add(at)
+                self._warn(
+                    f"line {line}, column {self.named([at])}: {shown(cell)} is not a number, so it is stored as text, "
+                    "and so are other such cells of this column"
+                )
+            return self._keys[at] + _encode(cell)
         if number is None and cell:
             self._no_readings[self._fields[at]] += 1
         return self._keys[at] + (number or "null").encode()

@@ -153,6 +153,17 @@ async def test_apostrophes_are_removed_only_from_tables_of_read(
     assert (own.data.items() >= data.items(), other.data["a"]) == (True, "'-dry")
 
 
+@pytest.mark.parametrize("kept", [1, 3])
+async def test_removed_events_are_not_said_to_be_there(old: Board, new: Board, file: Path, kept: int) -> None:
+    await old.count_to("s", 10)
+    await old.shoal("export", file)
+    await old.store.streams.scavenge("s", before_version=10 - kept, require_snapshot=False)
+    output = await old.shoal("import", file)
+    assert f"{kept} were already there, {10 - kept} were removed earlier and not restored" in output
+    assert "import it into another store" in output
+    assert "10 events were stored" in await new.shoal("import", file)
+
+
 async def test_known_ids_count_whatever_their_time_unless_the_content_differs(
     old: Board, new: Board, file: Path
 ) -> None:
@@ -166,7 +177,10 @@ async def test_known_ids_count_whatever_their_time_unless_the_content_differs(
     await old.shoal("export", file)
     output = await new.shoal("import", file, code=3)
     assert "refused stream 'other', line 12: the store has another event with the id 'e2'" in output
-    assert "3 events were stored, 5 were already there, 4 of refused" in output
+    assert (
+        "3 events were stored, 3 were already there, 2 were removed earlier and not restored, 4 of refused"
+        in output
+    )
     assert [await new.store.streams.get_version(name) for name in ("same", "removed", "other")] == [3, 3, 0]
 
 

@@ -29,6 +29,7 @@ from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.reads import aggregates
 from shoal.model.time.timestamps import Exact
 from shoal.store.api import Store
+from shoal.store.transfer.duplicates import Duplicates
 from shoal.types import ANY_VERSION, MAX_VERSION, Event, Limits, NewEvent, Snapshot, StreamWrite
 
 BATCH_EVENTS: Final = 1_000
@@ -59,7 +60,7 @@ class Import:
         reuse_ids: bool = False,
     ) -> None:
         self.stored = 0
-        self.known = 0
+        self.duplicates = Duplicates()
         self.left_out = 0
         """How many events were not imported, because their stream is a system stream or was refused."""
         self.placeholders = 0
@@ -245,8 +246,9 @@ class Import:
         self.in_flight = False
         count = sum(map(len, batch.values()))
         known = count if result.duplicate else result.skipped
-        self.known += known
         self.stored += count - known
+        for appended in result.results if known else ():
+            await self.duplicates.add(self._store.streams, appended, [*map(_new, batch[appended.stream_id])])
 
     async def _without_known(self, events: list[Event], error: EventIdReused) -> list[Event]:
         """Return those of `events` that are not stored yet, by comparing them with one page of their stream.
@@ -264,11 +266,11 @@ class Import:
                     event, f"the store has another event with the id {event.event_id!r}: use another store"
                 )
                 return events
+        self.duplicates.readable += len(events) - len(new)
         if len(new) == len(events):
             new = events[await self._count_removed(events) :]
         if len(new) == len(events):
             self._refuse(events[0], f"the store has removed another event with the id {error.event_id!r}")
-        self.known += len(events) - len(new)
         return new
 
     async def _count_removed(self, events: list[Event]) -> int:
@@ -282,9 +284,10 @@ class Import:
             timed = [*map(_new, events[:count])]
             for sent in ([replace(event, occurred_at=None) for event in timed], timed):
                 with suppress(EventIdReused, WrongExpectedVersion):
-                    await self._store.streams.append(
+                    result = await self._store.streams.append(
                         events[0].stream_id, MAX_VERSION, sent, skip_known=self._skip_known
                     )
+                    await self.duplicates.add(self._store.streams, result, sent)
                     return count
             count //= 2
         return 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -16,6 +17,10 @@ from shoal_host.terminal.exits import CONFLICT, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.signals import run_until_signalled
+
+_REMOVED: Final = (
+    "the removed events cannot be read in this store: keep the file, or import it into another store"
+)
 
 
 @click.command(
@@ -62,7 +67,8 @@ def import_files(
     event is skipped if its stream already has an event with the same id and content. If a stream is refused, the others
     are still imported, and the exit code is 3.
 
-    With --json it prints one document: {"stored", "already_there", "left_out"}.
+    With --json it prints one document: {"stored", "already_there", "left_out"}, and "removed" if the store has
+    removed some of the events. Those are not stored again.
     """
 
     async def run() -> Import:
@@ -78,6 +84,8 @@ def import_files(
     job = run_until_signalled(run())
     if job.placeholders:
         note(f"shoal: {_flattened(job)}")
+    if job.duplicates.removed:
+        note(f"shoal: warning: {_REMOVED}")
     print_result(_counts(job), _summary(job), as_json=as_json)
 
 
@@ -111,6 +119,8 @@ def _explain(error: ShoalError, job: Import, *, as_json: bool) -> None:
         for stream_id, reason in job.refused.items():
             note(one_line(f"shoal: refused stream {stream_id!r}, {reason}"))
     error.add_note(_summary(job) + (", and one more batch may be stored" if job.in_flight else ""))
+    if job.duplicates.removed:
+        error.add_note(_REMOVED)
     if job.placeholders:
         error.add_note(_flattened(job))
     if job.awaiting_snapshot:
@@ -125,9 +135,16 @@ def _flattened(job: Import) -> str:
 
 
 def _counts(job: Import) -> dict[str, int]:
-    return {"stored": job.stored, "already_there": job.known, "left_out": job.left_out}
+    counts = {"stored": job.stored, "already_there": job.duplicates.readable, "left_out": job.left_out}
+    rare = {"removed": job.duplicates.removed, "sent_before": job.duplicates.unchecked}
+    return counts | {name: count for name, count in rare.items() if count}
 
 
 def _summary(job: Import) -> str:
-    left_out = f", {job.left_out:,} of refused or system streams were left out" if job.left_out else ""
-    return f"{job.stored:,} events were stored, {job.known:,} were already there{left_out}"
+    rare = {
+        "were removed earlier and not restored": job.duplicates.removed,
+        "were sent before to streams that the token may not read": job.duplicates.unchecked,
+        "of refused or system streams were left out": job.left_out,
+    }
+    rest = "".join(f", {count:,} {what}" for what, count in rare.items() if count)
+    return f"{job.stored:,} events were stored, {job.duplicates.readable:,} were already there{rest}"

@@ -5,28 +5,31 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
 import click
 import msgspec
 
-from shoal.types import Appended, NewEvent
+from shoal.store.api import Store
+from shoal.types import NewEvent
 from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.positions import parse_expected_version
 from shoal_host.arguments.times import When
-from shoal_host.commands.events.append_lines import Appender, BatchAppender, batches
+from shoal_host.commands.events.append_lines import Appender, BatchAppender, Tally, batches
 from shoal_host.commands.events.table_options import table_options
 from shoal_host.event_files.event_ids import with_chained_ids
-from shoal_host.event_files.json_events import event_of, read_json_events, read_whole_events
+from shoal_host.event_files.json_events import allowing_nan, event_of, read_json_events, read_whole_events
 from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record, Report
-from shoal_host.event_files.tables import read_table_events
+from shoal_host.event_files.tables import read_table_events, read_table_streams
 from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.progress import ProgressBar
 
 _WITHOUT_TIME_WARNING: Final = (
     "{} rows were imported before feature level 2 was confirmed, and keep the time of that import; their own times "
@@ -36,6 +39,14 @@ _WRONG_TIME_WARNING: Final = (
     "{} rows were imported by an earlier release, which misread their times. They keep those times and were not "
     "stored again. To get the correct times, import the file into another stream"
 )
+_REMOVED_WARNING: Final = (
+    "{} of the events were stored earlier and have since been removed. They cannot be read, and were not stored "
+    "again. To get them back, append them to another stream"
+)
+_UNCHECKED_WARNING: Final = (
+    "{} of the events were sent before and were not stored again. To learn whether they have since been removed, use "
+    "a token that may read the stream"
+)
 
 
 @click.command(
@@ -44,9 +55,10 @@ _WRONG_TIME_WARNING: Final = (
         "sensor | shoal append kitchen temperature_measured -",
         "shoal append kitchen - --file events.ndjson",
         "shoal append kitchen measured --file readings.csv --time-column measured_at --number-column celsius",
+        "shoal append home- changed --file history.csv --stream-column entity_id --time-column last_changed",
     )
 )
-@click.argument("stream_id", metavar="STREAM", type=NAME)
+@click.argument("stream_id", metavar="STREAM")
 @click.argument("event_type", metavar="TYPE|-", type=NAME)
 @click.argument("data", metavar="[DATA|-]", required=False)
 @click.option(
@@ -137,7 +149,7 @@ def append(
 
     With --file the events are read from a file in UTF-8: JSON lines, a JSON array that holds them all, or a
     table. A table is CSV, with commas, semicolons or tabs, or TSV. One row names the columns, and each row
-    below is an event with the data {"column": "cell", ...}. Titles and rows of units are left out.
+    below is an event with the data {"column": "cell", ...}. Titles, units and totals are left out.
 
     A cell is text and stays as it is written, so 00123 keeps its zeros. Numbers, times and event types are
     read from the columns that --number-column, --time-column and --type-column name. In a column of numbers,
@@ -146,48 +158,79 @@ def append(
     A file can be sent again after an interruption, or with more events at its end: events that the stream already
     has are not stored twice. With --time-column, this also holds for files that overlap.
     """
+    if not stream_id and (table is None or table.stream_column is None):
+        raise click.BadParameter("it must not be empty", param_hint="'STREAM'")
     common = NewEvent(
         event_type, None, _metadata(metadata), list(tags) or None, event_id, occurred_at=occurred_at
     )
-    appender = Appender(reuses_ids=reuses_ids)
+    report = Report(None if as_json else _warn)
     if file is None and data != "-" and (event_type != "-" or data is not None):
         if file_format or table or growing or deduplicate is not None:
             raise click.UsageError(
                 "--format, --deduplicate, --growing and the options for tables need --file or -"
             )
         event = event_of(common)(os.fsencode(_require_data(data)), "DATA")
-        result = with_store(
-            target, lambda store: appender.append(store, stream_id, expected_version, [event])
-        )
-        _show(result, 1, int(result.duplicate), Report(None), as_json=as_json)
+        one = partial(_append_one, stream_id, expected_version, event, Appender(reuses_ids=reuses_ids))
+        _show(with_store(target, one), report, as_json=as_json)
         return
-    _check_many(occurred_at, file, data)
-    report = Report(None if as_json else _warn)
+    _check_many(occurred_at, file, data, table)
     lines = Lines(file or sys.stdin.buffer, report.warn, growing=growing)
     form = file_format or _guess_format(file, table)
-    records = _records(lines, form, table, common, report, of_file=file is not None)
-    if file is None and file_format is None and event_type != "-" and not as_json:
-        records = _with_array_hint(lines, records)
+    table = _checked_table(form, table, common)
     once = file is not None if deduplicate is None else deduplicate
-    if once:
-        records = with_chained_ids(records, stream_id)
     timed = once and table is not None and bool(table.time_columns)
     appends = BatchAppender(
-        target, stream_id, expected_version, is_idempotent=once, appender=appender, are_timed_rows=timed
+        target, expected_version, is_idempotent=once, reuses_ids=reuses_ids, are_timed_rows=timed
     )
-    appends.run(batches(records, batch, has_more=lines.has_more))
-    _warn_of_earlier_imports(appends, report)
-    _show(appends.result, appends.count, appends.known, report, as_json=as_json)
+    streams: Iterable[tuple[str, Iterator[Record]]]
+    work = ProgressBar("appending")
+    if table is not None and table.stream_column is not None:
+        table = table._replace(stream_prefix=stream_id)
+        streams = read_table_streams(lines, table, common, report.no_readings, lambda: work.advance(0))
+        has_more = None
+    else:
+        records = _records(lines, form, table, common, report, of_file=file is not None)
+        if file is None and file_format is None and event_type != "-" and not as_json:
+            records = _with_array_hint(lines, records)
+        streams, has_more = [(stream_id, records)], lines.has_more
+    with work:
+        appends.run(_in_batches(streams, batch, has_more or (lambda: True), once=once), work)
+    _show(appends.tally, report, as_json=as_json, of_many_streams=has_more is None)
 
 
-def _warn_of_earlier_imports(appends: BatchAppender, report: Report) -> None:
-    if appends.timeless:
-        report.warn(_WITHOUT_TIME_WARNING.format(appends.timeless))
-    if appends.misread:
-        report.warn(_WRONG_TIME_WARNING.format(appends.misread))
+async def _append_one(
+    stream_id: str, expected_version: int, event: NewEvent, appender: Appender, store: Store
+) -> Tally:
+    tally = Tally()
+    result = await appender.append(store, stream_id, expected_version, [event])
+    await tally.add(store.streams, result, [event])
+    return tally
 
 
-def _check_many(occurred_at: int | None, file: BinaryIO | None, data: str | None) -> None:
+def _in_batches(
+    streams: Iterable[tuple[str, Iterator[Record]]], size: int, has_more: Callable[[], bool], *, once: bool
+) -> Iterator[tuple[str, Iterator[list[Record]]]]:
+    for stream_id, records in streams:
+        yield (
+            stream_id,
+            batches(with_chained_ids(records, stream_id) if once else records, size, has_more=has_more),
+        )
+
+
+def _warn_of_earlier_imports(tally: Tally, report: Report) -> None:
+    if tally.timeless:
+        report.warn(_WITHOUT_TIME_WARNING.format(tally.timeless))
+    if tally.misread:
+        report.warn(_WRONG_TIME_WARNING.format(tally.misread))
+    if tally.duplicates.removed:
+        report.warn(_REMOVED_WARNING.format(tally.duplicates.removed))
+    if tally.duplicates.unchecked:
+        report.warn(_UNCHECKED_WARNING.format(tally.duplicates.unchecked))
+
+
+def _check_many(
+    occurred_at: int | None, file: BinaryIO | None, data: str | None, table: TableOptions | None
+) -> None:
     """Raise a usage error for arguments that are invalid when appending several events."""
     if occurred_at is not None:
         raise click.UsageError(
@@ -195,6 +238,10 @@ def _check_many(occurred_at: int | None, file: BinaryIO | None, data: str | None
         )
     if file is not None and data is not None:
         raise click.UsageError("give DATA or --file, not both")
+    if file is None and table is not None and table.stream_column is not None:
+        raise click.UsageError(
+            "--stream-column needs --file, because the whole table is read before any row is stored"
+        )
 
 
 def _warn(text: str) -> None:
@@ -220,10 +267,8 @@ def _guess_format(file: BinaryIO | None, table: TableOptions | None) -> str:
     return {".csv": "csv", ".tsv": "tsv", ".tab": "tsv"}.get(ending, other)
 
 
-def _records(
-    lines: Lines, form: str, table: TableOptions | None, common: NewEvent, report: Report, *, of_file: bool
-) -> Iterator[Record]:
-    """Parse `lines` in the format `form` into events. Raises click.UsageError if an option does not suit the format."""
+def _checked_table(form: str, table: TableOptions | None, common: NewEvent) -> TableOptions | None:
+    """Return the options for a table, or None for JSON. Raises click.UsageError if one does not suit the format."""
     whole = common.event_type == "-"
     if common.event_id is not None:
         raise click.UsageError(
@@ -235,17 +280,27 @@ def _records(
             raise click.UsageError(
                 "pass either one TYPE for all events, or - as TYPE together with --type-column"
             )
-        table = table._replace(separator="\t" if form == "tsv" else None)
-        return read_table_events(lines, table, common, report.no_readings)
+        return table._replace(separator="\t" if form == "tsv" else None)
     if table is not None:
         raise click.UsageError("the options for columns apply only to a table: add --format csv")
     if whole and (common.metadata or common.tags):
         raise click.UsageError(
             "with - as TYPE, each line is a whole event: put ids into the lines, and also metadata and tags"
         )
-    if whole:
-        return read_whole_events(lines, of_file=of_file)
-    return read_json_events(lines, event_of(common), arrays=form == "json", of_file=of_file)
+    return None
+
+
+def _records(
+    lines: Lines, form: str, table: TableOptions | None, common: NewEvent, report: Report, *, of_file: bool
+) -> Iterator[Record]:
+    """Parse `lines` in the format `form` into events."""
+    if table is not None:
+        return read_table_events(lines, table, common, report.no_readings)
+    report.noun = "value"
+    if common.event_type == "-":
+        return read_whole_events(lines, report.no_readings, of_file=of_file)
+    make = allowing_nan(event_of(common), report.no_readings)
+    return read_json_events(lines, make, arrays=form == "json", of_file=of_file)
 
 
 def _with_array_hint(lines: Lines, records: Iterator[Record]) -> Iterator[Record]:
@@ -266,34 +321,59 @@ def _metadata(text: str | None) -> msgspec.Raw | None:
     return msgspec.Raw(text.encode())
 
 
-def _show(result: Appended | None, count: int, known: int, report: Report, *, as_json: bool) -> None:
+def _show(tally: Tally, report: Report, *, as_json: bool, of_many_streams: bool = False) -> None:
+    _warn_of_earlier_imports(tally, report)
     report.end()
+    result, count, known = tally.result, tally.count, tally.duplicates
     if as_json:
         fields: dict[str, object] = {}
-        if result is not None:
+        if of_many_streams:
+            fields = {"streams": tally.streams}
+        elif result is not None:
             fields = {
                 "stream_id": result.stream_id,
                 "first_version": result.first_version,
                 "version": result.version,
                 "position": result.position,
-                "duplicate": known == count,
+                "duplicate": known.readable + known.removed + known.unchecked == count,
             }
-        remarks = {"no_reading": report.no_readings.total(), "warnings": report.warnings}
+        remarks = {
+            "removed": tally.duplicates.removed,
+            "sent_before": tally.duplicates.unchecked,
+            "no_reading": report.no_readings.total(),
+            "warnings": report.warnings,
+        }
         print_json(
             {"events": count}
             | fields
-            | {"already_there": known}
+            | {"already_there": tally.duplicates.readable}
             | {name: value for name, value in remarks.items() if value}
         )
         # The warnings are printed only on success, because after an error stderr must be one JSON document.
         for warning in report.warnings:
             _warn(warning)
+    elif of_many_streams and count:
+        events = "1 event" if count == 1 else f"{count} events"
+        streams = "1 stream" if tally.streams == 1 else f"{tally.streams} streams"
+        click.echo(f"{events} for {streams}{_duplicates(tally)}{report.summary()}")
     elif result is None:
         click.echo("nothing to append")
     else:
-        of_them = "" if known == count else f"{known} of {count} "
-        there = f" ({of_them}already there)" if known else ""
         click.echo(
-            f"{visible(result.stream_id)} is at version {result.version}, position {result.position}{there}"
-            + report.summary()
+            f"{visible(result.stream_id)} is at version {result.version}, position {result.position}"
+            f"{_duplicates(tally)}{report.summary()}"
         )
+
+
+def _duplicates(tally: Tally) -> str:
+    kinds = {
+        "already there": tally.duplicates.readable,
+        "removed earlier and not stored again": tally.duplicates.removed,
+        "sent before": tally.duplicates.unchecked,
+    }
+    parts = [
+        kind if count == tally.count else f"{count} of {tally.count} {kind}"
+        for kind, count in kinds.items()
+        if count
+    ]
+    return f" ({', '.join(parts)})" if parts else ""

@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -19,7 +20,8 @@ from shoal.errors import (
     ShoalError,
     WrongExpectedVersion,
 )
-from shoal.store.api import Store
+from shoal.store.api import Store, Streams
+from shoal.store.transfer.duplicates import Duplicates
 from shoal.types import ANY_VERSION, MAX_VERSION, STREAM_EXISTS, Appended, NewEvent
 from shoal_host.arguments.options import Target, environment
 from shoal_host.event_files.event_ids import RowIds
@@ -84,8 +86,28 @@ class Appender:
         return await append(reuse_ids=self._deletion)
 
 
+@dataclass
+class Tally:
+    """Counts what became of the events that were sent."""
+
+    result: Appended | None = None  # the append that reached the highest version of the last stream
+    streams: int = 0
+    count: int = 0
+    duplicates: Duplicates = field(default_factory=Duplicates)
+    timeless: int = 0  # duplicates of events that have no `occurred_at`
+    misread: int = 0  # duplicates of events that an older release stored with a misparsed time
+
+    async def add(self, streams: Streams, result: Appended, events: Sequence[NewEvent]) -> None:
+        """Count the `events` of an append that returned `result`."""
+        self.count += len(events)
+        self.streams += self.result is None
+        if self.result is None or result >= self.result:
+            self.result = result
+        await self.duplicates.add(streams, result, events)
+
+
 class BatchAppender:
-    """Appends batches to one stream over one connection, and counts the stored events.
+    """Appends batches to one stream after another over one connection, and counts the events in `tally`.
 
     Set `are_timed_rows` if the events come from a table with a time column. `RowIds` then assigns the event ids.
     """
@@ -93,42 +115,37 @@ class BatchAppender:
     def __init__(
         self,
         target: Target,
-        stream_id: str,
         expected_version: int,
         *,
         is_idempotent: bool,
-        appender: Appender,
+        reuses_ids: bool,
         are_timed_rows: bool,
     ) -> None:
-        self.result: Appended | None = None
-        self.count = 0
-        self.known = 0  # how many of the `count` events were duplicates of stored events
-        self.timeless = 0  # how many duplicates match a stored event that has no `occurred_at`
-        # How many duplicates match an event that an older release stored with a misparsed time.
-        self.misread = 0
-        self._row_ids = RowIds(stream_id) if are_timed_rows else None
-        self._may_be_chained = True
+        self.tally = Tally()
+        self._are_timed_rows = are_timed_rows
+        self._row_ids: RowIds | None = None
         self._skips_known = expected_version == ANY_VERSION
         self._target = target
-        self._stream_id = stream_id
-        self._expected_version = expected_version
+        self._first_expected_version = expected_version
         self._is_idempotent = is_idempotent
-        self._appender = appender
+        self._reuses_ids = reuses_ids
         self._sending: list[int] = []
 
-    def run(self, batches: Iterator[list[Record]]) -> None:
-        """Append the batches in order.
+    def run(self, streams: Iterable[tuple[str, Iterator[list[Record]]]], work: ProgressBar) -> None:
+        """Append the batches of each stream in order, and advance `work` for each event.
 
         The input is read on the calling thread between appends, so that Ctrl-C can interrupt a blocked read. Raises
         Interrupted, ShoalError or OSError, with a note on how many events were appended.
         """
         connection = AsyncExitStack()
-        with asyncio.Runner() as runner, ProgressBar("appending") as work:
+        with asyncio.Runner() as runner:
             store = runner.run(connection.enter_async_context(environment().connect(self._target)))
             try:
-                for batch in batches:
-                    runner.run(self._append_batch(store, batch))
-                    work.advance(len(batch))
+                for stream_id, its_batches in streams:
+                    self._begin(stream_id)
+                    for batch in its_batches:
+                        runner.run(self._append_batch(store, batch))
+                        work.advance(len(batch))
             except KeyboardInterrupt:
                 ended = Interrupted(outcome="unknown" if self._sending else "not-applied")
                 self._explain(ended)
@@ -144,11 +161,21 @@ class BatchAppender:
                     self._row_ids.close()
                 runner.run(connection.aclose())
 
+    def _begin(self, stream_id: str) -> None:
+        if self._row_ids is not None:
+            self._row_ids.close()
+        self._row_ids = RowIds(stream_id) if self._are_timed_rows else None
+        self._stream_id = stream_id
+        self._expected_version = self._first_expected_version
+        self._may_be_chained = True
+        self._appender = Appender(reuses_ids=self._reuses_ids)
+        self.tally.result = None
+
     async def _append_batch(self, store: Store, batch: list[Record]) -> None:
         if self._row_ids is None:
             await self._append(store, batch)
             return
-        before = self.count
+        before = self.tally.count
         if self._may_be_chained:
             try:
                 await self._skip_earlier_imports(store, batch)
@@ -157,7 +184,7 @@ class BatchAppender:
             self._sending = []
         events = await self._row_ids.with_ids(store.streams, [record.event for record in batch])
         with_ids = [Record(record.line, event) for record, event in zip(batch, events, strict=True)]
-        if rest := with_ids[self.count - before :]:
+        if rest := with_ids[self.tally.count - before :]:
             await self._append(store, rest)
 
     async def _skip_earlier_imports(self, store: Store, batch: list[Record]) -> None:
@@ -174,9 +201,9 @@ class BatchAppender:
         for events in (timed, timeless):
             with suppress(EventIdReused):
                 result = await self._appender.append(store, self._stream_id, MAX_VERSION, events)
-                self._count(result, len(events))
-                self.timeless += len(events) if events is timeless else 0
-                self.misread += sum(record.misread is not None for record in batch)
+                await self._count(store, result, events)
+                self.tally.timeless += len(events) if events is timeless else 0
+                self.tally.misread += sum(record.misread is not None for record in batch)
                 return
         if len(batch) == 1:
             raise EventIdReused(self._stream_id, str(timed[0].event_id))
@@ -185,8 +212,9 @@ class BatchAppender:
 
     async def _append(self, store: Store, batch: list[Record]) -> None:
         self._sending = [record.line for record in batch]
+        events = [record.event for record in batch]
         try:
-            result = await self._append_new(store, [record.event for record in batch])
+            result = await self._append_new(store, events)
         except EventIdReused:
             middle = len(batch) // 2
             if middle == 0:
@@ -197,7 +225,7 @@ class BatchAppender:
             await self._append(store, batch[:middle])
             await self._append(store, batch[middle:])
             return
-        self._count(result, len(batch))
+        await self._count(store, result, events)
 
     async def _append_new(self, store: Store, events: list[NewEvent]) -> Appended:
         """Append the events. If the node supports `skip_known`, ask it to skip events that are already stored."""
@@ -211,12 +239,9 @@ class BatchAppender:
                 self._skips_known = False
         return await append()
 
-    def _count(self, result: Appended, events: int) -> None:
+    async def _count(self, store: Store, result: Appended, events: list[NewEvent]) -> None:
         self._sending = []
-        self.count += events
-        self.known += events if result.duplicate else result.skipped
-        if self.result is None or result >= self.result:
-            self.result = result
+        await self.tally.add(store.streams, result, events)
         if not result.duplicate and self._expected_version != ANY_VERSION:
             self._expected_version = int(result)
         elif self._expected_version not in {ANY_VERSION, STREAM_EXISTS}:
@@ -226,13 +251,13 @@ class BatchAppender:
 
     def _explain(self, error: ShoalError) -> None:
         """Annotate `error` with the affected line numbers and the number of events appended before the error."""
-        error.facts["appended"] = self.count
+        error.facts["appended"] = self.tally.count
         if self._sending and isinstance(error, InvalidRequest):
             self._name_lines(error)
         error.add_note(
             self._before() if error.outcome != "unknown" else f"{self._before()}, {self._unknown()}"
         )
-        if self._is_idempotent and (self.count or error.outcome == "unknown"):
+        if self._is_idempotent and (self.tally.count or error.outcome == "unknown"):
             error.add_note("the whole file can be sent again: nothing is stored twice")
 
     def _name_lines(self, error: InvalidRequest) -> None:
@@ -248,7 +273,7 @@ class BatchAppender:
             error.add_note("pass a smaller --batch to send fewer events at once")
 
     def _before(self) -> str:
-        what = {0: "nothing was", 1: "1 event was"}.get(self.count, f"{self.count} events were")
+        what = {0: "nothing was", 1: "1 event was"}.get(self.tally.count, f"{self.tally.count} events were")
         return f"{what} appended before this"
 
     def _unknown(self) -> str:

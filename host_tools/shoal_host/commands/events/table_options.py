@@ -33,6 +33,12 @@ def _check_time_format(text: str) -> str:
 
 _OPTIONS = (
     click.option(
+        "--stream-column",
+        type=NAME,
+        metavar="COLUMN",
+        help="Column that names each row's stream. STREAM is then the prefix of each stream id, and may be ''.",
+    ),
+    click.option(
         "--type-column",
         type=NAME,
         metavar="COLUMN",
@@ -81,6 +87,7 @@ def table_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(command)
     def with_table(
+        stream_column: str | None,
         type_column: str | None,
         time_columns: tuple[str, ...],
         time_format: str | None,
@@ -102,7 +109,13 @@ def table_options(command: Callable[..., Any]) -> Callable[..., Any]:
             time_format=time_format,
             time_zone=time_zone,
             decimal=decimal,
+            stream_column=stream_column,
         )
-        return command(table=table if type_column or time_columns or number_columns else None, **rest)
+        return command(
+            table=table
+            if stream_column is not None or type_column or time_columns or number_columns
+            else None,
+            **rest,
+        )
 
     return with_options(with_table, *_OPTIONS)

@@ -120,7 +120,7 @@ def test_numbers_keep_all_their_digits() -> None:
             b"1\r2\r{'a': 1}\r",
             "line 3 is not acceptable as JSON",
         ),
-        (b'{"a": 1}\n{"a": NaN}\n', "JSON has no NaN and no infinity: write null, or leave the name out"),
+        (b'{"a": 1}\n{"a": None}\n', "write null, true and false"),
         (b'{"a": 1},\n', "remove the comma after the last item"),
         (b"```json\n1\n```\n", "remove the lines with ```"),
         (b"// readings\n1\n", "remove the comment"),

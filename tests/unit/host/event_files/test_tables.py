@@ -139,7 +139,7 @@ TIMES = ("--time-column", "n")
             NUMBERS,
             "line 2, column 'n': '21,5' is not a number such as 1234.5: correct it, pass --decimal c",
         ),
-        ("a;n\n1;1.234,5\n", (*NUMBERS, "--decimal", "comma"), "'1.234,5' is not a number such as 1234,5"),
+        ("a;n\n1;1.23,5\n", (*NUMBERS, "--decimal", "comma"), "'1.23,5' is not a number such as 1234,5"),
         ("a,n\nx,high\n", NUMBERS, "'high' is not a number"),
         ("a,n\n1,007\n", NUMBERS, "'007' is not a number"),
         (
@@ -147,7 +147,7 @@ TIMES = ("--time-column", "n")
             NUMBERS,
             "'1.500' is ambiguous, because the point may separate decimals or thousands: pass --decimal point or",
         ),
-        ('a,n\n1,"1,500"\n', NUMBERS, "'1,500' is not a number such as 1234.5: correct it or leave"),
+        ('a,n\n1,"1,500"\n', NUMBERS, "'1,500' is ambiguous: pass --decimal comma if"),
         (
             "a,n\n1,01.02.2026 08:15\n",
             TIMES,

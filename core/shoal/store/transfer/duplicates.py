@@ -1,0 +1,71 @@
+"""Tells which duplicates of an append can no longer be read.
+
+A store remembers the ids of removed events, and answers an append that repeats them as it answers any duplicate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from shoal.errors import Forbidden, NotFound, StreamNotFound
+from shoal.store.api import Streams
+from shoal.types import MAX_VERSION, Appended, NewEvent
+
+_REMEMBERED_STREAMS: Final = 10_000
+
+
+class Duplicates:
+    """Counts the events that appends did not store again. A stream that still has its beginning costs one read."""
+
+    def __init__(self) -> None:
+        self.readable = 0
+        self.removed = 0
+        self.unchecked = 0  # duplicates in streams that the caller may not read
+        self._beginnings: dict[str, int] = {}
+
+    async def add(self, streams: Streams, result: Appended, events: Sequence[NewEvent]) -> None:
+        """Count the duplicates among `events`, whose append returned `result`."""
+        count = len(events) if result.duplicate else result.skipped
+        try:
+            removed = count and await self._count_removed(streams, result, events)
+        except Forbidden:
+            self.unchecked += count
+        else:
+            self.readable += count - removed
+            self.removed += removed
+
+    async def _count_removed(self, streams: Streams, result: Appended, events: Sequence[NewEvent]) -> int:
+        stream_id = result.stream_id
+        beginning = await self._beginning(streams, stream_id)
+        if beginning == 0 or (result.duplicate and result.first_version >= beginning):
+            return 0
+        if result.duplicate and result.version < beginning:
+            return len(events)
+        page = await streams.read_page(stream_id, result.version, len(events), "backward")
+        missing = {str(event.event_id) for event in events} - {event.event_id for event in page.events}
+        if page.events and page.events[-1].version <= beginning:
+            return len(missing)
+        return sum([not await _exists(streams, stream_id, event_id) for event_id in missing])
+
+    async def _beginning(self, streams: Streams, stream_id: str) -> int:
+        """Return the first version that can be read, or MAX_VERSION if there is none."""
+        if stream_id not in self._beginnings:
+            try:
+                events = (await streams.read_page(stream_id, None, 1)).events
+            except StreamNotFound:
+                events = []
+            if not events:
+                return MAX_VERSION  # This is not remembered, because the next append changes it.
+            if len(self._beginnings) >= _REMEMBERED_STREAMS:
+                self._beginnings.clear()
+            self._beginnings[stream_id] = events[0].version
+        return self._beginnings[stream_id]
+
+
+async def _exists(streams: Streams, stream_id: str, event_id: str) -> bool:
+    try:
+        await streams.find_event(event_id, stream_id)
+    except NotFound:
+        return False
+    return True
