@@ -159,7 +159,8 @@ def find_layout(lines: Lines, form: TableOptions) -> Layout:
             "separator in quotes, or name a column with --time-column or --number-column"
         )
     units = _unit_rows(header, form)
-    first_row, second_row, *_ = [*header.below[units : units + 2], [], []]
+    first_row = next(iter(header.below[units:]), [])
+    second_row = next(iter(header.below[units + 1 :]), [])
     # Without an empty cell or a missing time, dashes are a row in which no sensor gave a reading.
     has_dashes = (
         not form.time_columns
@@ -333,7 +334,7 @@ def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
     if any(VALUE.match(cell) for at, cell in enumerate(row) if at not in times):
         return False
     numbers = {at for pattern in form.number_columns for at in find_columns(pattern, names, wildcards=True)}
-    if times and _only_dashes(row) and "" in row:
+    if (times or not numbers) and _only_dashes(row) and "" in row:
         return True
     if times:
         return _has_units_beside_time(row, " ".join(row[at] for at in times), numbers, header.first_values)

@@ -53,7 +53,7 @@ def test_a_title_is_found_above_names_that_also_mean_no_reading(board: Board, ti
 
 
 @ANY_OPTIONS
-@pytest.mark.parametrize("units", [",,-", "-,,-", "-,,"])
+@pytest.mark.parametrize("units", [",,-", "-,,-", "-,,", ",,mm\n,,-"])
 def test_a_row_of_dashes_is_left_out(board: Board, units: str, options: Any) -> None:
     assert "left out line 2, a row of units" in board.send(f"{HEADER}{units}\n{ROWS}", *options)
     assert board.rain() == [3, 4]
