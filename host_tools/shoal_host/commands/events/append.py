@@ -158,44 +158,36 @@ def append(
     A file can be sent again after an interruption, or with more events at its end: events that the stream already
     has are not stored twice. With --time-column, this also holds for files that overlap.
     """
-    if not stream_id and (table is None or table.stream_column is None):
-        raise click.BadParameter("it must not be empty", param_hint="'STREAM'")
+    _check_stream(stream_id, file, table)
     common = NewEvent(
         event_type, None, _metadata(metadata), list(tags) or None, event_id, occurred_at=occurred_at
     )
     report = Report(None if as_json else _warn)
     if file is None and data != "-" and (event_type != "-" or data is not None):
-        if file_format or table or growing or deduplicate is not None:
-            raise click.UsageError(
-                "--format, --deduplicate, --growing and the options for tables need --file or -"
-            )
+        _refuse_options_for_files(are_given=bool(file_format or table or growing) or deduplicate is not None)
         event = event_of(common)(os.fsencode(_require_data(data)), "DATA")
         one = partial(_append_one, stream_id, expected_version, event, Appender(reuses_ids=reuses_ids))
         _show(with_store(target, one), report, as_json=as_json)
         return
-    _check_many(occurred_at, file, data, table)
+    _check_many(occurred_at, file, data)
     lines = Lines(file or sys.stdin.buffer, report.warn, growing=growing)
     form = file_format or _guess_format(file, table)
     table = _checked_table(form, table, common)
     once = file is not None if deduplicate is None else deduplicate
-    timed = once and table is not None and bool(table.time_columns)
-    appends = BatchAppender(
-        target, expected_version, is_idempotent=once, reuses_ids=reuses_ids, are_timed_rows=timed
-    )
-    streams: Iterable[tuple[str, Iterator[Record]]]
-    work = ProgressBar("appending")
+    appends = BatchAppender(target, expected_version, table, is_idempotent=once, reuses_ids=reuses_ids)
     if table is not None and table.stream_column is not None:
         table = table._replace(stream_prefix=stream_id)
-        streams = read_table_streams(lines, table, common, report.no_readings, lambda: work.advance(0))
-        has_more = None
-    else:
-        records = _records(lines, form, table, common, report, of_file=file is not None)
-        if file is None and file_format is None and event_type != "-" and not as_json:
-            records = _with_array_hint(lines, records)
-        streams, has_more = [(stream_id, records)], lines.has_more
-    with work:
-        appends.run(_in_batches(streams, batch, has_more or (lambda: True), once=once), work)
-    _show(appends.tally, report, as_json=as_json, of_many_streams=has_more is None)
+        with ProgressBar("appending") as work:
+            streams = read_table_streams(lines, table, common, report.no_readings, lambda: work.advance(0))
+            appends.run(_in_batches(streams, batch, lambda: True, once=once), work)
+        _show(appends.tally, report, as_json=as_json, of_many_streams=True)
+        return
+    records = _records(lines, form, table, common, report, of_file=file is not None)
+    if file is None and file_format is None and event_type != "-" and not as_json:
+        records = _with_array_hint(lines, records)
+    with ProgressBar("appending") as work:
+        appends.run(_in_batches([(stream_id, records)], batch, lines.has_more, once=once), work)
+    _show(appends.tally, report, as_json=as_json)
 
 
 async def _append_one(
@@ -228,9 +220,7 @@ def _warn_of_earlier_imports(tally: Tally, report: Report) -> None:
         report.warn(_UNCHECKED_WARNING.format(tally.duplicates.unchecked))
 
 
-def _check_many(
-    occurred_at: int | None, file: BinaryIO | None, data: str | None, table: TableOptions | None
-) -> None:
+def _check_many(occurred_at: int | None, file: BinaryIO | None, data: str | None) -> None:
     """Raise a usage error for arguments that are invalid when appending several events."""
     if occurred_at is not None:
         raise click.UsageError(
@@ -238,9 +228,22 @@ def _check_many(
         )
     if file is not None and data is not None:
         raise click.UsageError("give DATA or --file, not both")
-    if file is None and table is not None and table.stream_column is not None:
+
+
+def _check_stream(stream_id: str, file: BinaryIO | None, table: TableOptions | None) -> None:
+    is_prefix = table is not None and table.stream_column is not None
+    if not (stream_id or is_prefix):
+        raise click.BadParameter("it must not be empty", param_hint="'STREAM'")
+    if is_prefix and file is None:
         raise click.UsageError(
             "--stream-column needs --file, because the whole table is read before any row is stored"
+        )
+
+
+def _refuse_options_for_files(*, are_given: bool) -> None:
+    if are_given:
+        raise click.UsageError(
+            "--format, --deduplicate, --growing and the options for tables need --file or -"
         )
 
 

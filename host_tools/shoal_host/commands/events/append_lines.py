@@ -25,6 +25,7 @@ from shoal.store.transfer.duplicates import Duplicates
 from shoal.types import ANY_VERSION, MAX_VERSION, STREAM_EXISTS, Appended, NewEvent
 from shoal_host.arguments.options import Target, environment
 from shoal_host.event_files.event_ids import RowIds
+from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.records import Record
 from shoal_host.terminal.exits import Interrupted
 from shoal_host.terminal.progress import ProgressBar
@@ -109,20 +110,20 @@ class Tally:
 class BatchAppender:
     """Appends batches to one stream after another over one connection, and counts the events in `tally`.
 
-    Set `are_timed_rows` if the events come from a table with a time column. `RowIds` then assigns the event ids.
+    `RowIds` assigns the event ids of an idempotent import from a `table` with a time column.
     """
 
     def __init__(
         self,
         target: Target,
         expected_version: int,
+        table: TableOptions | None,
         *,
         is_idempotent: bool,
         reuses_ids: bool,
-        are_timed_rows: bool,
     ) -> None:
         self.tally = Tally()
-        self._are_timed_rows = are_timed_rows
+        self._are_timed_rows = is_idempotent and table is not None and bool(table.time_columns)
         self._row_ids: RowIds | None = None
         self._skips_known = expected_version == ANY_VERSION
         self._target = target
