@@ -247,6 +247,20 @@ async def test_tables_show_the_gaps(tmp_path: Path) -> None:
         await asyncio.to_thread(file.write_text, table)
         appended = await command("append", "copy", "t", "--file", str(file), "--url", node.url)
         assert "marks lost events" in appended.stderr
+        marked = await node.call("GET", "/v1/series?field=n&format=csv&stream=s&bom=true")
+        assert marked.body.startswith(b"\xef\xbb\xbfstream_id,")
+
+
+async def test_a_parquet_file_shows_the_gaps(data_dir: Path, tmp_path: Path) -> None:
+    import pyarrow.parquet as pq
+
+    file = tmp_path / "s.parquet"
+    async with running_node(data_dir) as node:
+        exported = await command("export", str(file), "--double-column", "n", "--url", node.url)
+    assert "the column $lost marks them" in exported.stderr
+    table = await asyncio.to_thread(pq.read_table, file)
+    assert table["$lost"].to_pylist() == [*MARKS, False, False]
+    assert table["n"].to_pylist() == [*(None if lost else 1 for lost in MARKS), 1, None]
 
 
 RELEASED_CLIENT = """

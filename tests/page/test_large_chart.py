@@ -24,7 +24,7 @@ def address(page: Page) -> dict[str, str]:
 def downloaded(page: Page) -> list[dict[str, str]]:
     with page.expect_download() as download:
         press(page, "Download CSV")
-    with download.value.path().open(encoding="utf-8", newline="") as file:
+    with download.value.path().open(encoding="utf-8-sig", newline="") as file:
         return [*csv.DictReader(file)]
 
 

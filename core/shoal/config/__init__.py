@@ -60,6 +60,7 @@ __all__ = (
     "StoreConfig",
     "StoreSettings",
     "load",
+    "standard_form",
     "unknown_variables",
     "valid_store_name",
 )
@@ -399,6 +400,20 @@ def load(argv_values: Mapping[str, Any], environ: Mapping[str, str], toml_text: 
     values |= _converted(_read_texts(_flatten(argv_values)))
     stores = _stores(tables, values.pop("store", None), values.get("mode", "single"))
     return _check(_build(values, stores))
+
+
+def standard_form(name: str, value: Any) -> Any:
+    """Return a key's value as every release reads it: a choice in lower case, a number or boolean without quotes.
+
+    An unknown key's value and an invalid value are returned unchanged, for `load` to report.
+    """
+    try:
+        converted = _BY_NAME[name].convert(_read_texts({name: value})[name])
+    except (KeyError, ValueError):
+        return value
+    if isinstance(converted, tuple):
+        return list(converted)
+    return converted if isinstance(converted, int | str) else value
 
 
 def unknown_variables(environ: Mapping[str, str]) -> list[str]:

@@ -52,10 +52,20 @@ def one_line(text: str) -> str:
     return text if len(text) <= 80 else text[:77] + "..."
 
 
+def unquoted_number(value: Any) -> Any:
+    """Return the number that a string spells out as TOML does. Any other value is returned unchanged."""
+    text = value.strip() if isinstance(value, str) else ""
+    found = re.fullmatch(r"[+-]?[0-9](?:_?[0-9]){0,19}(\.[0-9]{1,20})?([eE][+-]?[0-9]{1,2})?", text)
+    if found is None:
+        return value
+    return float(text) if any(found.groups()) else int(text)
+
+
 def whole(low: int, high: int) -> Converter:
-    """Return a converter that accepts an integer from `low` to `high`."""
+    """Return a converter that accepts an integer from `low` to `high`, also in quotes."""
 
     def convert(value: Any) -> int:
+        value = unquoted_number(value)
         if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
             raise ValueError(f"write a whole number from {low} to {high}")
         return value
@@ -169,12 +179,13 @@ def _to_nats_url(url: str) -> str:
 
 
 def choice(*choices: str) -> Converter:
-    """Return a converter that accepts only the strings in `choices`."""
+    """Return a converter that accepts the strings in `choices`, which are in lower case, in any case."""
 
     def convert(value: Any) -> str:
-        if value not in choices:
+        text = value.strip().lower() if isinstance(value, str) else ""
+        if text not in choices:
             raise ValueError(f"write one of {', '.join(choices)}")
-        return str(value)
+        return text
 
     return convert
 
@@ -190,6 +201,9 @@ def several(item: Converter) -> Converter:
         try:
             return () if values == ["none"] else tuple(dict.fromkeys(item(each) for each in values))
         except ValueError as error:
+            # Other cases of "none" come second, because "None" may be the name of a store.
+            if [str(each).strip().lower() for each in values] == ["none"]:
+                return ()
             raise ValueError(f"{error}, or none alone") from error
 
     return convert

@@ -9,7 +9,7 @@ from typing import Any, Final, Literal
 import click
 
 from shoal.errors import InvalidRequest
-from shoal.model.time.timestamps import occurred, parse_timestamp
+from shoal.model.time.timestamps import occurred, parse_timestamp, read_time_text
 from shoal.types import Moment
 from shoal_host.arguments.amounts import duration_us
 from shoal_host.terminal.exits import one_line
@@ -25,7 +25,6 @@ _LOCAL: Final = re.compile(
 )
 _NUMBER: Final = re.compile(r"0|-?[1-9][0-9]{8,18}", re.ASCII)
 """Matches a timestamp in microseconds: 0, or at least nine digits. Fewer digits suggest a year or a date."""
-_WITH_ZONE: Final = re.compile(r"(.*[0-9]:[0-9:.]*) ?(?:z|utc|gmt|([+-][0-9]{2}):?([0-9]{2}))", re.ASCII)
 _EXAMPLES: Final = (
     "write yesterday, 'yesterday 18:00', 18:00, 2h, '90m ago', 2026-12-12, '2026-12-12 18:00' (in this machine's time "
     "zone) or 2026-12-12T18:00:00+01:00"
@@ -47,14 +46,15 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
     try:
         if typed == "now":
             return parse_timestamp(now, edge)
-        if zoned := _WITH_ZONE.fullmatch(typed):
-            return parse_timestamp(
-                f"{zoned[1].replace(' ', 't')}{zoned[2] or '+00'}:{zoned[3] or '00'}", edge
-            )
+        if (when := read_time_text(typed)) is not None:
+            if when.tzinfo is not None:
+                return parse_timestamp(when, edge)
+            return _of_local(when.date(), when.time(), edge, zone)
         if (ago_us := duration_us(typed.removesuffix(" ago"))) is not None:
             return parse_timestamp(now.astimezone(UTC) - timedelta(microseconds=ago_us), edge)
         if typed and (local := _LOCAL.fullmatch(typed)):
-            return _of_local(local["day"], local["time"], edge, now.astimezone(zone).date(), zone)
+            clock = time.fromisoformat(local["time"]) if local["time"] else None
+            return _of_local(_day(local["day"], now.astimezone(zone).date()), clock, edge, zone)
     except _AmbiguousTime:
         raise
     except (ValueError, OverflowError, InvalidRequest):
@@ -62,22 +62,25 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
     raise ValueError(f"{one_line(repr(text))} is not a time: {_EXAMPLES}")
 
 
-def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone: tzinfo | None) -> int:
+def _day(text: str | None, today: date) -> date:
+    if text == "yesterday":
+        return today - timedelta(days=1)
+    return today if text is None or text == "today" else date.fromisoformat(text)
+
+
+def _of_local(on: date, clock: time | None, edge: Edge, zone: tzinfo | None) -> int:
     """Convert a local date or time to microseconds since 1970.
 
     A date without a time is ambiguous, and so is a time during a daylight saving change. The `edge` "until" takes the
     latest meaning, and "since" takes the earliest. The `edge` "at" raises `_AmbiguousTime` for an ambiguous time of
     day.
     """
-    if day == "yesterday":
-        on = today - timedelta(days=1)
-    else:
-        on = today if day in {None, "today"} else date.fromisoformat(str(day))
-    at = (time.max if edge == "until" else time.min) if clock is None else time.fromisoformat(clock)
+    at = (time.max if edge == "until" else time.min) if clock is None else clock
     both = [_to_utc(datetime.combine(on, at.replace(fold=fold)), zone) for fold in (0, 1)]
     if edge == "at" and clock is not None and both[0] != both[1]:
         raise _AmbiguousTime(
-            f"{on} {clock} came twice or never, because the clocks changed: write it with its UTC offset, as in "
+            f"{on} {str(clock).removesuffix(':00')} came twice or never, because the clocks changed: "
+            "write it with its UTC offset, as in "
             f"{min(both).astimezone(zone).isoformat()}"
         )
     return parse_timestamp(max(both) if edge == "until" else min(both), edge)

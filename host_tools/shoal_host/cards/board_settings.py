@@ -14,6 +14,7 @@ import msgspec
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
+from shoal.config import standard_form
 from shoal.enrolment.join_tokens import read_token
 from shoal.errors import ConfigError
 from shoal.firmware.provisioning import HostName, KeyFile, Provisioning, StaticAddress, Wifi
@@ -53,15 +54,7 @@ def system_settings(file: SettingsFile, board: BoardTable, base: Path) -> Provis
         raise ConfigError(
             "node_id", f"{board.node_id!r} is not a host name: use up to 63 letters, digits and hyphens"
         ) from error
-    if file.time_zone != "UTC" and file.time_zone not in (
-        zones := zoneinfo.available_timezones() - {"localtime"}
-    ):
-        if not zones:  # Windows has no time zone database
-            raise ConfigError(
-                "time_zone", "this computer has no list of time zones: run `pip install tzdata`"
-            )
-        advice = suggestion(file.time_zone, zones, "write a name such as Europe/Berlin")
-        raise ConfigError("time_zone", f"{file.time_zone!r} is not known, {advice}")
+    time_zone = _time_zone(file.time_zone)
     for key, hosts in (("hosts", board.hosts), ("ntp_servers", file.ntp_servers)):
         with as_config_error(key):
             for host in hosts:
@@ -69,7 +62,7 @@ def system_settings(file: SettingsFile, board: BoardTable, base: Path) -> Provis
     numbers: dict[str, Any] = {"watchdog_s": file.watchdog_s, "reading_interval_s": file.reading_interval_s}
     return Provisioning(
         board.node_id,
-        file.time_zone,
+        time_zone,
         file.ntp_servers,
         tuple(key for entry in file.ssh_keys for key in _ssh_keys(entry, base)),
         None if file.wifi is None else _wifi(file.wifi),
@@ -79,6 +72,19 @@ def system_settings(file: SettingsFile, board: BoardTable, base: Path) -> Provis
         ),
         **{name: value for name, value in numbers.items() if value is not None},
     )
+
+
+def _time_zone(name: str) -> str:
+    """Return the name as the board's files spell it."""
+    if name.upper() == "UTC":
+        return "UTC"
+    zones = {zone.lower(): zone for zone in zoneinfo.available_timezones() - {"localtime"}}
+    if not zones:  # Windows has no time zone database
+        raise ConfigError("time_zone", "this computer has no list of time zones: run `pip install tzdata`")
+    if name.lower() not in zones:
+        advice = suggestion(name, zones.values(), "write a name such as Europe/Berlin")
+        raise ConfigError("time_zone", f"{name!r} is not known, {advice}")
+    return zones[name.lower()]
 
 
 def given_store_settings(file: SettingsFile, board: BoardTable) -> dict[str, Any]:
@@ -95,7 +101,8 @@ def given_store_settings(file: SettingsFile, board: BoardTable) -> dict[str, Any
             f"shoald.{min(reserved)}",
             "remove it from the file, because provisioning sets this value automatically",
         )
-    return flat
+    # The card may have an earlier release, which reads only the standard forms.
+    return {name: standard_form(name, value) for name, value in flat.items()}
 
 
 def given_files(board: BoardTable, cluster_id: str, base: Path) -> dict[KeyFile, str]:

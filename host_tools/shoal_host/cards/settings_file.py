@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from shoal.config.converters import one_line, parse_toml
+from shoal.config.spelling import convert_settings
 from shoal.errors import ConfigError
 from shoal.system.text_files import read_text
 
@@ -83,7 +84,7 @@ def read_settings(file: Path) -> SettingsFile:
     for board in boards:
         _check_keys(board, "below [[board]]")
     with as_config_error(str(file)):
-        settings = msgspec.convert(table, SettingsFile)
+        settings = convert_settings(table, SettingsFile)
     for key, values in (
         ("node_id", [board.node_id.lower() for board in settings.board]),
         ("address", [board.address.partition("/")[0] for board in settings.board if board.address]),

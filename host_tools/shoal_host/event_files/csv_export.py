@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from decimal import Decimal
 from tempfile import SpooledTemporaryFile
 from typing import Any, Final
 
 import msgspec
 
+from shoal.base.csv_text import CsvWriter
 from shoal.base.decimals import exact_value
 from shoal.base.tagged import Overwrite, Sum, read_tag
-from shoal.base.text import escape_formulas
 from shoal.errors import InvalidRequest
 from shoal.model.event_json import event_fields
 from shoal.types import Event
@@ -28,6 +25,9 @@ MEMORY_BYTES: Final = 16 * 1024 * 1024
 """The size above which rows are buffered in a temporary file instead of in memory."""
 CHUNK_CHARACTERS: Final = 64 * 1024
 
+_NEEDS_MARK: Final = (
+    "the table has characters outside ASCII: add --bom if it is for Excel, which misreads them otherwise"
+)
 _FORMULA_ESCAPE: Final = re.compile(
     r"""(?:^|(?<=[;\t\r\n]))'(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^'(?=[\t\r])"""
 )
@@ -63,19 +63,26 @@ class EventTable:
         for line in self._rows:
             yield exact_value(line, None), len(line)
 
-    def write(self, write: Callable[[str], object], advance: Callable[[int], object] = int) -> None:
-        """Pass the table to `write` as CSV text, in pieces. Call `advance(1)` for each row, to report progress."""
-        text = io.StringIO()
-        table = csv.writer(text, lineterminator="\r\n")
-        table.writerow(map(escape_formulas, self.columns))
+    def write(
+        self, write: Callable[[str], object], advance: Callable[[int], object] = int, *, bom: bool
+    ) -> list[str]:
+        """Pass the table to `write` as CSV text, in pieces, and return notes for the user.
+
+        `advance(1)` is called for each row, to report progress.
+        """
+        is_ascii = True
+        for piece in self._pieces(CsvWriter(self.columns, bom=bom), advance):
+            is_ascii &= piece.isascii()
+            write(piece)
+        return [] if bom or is_ascii else [_NEEDS_MARK]
+
+    def _pieces(self, table: CsvWriter, advance: Callable[[int], object]) -> Iterator[str]:
         for row, _ in self.rows():
             advance(1)
-            table.writerow([_cell(row.get(column)) for column in self.columns])
-            if text.tell() > CHUNK_CHARACTERS:
-                write(text.getvalue())
-                text.seek(0)
-                text.truncate()
-        write(text.getvalue())
+            table.add(map(row.get, self.columns))
+            if table.characters > CHUNK_CHARACTERS:
+                yield table.take()
+        yield table.take()
 
 
 def _row(event: Event) -> dict[str, object]:
@@ -104,17 +111,6 @@ def _flat(data: Mapping[Any, Any], before: str = "") -> Iterable[tuple[str, obje
             yield from _flat(value, f"{before}{key}.")
         else:
             yield f"{before}{key}", value
-
-
-def _cell(value: object) -> object:
-    if value is None or (isinstance(value, (int, float, Decimal)) and not isinstance(value, bool)):
-        return value
-    return escape_formulas(as_text(value))
-
-
-def as_text(value: object) -> str:
-    """Return a string unchanged, and any other value as JSON."""
-    return value if isinstance(value, str) else _encode(value).decode()
 
 
 def unescape_formulas(cell: str) -> str:

@@ -2,50 +2,155 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import re
+import shlex
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
+from decimal import Decimal
+from math import isfinite
 from typing import Any, BinaryIO, Final
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from shoal.base.csv_text import as_text
+from shoal.base.decimals import read_number
+from shoal.base.text import escape_controls
 from shoal.types import MAX_VERSION
-from shoal_host.event_files.csv_export import EventTable, as_text
+from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, EventTable
 
 _GROUP_CELLS: Final = 500_000
 _GROUP_BYTES: Final = 8 * 1024 * 1024
 _OWN_TYPES: Final = {"time": pa.timestamp("us", "UTC"), "version": pa.int64()}
+_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]{1,3})?")
+_INTEGERS: Final = frozenset({"int", "long", "long double"})
+_DOUBLES: Final = frozenset({"int", "float", "long double", "huge double"})
+"""The kinds of values that a double holds. `_kind` explains them."""
 
 
-def write_parquet(table: EventTable, file: BinaryIO, advance: Callable[[int], object]) -> None:
-    """Write the table. Each column gets a type that represents all its values exactly, with text as the fallback."""
-    kinds: dict[str, set[str]] = {name: set() for name in table.columns}
+def write_parquet(
+    table: EventTable, file: BinaryIO, doubles: Sequence[str], advance: Callable[[int], object]
+) -> list[str]:
+    """Write the table, and return notes for the user about the types of its columns.
+
+    A column gets a type that represents all its values exactly, with text as the fallback. The columns in `doubles`
+    are always doubles, and their values that a double does not represent are kept in a further column of text.
+    """
+    kinds: dict[str, set[str]] = {name: set() for name in (*table.columns, *doubles)}
+    misfits: Counter[str] = Counter()
     for row, _ in table.rows():
         for name, value in row.items():
             if value is not None:
                 kinds[name].add(_kind(value))
-    schema = pa.schema([(name, _OWN_TYPES.get(name) or _type(found)) for name, found in kinds.items()])
+        misfits.update(name for name in {*doubles} if _misfit(row.get(name)) is not None)
+    types = {name: _OWN_TYPES.get(name) or _type(found) for name, found in kinds.items()}
+    types |= dict.fromkeys(doubles, pa.float64())
+    notes = [*_notes_on_types({name: found for name, found in kinds.items() if name not in doubles})]
+    notes += (
+        f"no event has a value for --double-column {_shown(name)}, so that column is empty"
+        for name in dict.fromkeys(doubles)
+        if not kinds[name]
+    )
+    sources: dict[str, str] = {}
+    for name, count in sorted(misfits.items()):
+        beside = f"{name}.text"
+        while beside in types:
+            beside += ".text"
+        types[beside], sources[beside] = pa.string(), name
+        notes.append(
+            f"a double cannot hold {count:,} of the values in the column {_shown(name)}: they are rounded or empty "
+            f"there, and unchanged in the column {_shown(beside)}"
+        )
+    schema = pa.schema(types.items())
     with pq.ParquetWriter(file, schema, compression="zstd") as writer:
         for rows in _row_groups(table):
-            writer.write_table(pa.table([_column(field, rows) for field in schema], schema=schema))
+            writer.write_table(pa.table([_column(field, rows, sources) for field in schema], schema=schema))
             advance(len(rows))
+    return notes
 
 
 def _kind(value: object) -> str:
-    if type(value) is int and abs(value) > MAX_VERSION:  # a 64-bit float cannot hold this integer exactly
-        return "long" if -(2**63) <= value < 2**63 else "str"
+    """Name the value's type.
+
+    An integer beyond the safe range is `long` if it has 64 bits and otherwise `huge`, with `double` added if a double
+    holds it nevertheless.
+    """
+    if type(value) is int and abs(value) > MAX_VERSION:
+        size = "long" if -(2**63) <= value < 2**63 else "huge"
+        return f"{size} double" if abs(value) < 2**1023 and float(value) == value else size
+    if isinstance(value, Decimal) and _is_printed_double(value):
+        return "float"
     return type(value).__name__
 
 
+def _is_printed_double(written: Decimal) -> bool:
+    """Whether printing a double with that many digits gives `written`, as `%.17g` gives 0.10000000000000001 for 0.1."""
+    number, digits = float(written), len(written.as_tuple().digits)
+    return isfinite(number) and Decimal(f"{number:.{digits - 1}e}") == written
+
+
 def _type(kinds: set[str]) -> Any:
-    for held, column_type in (
-        ({"bool"}, pa.bool_()),
-        ({"int", "long"}, pa.int64()),
-        ({"int", "float"}, pa.float64()),
-    ):
-        if kinds and kinds <= held:
-            return column_type
-    return pa.string()
+    if kinds == {"bool"}:
+        return pa.bool_()
+    if kinds and kinds <= _INTEGERS:
+        return pa.int64()
+    return pa.float64() if "float" in kinds and kinds <= _DOUBLES else pa.string()
+
+
+def _notes_on_types(kinds: Mapping[str, set[str]]) -> Iterator[str]:
+    """Yield a note for each reason why columns became text, or may have another type in another file."""
+    columns: dict[str, list[str]] = {}
+    for name, found in kinds.items():
+        if name not in OWN_COLUMNS and (remark := _remark(found)):
+            columns.setdefault(remark, []).append(_shown(name))
+    for remark, names in columns.items():
+        subject = f"the column {names[0]} has" if len(names) == 1 else f"the columns {', '.join(names)} have"
+        yield f"{subject} {remark.replace('NAME', names[0] if len(names) == 1 else 'NAME')}"
+
+
+def _remark(kinds: set[str]) -> str | None:
+    if _type(kinds) == pa.int64():
+        return (
+            "only whole numbers, and became integer: if other files may have fractions there, "
+            "pass --double-column NAME, or readers may round them"
+        )
+    if _type(kinds) != pa.string() or kinds == {"str"}:
+        return None
+    if kinds <= {"list", "dict"} and kinds:
+        return "lists or objects, and became text in JSON"
+    if not kinds:
+        cause = "only nulls"
+    elif kinds & {"str", "bool", "list", "dict"}:
+        cause = "values of several types"
+    else:
+        cause = "numbers that neither a 64-bit integer nor a double holds exactly"
+    return f"{cause}, and became text: to get numbers, pass --double-column NAME"
+
+
+def _shown(name: str) -> str:
+    return escape_controls(shlex.quote(name))
+
+
+def _number(value: object) -> int | float | Decimal | None:
+    """Return the number that `value` is or spells out, or None."""
+    if isinstance(value, str):
+        return read_number(value) if _NUMBER.fullmatch(value) else None
+    return value if isinstance(value, (int, float, Decimal)) and not isinstance(value, bool) else None
+
+
+def _double(value: object) -> float | None:
+    """Return the double that is nearest to `value`, or None if there is none."""
+    number = _number(value)
+    if number is None:
+        return None
+    nearest = float(Decimal(number) if isinstance(number, int) else number)  # a huge int would raise
+    return nearest if isfinite(nearest) else None
+
+
+def _misfit(value: object) -> object:
+    """Return `value` if a column of doubles would change or lose it, and otherwise None."""
+    return None if _kind(_number(value)) in _DOUBLES else value
 
 
 def _row_groups(table: EventTable) -> Iterator[list[dict[str, Any]]]:
@@ -60,10 +165,17 @@ def _row_groups(table: EventTable) -> Iterator[list[dict[str, Any]]]:
         yield rows
 
 
-def _column(field: Any, rows: list[dict[str, Any]]) -> Any:
-    values: list[Any] = [row.get(field.name) for row in rows]
+def _column(field: Any, rows: list[dict[str, Any]], sources: Mapping[str, str]) -> Any:
+    """Build a column. `sources` maps each further column of text to the column of doubles that it belongs to."""
+    values: list[Any] = [row.get(sources.get(field.name, field.name)) for row in rows]
+    if field.name in sources:
+        values = [*map(_misfit, values)]
     if field.name == "time":
         values = [*map(datetime.fromisoformat, values)]
+    elif field.name == LOST_COLUMN:
+        values = [*map(bool, values)]  # with nulls, SQL's `WHERE NOT "$lost"` would select no row
+    elif field.type == pa.float64():
+        values = [*map(_double, values)]
     elif field.type == pa.string():
         values = [None if value is None else as_text(value) for value in values]
     return pa.array(values, field.type)

@@ -11,6 +11,8 @@ from functools import cache
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from shoal.model.time.timestamps import END_OF_DAY, read_iso_time
+from shoal.model.time.zones import OFFSET, UNIVERSAL, ZONE, ZONE_HOURS, offset_of
 from shoal_host.event_files.cells import MINUS
 
 ReadTime = Callable[[str], datetime]
@@ -23,61 +25,18 @@ UNIX_UNITS: Final = {"seconds": 1, "milliseconds": 10**3, "microseconds": 10**6,
 _UNIX_SECONDS: Final = range(10**8, 10**10)
 """The accepted Unix times in seconds (1973 to 2286). A time given in the wrong unit falls outside this range."""
 _UNIX_TIME: Final = re.compile(r"[0-9]{1,20}([.,][0-9]{1,9})?")
-_ISO_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d.*", re.ASCII)
-_END_OF_DAY: Final = re.compile(r"(?<=[ T])24(?=:00(:00)?(?![:.\d]))")
+_ISO_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d.*(?<!z)", re.ASCII)
+"""Matches the cells that are read as ISO 8601 even if they do not fit the given format."""
 _SHORTHANDS: Final = {"%F": "%Y-%m-%d", "%T": "%H:%M:%S", "%R": "%H:%M", "%D": "%m/%d/%y", "%e": "%d"}
 """Expansions of the directives that `man strftime` describes but Python's strptime does not accept."""
 
-_UNIVERSAL: Final = {"Z", "UT", "UTC", "GMT"}
-_HOURS: Final[dict[str, tuple[float, ...]]] = {
-    "WET": (0,),
-    "WEST": (1,),
-    "CET": (1,),
-    "CEST": (2,),
-    "MEZ": (1,),
-    "MESZ": (2,),
-    "EET": (2,),
-    "EEST": (3,),
-    "MSK": (3,),
-    "SAST": (2,),
-    "HKT": (8,),
-    "JST": (9,),
-    "KST": (9,),
-    "AWST": (8,),
-    "ACST": (9.5,),
-    "ACDT": (10.5,),
-    "AEST": (10,),
-    "AEDT": (11,),
-    "NZST": (12,),
-    "NZDT": (13,),
-    "EST": (-5,),
-    "EDT": (-4,),
-    "MST": (-7,),
-    "MDT": (-6,),
-    "PDT": (-7,),
-    "AKST": (-9,),
-    "AKDT": (-8,),
-    "HST": (-10,),
-    "CST": (-6, -5, 8),
-    "CDT": (-5, -4),
-    "PST": (-8, 8),
-    "AST": (-4, 3),
-    "BST": (1, 6),
-    "IST": (1, 2, 5.5),
-}
-"""Maps common time zone abbreviations to their possible UTC offsets, in hours."""
-_OFFSET: Final = r"(?P<sign>[+-])(?P<hours>2[0-3]|[01]?\d)(?::?(?P<minutes>[0-5]\d))?(?![\d:]|\.\d)"
-_ZONE: Final = re.compile(
-    rf"\s*\(?(?:(?:UTC|GMT)? ?{_OFFSET}(?: \(?[A-Z]{{3,5}}\b)?|(?<![A-Z])(?P<name>[A-Z]{{1,5}})\b)\)?",
-    re.ASCII | re.IGNORECASE,
-)
 _ABBREVIATION: Final = (
-    rf"(?:IST|AST|WES?T|(?i:{'|'.join(sorted(_HOURS.keys() - {'IST', 'AST', 'WET', 'WEST'}))}))"
+    rf"(?:IST|AST|WES?T|(?i:{'|'.join(sorted(ZONE_HOURS.keys() - {'IST', 'AST', 'WET', 'WEST'}))}))"
 )
 """A pattern for time zone abbreviations. Those that are also ordinary words match only in upper case."""
 _ZONE_IN_HEADING: Final = re.compile(
     r"(?P<region>(?:Africa|America|Asia|Atlantic|Australia|Europe|Indian|Pacific)/[\w/-]+)"
-    rf"|(?:(?<![A-Za-z])(?i:UTC|GMT) ?|(?<![^ (\[])(?=.\d\d:?\d\d)){_OFFSET}"
+    rf"|(?:(?<![A-Za-z])(?i:UTC|GMT) ?|(?<![^ (\[])(?=.\d\d:?\d\d)){OFFSET}"
     r"|(?<![A-Za-z])(?:(?i:UTC|GMT|Zulu)|(?<=[(\[])(?:Z|UT)(?=[)\]]))(?![A-Za-z]| ?[+-]\d| (?i:plus|minus))"
     rf"|(?<![A-Za-z])(?P<name>{_ABBREVIATION}(?:/{_ABBREVIATION})?)(?![A-Za-z])"
 )
@@ -85,7 +44,7 @@ _DIGITS: Final = {"Y": 4, "j": 3, "f": 0} | dict.fromkeys("ymdHIMS", 2)
 """Maps each numeric strptime directive to its number of digits. `%f` maps to 0 because its length varies."""
 _ADJACENT: Final = re.compile(rf"(?:%[{''.join(_DIGITS)}]){{2,}}")
 _ZONE_IN_FORMAT: Final = re.compile(
-    rf"(%[^zZ])|\s*\(?(?:%[zZ]|[+-]\d\d:?\d\d|(?:{'|'.join([*_UNIVERSAL, *_HOURS])})(?![A-Za-z]))\)?"
+    rf"(%[^zZ])|\s*\(?(?:%[zZ]|[+-]\d\d:?\d\d|(?:{'|'.join([*UNIVERSAL, *ZONE_HOURS])})(?![A-Za-z]))\)?"
 )
 
 
@@ -205,7 +164,7 @@ def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str]
     bare = form and form.removesuffix("%z")
     if (when := _parsed(text, bare)) is not None:
         return when, None
-    for named in reversed(list(_ZONE.finditer(text[:100]))):
+    for named in reversed(list(ZONE.finditer(text[:100]))):
         if bare == form and named[0].startswith("-"):
             continue  # not necessarily a UTC offset: "-11:00" may be part of the range 10:00-11:00
         when = _parsed(text[: named.start()] + text[named.end() :], bare)
@@ -226,14 +185,14 @@ def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str]
 
 def _parsed(text: str, form: str | None) -> datetime | None:
     """Parse `text` in the format `form`, falling back to ISO 8601. Return None if both fail."""
-    text, days = _END_OF_DAY.subn("00", text, count=1)
-    if form is not None and (padded := _with_all_digits(text, form)) is not None:
+    if form is None:
+        return read_iso_time(text)
+    within_day, days = END_OF_DAY.subn("00", text, count=1)
+    if (padded := _with_all_digits(within_day, form)) is not None:
         with suppress(ValueError, OverflowError):
             return datetime.strptime(padded, form) + timedelta(days)  # noqa: DTZ007 - the caller adds the zone
-    if _ISO_TIME.fullmatch(text):
-        with suppress(ValueError, OverflowError):
-            return datetime.fromisoformat(text) + timedelta(days)
-    return None
+    # In a time without hyphens, only the format knows the order of the digits.
+    return read_iso_time(text) if _ISO_TIME.fullmatch(text) else None
 
 
 def _with_all_digits(text: str, form: str) -> str | None:
@@ -279,12 +238,12 @@ def _zone_of_heading(named: re.Match[str], when: datetime, zone: tzinfo | None) 
     if named["region"]:
         return _zone_of_region(named["region"], when, zone)
     if not named["name"]:
-        return _choose_offset(named[0].strip(), [_offset(named)], when, zone)
+        return _choose_offset(named[0].strip(), [offset_of(named)], when, zone)
     names = named["name"].upper().split("/")
     if len(names) == 1:
         return _zone_of_cell(named, when, zone)
     # A pair such as CET/CEST stands for a zone with daylight saving time.
-    meanings = [timedelta(hours=hours) for name in names for hours in _HOURS[name]]
+    meanings = [timedelta(hours=hours) for name in names for hours in ZONE_HOURS[name]]
     if zone is not None and set(_offsets(when, zone)) <= set(meanings):
         return zone
     return _choose_offset(named["name"], meanings, when, zone)
@@ -302,8 +261,8 @@ def _zone_of_region(name: str, when: datetime, zone: tzinfo | None) -> tzinfo:
 
 def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> tzinfo:
     name = (named["name"] or "").upper()
-    if not name or name in _UNIVERSAL:
-        return timezone(_offset(named))
+    if not name or name in UNIVERSAL:
+        return timezone(offset_of(named))
     if name in {"AM", "PM"}:
         raise ValueError(
             f"has {name}, which is not in the time format: use %I and %p, as in '%m/%d/%Y %I:%M:%S %p'"
@@ -312,7 +271,7 @@ def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> 
         folds = (when.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
         if offsets := {local.utcoffset() or timedelta() for local in folds if local.tzname() == name}:
             return timezone(offsets.pop()) if len(offsets) == 1 else zone
-    return _choose_offset(name, [timedelta(hours=hours) for hours in _HOURS.get(name, ())], when, zone)
+    return _choose_offset(name, [timedelta(hours=hours) for hours in ZONE_HOURS.get(name, ())], when, zone)
 
 
 def _choose_offset(name: str, meanings: list[timedelta], when: datetime, zone: tzinfo | None) -> tzinfo:
@@ -333,11 +292,6 @@ def _choose_offset(name: str, meanings: list[timedelta], when: datetime, zone: t
             "give the full zone name, as in --time-zone America/Chicago"
         )
     return timezone(meanings[0])
-
-
-def _offset(named: re.Match[str]) -> timedelta:
-    offset = timedelta(hours=int(named["hours"] or 0), minutes=int(named["minutes"] or 0))
-    return -offset if named["sign"] == "-" else offset
 
 
 def _offsets(when: datetime, zone: tzinfo) -> tuple[timedelta, timedelta]:

@@ -8,6 +8,8 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
+from shoal.config.converters import unquoted_number
+from shoal.config.spelling import convert_settings
 from shoal.features.devices.wire import rotated_key
 from shoal.system.durable import move_durably, write_durably
 from shoal.system.text_files import read_text
@@ -119,7 +121,7 @@ def load_settings(directory: Path, name: str) -> Settings:
             NOT_FOUND,
         )
     try:
-        settings = msgspec.json.decode(read_text(path.read_bytes()), type=Settings)
+        settings = _decode(read_text(path.read_bytes()))
     except (ValueError, msgspec.DecodeError) as error:
         raise Failure(
             f"{path} is not valid ({error}): correct it, or restore it from your backup", USAGE
@@ -129,6 +131,15 @@ def load_settings(directory: Path, name: str) -> Settings:
             f"{path} belongs to {settings.name}: remove it, and provision each device separately", USAGE
         )
     return settings
+
+
+def _decode(text: str) -> Settings:
+    values = msgspec.json.decode(text, type=dict[str, Any])
+    if isinstance(wifi := values.get("wifi"), dict) and isinstance(wifi.get("country"), str):
+        wifi["country"] = wifi["country"].upper()
+    if isinstance(discovery := values.get("discovery"), dict):
+        values["discovery"] = {key: unquoted_number(value) for key, value in discovery.items()}
+    return convert_settings(values, Settings)
 
 
 def save_settings(directory: Path, settings: Settings) -> None:

@@ -330,7 +330,7 @@ class TestErrors:
             ('advertise_peer = "0.0.0.0:4590"', "advertise_peer", "that others connect to"),
             ('listen = "::1:4589"', "listen", "brackets"),
             ('listen = "a:65536"', "listen", "65535"),
-            ('writer_pool_size = "10"', "writer_pool_size", "from 1 to 256"),
+            ('writer_pool_size = "ten"', "writer_pool_size", "from 1 to 256"),
             ("writer_pool_size = true", "writer_pool_size", "from 1 to 256"),
             ("writer_pool_size = 1.5", "writer_pool_size", "from 1 to 256"),
             ("writer_pool_size = 0", "writer_pool_size", "from 1 to 256"),

@@ -21,7 +21,10 @@ from shoal.types import MAX_VERSION, Consistency
 
 _DIGITS: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 _BAD_ESCAPE: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
-_SPACED_OFFSET: Final = re.compile(r"(?<=\d) (\d\d:\d\d)$", re.ASCII)
+_SPACED_OFFSET: Final = re.compile(
+    r"^([\d-]{8,10}[T ]\d\d:?\d\d[\d:.,]*(?: ?\(?(?:UTC|GMT))? ?) (\d[\d:]*(?: \(?[A-Z]{3,5})?\)?)\Z",
+    re.ASCII | re.IGNORECASE,
+)
 _WHERE: Final = re.compile(r" - at `\$(.*)`$")
 _STEP: Final = re.compile(r"\[(\d+)\]|\.([^.\[]+)|\[\.\.\.\]")
 _FIELD: Final = re.compile(r"Object (contains unknown|missing required) field `(.*)`", re.DOTALL)
@@ -73,7 +76,7 @@ Time = Annotated[
     str,
     Meta(
         min_length=1,
-        description="RFC 3339 with a time zone, or microseconds since 1970. A number that looks like seconds or "
+        description="ISO 8601 with a time zone, or microseconds since 1970. A number that looks like seconds or "
         "milliseconds is refused, unless the store really has events dated 1970.",
         examples=["2026-12-12T18:00:00+01:00", "1797094800000000"],
         extra_json_schema={
@@ -148,7 +151,7 @@ def parse(struct: type[Q], query: str) -> Q:
     for name, _ in _time_fields(struct):
         if name in values:
             # URL decoding turns the unescaped `+` of a time zone offset into a space.
-            values[name] = _SPACED_OFFSET.sub(r"+\1", values[name])
+            values[name] = _SPACED_OFFSET.sub(r"\1+\2", values[name])
     try:
         return msgspec.convert(values, struct)
     except msgspec.ValidationError as error:

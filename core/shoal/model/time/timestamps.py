@@ -1,14 +1,15 @@
-"""Parses the timestamps and time spans that callers supply."""
+"""The parser of times, for JSON, tables, query parameters, options and the Python API, and spans of time."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from typing import Any, Final, NamedTuple
 
 from shoal.errors import InvalidRequest
 from shoal.model.rows import CLOCK_US, OCCURRED_US
+from shoal.model.time.zones import ZONE, fixed_offset
 from shoal.types import EventFilter, timestamp
 
 EARLIEST_US: Final = -62_135_596_800_000_000
@@ -28,10 +29,14 @@ _LEAST_MILLISECONDS: Final = 10**10
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _NUMBER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}", re.ASCII)
-_RFC_3339: Final = re.compile(
-    r"[0-9]{4}-[0-9]{2}-[0-9]{2}[Tt ][0-9]{2}:[0-9]{2}(?::[0-9]{2}(?:\.[0-9]+)?)?(?:[Zz]|[+-][0-9]{2}:[0-9]{2})",
-    re.ASCII,
+END_OF_DAY: Final = re.compile(r"(?<=[ T])24(?=:00(:00)?(?![:.\d]))")
+"""Matches the hour of 24:00, which is midnight at the end of a day."""
+_ISO_START: Final = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d|\d{8}T\d{4}", re.ASCII)
+_TIME_AND_ZONE: Final = re.compile(
+    r"(\d{4}-\d\d-\d\d[T ]\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?|\d{8}T\d{4}(?:\d\d(?:[.,]\d+)?)?)(.{0,40})",
+    re.ASCII | re.IGNORECASE,
 )
+_ISO_ZONE: Final = re.compile(r"[Zz]?| ?[+-]\d\d(?::\d\d(?::\d\d)?|\d\d)", re.ASCII)
 
 
 class Exact(int):
@@ -64,7 +69,7 @@ def happened(row: Sequence[Any]) -> int:
 
 
 def parse_timestamp(value: Any, pointer: str) -> int:
-    """Microseconds since 1970 from an aware datetime, an RFC 3339 text, or a number. Raises InvalidRequest."""
+    """Microseconds since 1970 from an aware datetime, a text with a zone, or a number. Raises InvalidRequest."""
     if isinstance(value, str):
         found = _of_text(value)
     elif isinstance(value, datetime):
@@ -75,19 +80,50 @@ def parse_timestamp(value: Any, pointer: str) -> int:
         in_nanoseconds = found is not None and LATEST_US < found < 10**19
         raise InvalidRequest(
             f"{pointer.removeprefix('/')} must be {FORMS}, not {value!r:.60}"
-            + (", which looks like nanoseconds: divide it by 1000" if in_nanoseconds else ""),
+            + (
+                ", which looks like nanoseconds: divide it by 1000"
+                if in_nanoseconds
+                else _advice_on_zone(value)
+            ),
             pointer=pointer,
         )
     return found
 
 
+def _advice_on_zone(value: object) -> str:
+    parts = _TIME_AND_ZONE.fullmatch(value) if isinstance(value, str) else None
+    if parts and ZONE.fullmatch(parts[2]) and fixed_offset(parts[2]) is None:
+        return f", in which {parts[2].strip()!r} is ambiguous or not a known zone: write the offset from UTC"
+    return ""
+
+
 def _of_text(text: str) -> int | None:
     if _NUMBER.fullmatch(text):
         return int(text)
-    if not _RFC_3339.fullmatch(text):
+    when = read_time_text(text)
+    return None if when is None or when.tzinfo is None else _of_datetime(when)
+
+
+def read_time_text(text: str) -> datetime | None:
+    """Parse a date and time in ISO 8601, followed by any zone that has one meaning. Return None for other text.
+
+    The result is naive if the text has no zone.
+    """
+    parts = _TIME_AND_ZONE.fullmatch(text.strip().replace("\u2212", "-"))
+    if parts is None:
         return None
+    local, zone = parts.groups()
+    if _ISO_ZONE.fullmatch(zone):
+        return read_iso_time(local + zone.lstrip())
+    when, offset = read_iso_time(local), fixed_offset(zone)
+    return None if when is None or offset is None else when.replace(tzinfo=timezone(offset))
+
+
+def read_iso_time(text: str) -> datetime | None:
+    """Like `read_time_text`, but only for ISO 8601, so that a caller who knows the local zone can judge zone names."""
+    text, days = END_OF_DAY.subn("00", text.upper(), count=1)
     try:
-        return _of_datetime(datetime.fromisoformat(text.upper()))
+        return datetime.fromisoformat(text) + timedelta(days) if _ISO_START.match(text) else None
     except (ValueError, OverflowError):
         return None
 

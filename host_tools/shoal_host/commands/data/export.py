@@ -14,10 +14,11 @@ import click
 from shoal.export_file import SUFFIXES, Beginning, Compression, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import Event, EventFilter
+from shoal_host.arguments.csv_format import bom_option
 from shoal_host.arguments.options import Target, environment, examples, target_options
 from shoal_host.arguments.selection import pattern_option, type_option
 from shoal_host.arguments.times import since_option, until_option, warn_if_reversed
-from shoal_host.event_files.csv_export import EventTable
+from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, EventTable
 from shoal_host.terminal.atomic_file import new_file
 from shoal_host.terminal.exits import USAGE, Failure, one_line
 from shoal_host.terminal.output import note, print_json
@@ -31,7 +32,8 @@ _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
     epilog=examples(
         "shoal export all.jsonl.zst",
         "shoal export freezer.jsonl --pattern 'freezer-*' --since '30d ago' --sign freezer.key",
-        "shoal export readings.parquet --type measured",
+        "shoal export readings.parquet --type measured --double-column celsius",
+        "shoal export for-excel.csv --bom",
     )
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
@@ -46,6 +48,15 @@ _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
     metavar="KEY",
     help="Write the signature FILE.sig with the private key in this file, which is created if it is missing.",
 )
+@bom_option
+@click.option(
+    "--double-column",
+    "doubles",
+    multiple=True,
+    metavar="NAME",
+    help="Make this Parquet column a double whatever its values are, so that several files can be read together. "
+    "Repeat the option for each column.",
+)
 @target_options
 def export(
     file: Path,
@@ -55,6 +66,8 @@ def export(
     since: int | None,
     until: int | None,
     key_path: Path | None,
+    bom: bool,
+    doubles: tuple[str, ...],
     target: Target,
     as_json: bool,
 ) -> None:
@@ -70,6 +83,7 @@ def export(
 
     warn_if_reversed(since, until)
     suffix, signature = _suffix(file), signatures.signature_path(file)
+    _check_table_options(suffix, doubles, bom=bom)
     if signature.exists() and not file.exists():
         raise Failure(
             f"the signature {signature} is left from an earlier export: "
@@ -82,11 +96,13 @@ def export(
     selection = EventFilter(types=types, stream_pattern=pattern, since=since, until=until)
     # The export is moved to FILE only after the signature is written, so FILE never exists unsigned.
     with new_file(file) as content:
-        events = _write(target, selection, suffix, content)
+        events, notes = _write(target, selection, suffix, content, doubles, bom=bom)
         size = content.tell()
         if key is not None:
             with new_file(signature) as signed:
                 signed.write(key.sign(signatures.digest_of(content)))
+    for text in notes:
+        note(f"shoal: {text}")
     extra = {} if key is None else {"signature": str(signature), "public_key": signatures.public_text(key)}
     if as_json:
         print_json({"file": str(file), "events": events, "bytes": size} | extra)
@@ -109,20 +125,44 @@ def _suffix(file: Path) -> str:
     return suffix
 
 
-def _write(target: Target, selection: EventFilter, suffix: str, file: BinaryIO) -> int:
-    """Write the selected events in the format of `suffix`, and return their number."""
+def _check_table_options(suffix: str, doubles: tuple[str, ...], *, bom: bool) -> None:
+    if bom and suffix != ".csv":
+        raise click.UsageError("--bom applies only to a FILE that ends with .csv")
+    if doubles and suffix != ".parquet":
+        raise click.UsageError("--double-column applies only to a FILE that ends with .parquet")
+    for name in doubles:
+        if name in {*OWN_COLUMNS, LOST_COLUMN}:
+            raise click.UsageError(
+                f"the column {name} has a fixed type: for a field of the data, pass --double-column 'data.{name}'"
+            )
+
+
+def _write(
+    target: Target,
+    selection: EventFilter,
+    suffix: str,
+    file: BinaryIO,
+    doubles: tuple[str, ...],
+    *,
+    bom: bool,
+) -> tuple[int, list[str]]:
+    """Write the selected events in the format of `suffix`. Return their number, and notes for the user."""
     if suffix in SUFFIXES:
-        return run_until_signalled(_write_lines(target, selection, SUFFIXES[suffix], file))
+        return run_until_signalled(_write_lines(target, selection, SUFFIXES[suffix], file)), []
     with closing(EventTable()) as table:
         events = run_until_signalled(_fill_table(target, selection, table))
         with ProgressBar("writing the table", total=events) as work:
             if suffix == ".csv":
-                table.write(lambda text: file.write(text.encode()), work.advance)
+                notes = table.write(lambda text: file.write(text.encode()), work.advance, bom=bom)
             else:
                 from shoal_host.event_files.parquet_export import write_parquet
 
-                write_parquet(table, file, work.advance)
-        return events
+                notes = write_parquet(table, file, doubles, work.advance)
+        if LOST_COLUMN in table.columns:
+            notes.append(
+                f"some rows stand for lost events and have no data: the column {LOST_COLUMN} marks them"
+            )
+        return events, notes
 
 
 async def _write_lines(

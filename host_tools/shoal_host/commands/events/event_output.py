@@ -14,6 +14,7 @@ from shoal.errors import StreamNotFound
 from shoal.model.event_json import event_fields
 from shoal.store.api import Store
 from shoal.types import CaughtUp, Event, EventFilter
+from shoal_host.arguments.csv_format import bom_option
 from shoal_host.arguments.options import Target, with_options, with_store
 from shoal_host.event_files.csv_export import EventTable
 from shoal_host.terminal.output import note, note_connection, print_event, print_json, print_verbatim
@@ -32,11 +33,7 @@ def csv_options(command: Callable[..., Any]) -> Callable[..., Any]:
             is_flag=True,
             help="Print a table for spreadsheets, with a column for each field; all events unless --count is given.",
         ),
-        click.option(
-            "--bom",
-            is_flag=True,
-            help="With --csv, begin with the byte-order mark that Excel needs to read the table as UTF-8.",
-        ),
+        bom_option,
     )
 
 
@@ -80,9 +77,10 @@ class EventOutput:
         if self._as_json:
             print_json(document | {"events": [event_fields(event) for event in self._events]})
         elif self._as_csv:
-            if self._bom and not sys.stdout.isatty():
-                print_verbatim("\ufeff")
-            self._table.write(print_verbatim)
+            to_file = not sys.stdout.isatty()
+            notes = self._table.write(print_verbatim, bom=self._bom and to_file)
+            for text in notes if to_file else ():
+                note(f"shoal: {text}")
         elif more is not None and (sys.stderr.isatty() or not self._count_given):
             note(more)
         if not self._found and not self._as_json:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import csv
-import io
 from collections import defaultdict
 from typing import Annotated, Final, Literal
 from urllib.parse import quote
@@ -13,7 +11,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from shoal.base.text import escape_formulas
+from shoal.base.csv_text import CsvWriter
 from shoal.errors import InvalidRequest
 from shoal.http.formats import responses
 from shoal.http.protocol.context import Call
@@ -63,7 +61,7 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
     minimum and the maximum. `previous` asks for the last value before `from`.
 
     With `stream_pattern`, the response has a series for each of up to `limit` streams, beginning after the id `after`.
-    `format=csv` is the same as `Accept: text/csv`.
+    `format=csv` is the same as `Accept: text/csv`. `bom` begins the table with the byte-order mark that Excel needs.
     """
 
     field: Field
@@ -80,6 +78,7 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
     after: Text | None = None
     limit: Annotated[PageLimit, Meta(extra_json_schema={WITHOUT_DEFAULT: True})] | None = None
     format: Literal["csv"] | None = None
+    bom: bool = False
 
 
 class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
@@ -190,7 +189,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     lost = await call.store.scans.lost(scope, query.stream, query.stream_pattern) or UNSET
     if query.stream_pattern is None:
         one = msgspec.structs.replace(await _series(call, checked, scope, previous=query.previous), lost=lost)
-        return await _csv(call, [one], query.stream, {}, lost or 0) if in_csv else call.respond_with_data(one)
+        return await _csv(call, [one], query, {}, lost or 0) if in_csv else call.respond_with_data(one)
     page = msgspec.structs.replace(await _series_of_streams(call, query, checked, scope), lost=lost)
     headers = {"Link": _next_link(call, page.next)} if page.next else {}
     if not in_csv:
@@ -202,7 +201,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
             "or set `limit` and follow the header `Link`",
             pointer="stream_pattern",
         )
-    return await _csv(call, page.series or [], None, headers, lost or 0)
+    return await _csv(call, page.series or [], query, headers, lost or 0)
 
 
 async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: bool) -> SeriesPoints:
@@ -298,31 +297,30 @@ def _next_link(call: Call, after: str) -> str:
 
 
 async def _csv(
-    call: Call, found: list[SeriesPoints], stream_id: str | None, headers: dict[str, str], lost: int
+    call: Call, found: list[SeriesPoints], query: SeriesRead, headers: dict[str, str], lost: int
 ) -> web.StreamResponse:
-    """Respond with one CSV row per stream and time interval. `stream_id` is used for a series that names no stream.
+    """Respond with one CSV row per stream and time interval.
 
     The column `lost` is added only if events were lost, so that other tables keep their columns.
     """
     gap = {"lost": lost} if lost else {}
     rows: dict[int, list[tuple[object, ...]]] = defaultdict(list)
     for one in found:
-        name, sampled = escape_formulas(one.stream_id or stream_id or ""), str(one.sampled).lower()
+        name = one.stream_id or query.stream
         for point in one.points or ():
             values = (point.min, point.max, None if point.mean is UNSET else point.mean, point.last)
-            cells = (escape_formulas(each) if isinstance(each, str) else each for each in values)
-            rows[point.epoch_us].append((name, point.time, *cells, point.count, sampled, *gap.values()))
+            rows[point.epoch_us].append((name, point.time, *values, point.count, one.sampled, *gap.values()))
         await asyncio.sleep(0)  # a large table must not block other requests
-    text = io.StringIO()
-    table = csv.writer(text)
-    table.writerow(("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *gap))
+    columns = ("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *gap)
+    table = CsvWriter(columns, bom=query.bom)
     if lost and not rows:
-        table.writerow((escape_formulas(stream_id or ""), *[None] * 5, 0, "false", lost))
+        table.add((query.stream, *[None] * 5, 0, False, lost))
     # Grafana splits a table into one line for each stream only if the rows are sorted by time.
     for start_us in sorted(rows):
-        table.writerows(rows.pop(start_us))
+        for row in rows.pop(start_us):
+            table.add(row)
         await asyncio.sleep(0)
-    return call.respond_with_bytes(text.getvalue().encode(), f"{CSV}; charset=utf-8", headers)
+    return call.respond_with_bytes(table.take().encode(), f"{CSV}; charset=utf-8", headers)
 
 
 def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:

@@ -26,6 +26,7 @@ export function csvButton(charts) {
 					}
 		const sampled = charts().some((chart) => chart.sampled);
 		const suffix = charts().some(isPartial) ? "-partial" : sampled ? "-sample" : "";
-		download(`${rows.join("\r\n")}\r\n`, `shoal${suffix}.csv`);
+		// Without the byte-order mark, Excel does not read the file as UTF-8.
+		download(`\ufeff${rows.join("\r\n")}\r\n`, `shoal${suffix}.csv`);
 	});
 }
