@@ -34,7 +34,7 @@ def read(raw: bytes) -> tuple[list[tuple[str, str, Any, Any, int | None]], str]:
         (stream, one.event_type, json.loads(one.metadata or b"{}"), json.loads(one.data), one.occurred_us)
         for part in points.parts()
         for stream, lines in part.items()
-        for _, one in lines.values()
+        for _, one, _ in lines.values()
     ]
     return events, str(points.refusal() or "")
 

@@ -1,12 +1,14 @@
 """Tests that the append option `skip_known` is refused, not ignored, below feature level 3.
 
-Until that level is confirmed, the node can still be rolled back to an earlier release.
+Until that level is confirmed, the node can still be rolled back to an earlier release. Line protocol builds on
+the option, so its points are tested here too.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 import shoal
@@ -14,6 +16,8 @@ from shoal.errors import InvalidRequest
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal_host.admin.cluster_client import open_cluster
 from shoal_host.arguments.options import Target
+from tests.integration.connectors.test_line_protocol_writes import letters, write
+from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import environ_of
 
@@ -60,3 +64,27 @@ async def test_skip_known_waits_for_its_level_and_then_survives_a_crash(
     finally:
         await old.close()
         await today.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["99698b2"], scope="session")
+async def test_the_points_of_a_release_keep_their_ids_and_can_return(release: Path, tmp_path: Path) -> None:
+    old = Shoald(tmp_path / "board", environ=environ_of(release) | SMALL)
+    try:
+        async with aiohttp.ClientSession() as session:
+            await old.start()
+            await write(HttpNode(old.url, session), "m", "A", "B", "A")
+            assert await letters(HttpNode(old.url, session), "m") == "AB"
+            await old.stop()
+
+            async with running_node(tmp_path / "board") as node:
+                await write(node, "m", "AB", "B")
+                assert await letters(node, "m") == "AB"
+                await write(node, "m", "A", "A", "C")
+                assert await letters(node, "m") == "ABAC"
+
+            await old.start()
+            await write(HttpNode(old.url, session), "m", "C")
+            assert await letters(HttpNode(old.url, session), "m") == "ABAC"
+    finally:
+        await old.close()

@@ -9,6 +9,7 @@ from shoal.features.connectors.routes import ROUTES
 from shoal.features.connectors.store_connectors import ConnectorRunner, StoreConnectors
 from shoal.http.feature import Feature, Host
 from shoal.http.protocol.auth import Access
+from shoal.http.protocol.context import Context
 
 
 class Connectors(Feature):
@@ -18,8 +19,12 @@ class Connectors(Feature):
     metrics = METRICS
     other_operations = PATHS
 
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._influx = InfluxApi(context)
+
     def other_paths(self) -> InfluxApi:
-        return InfluxApi(self.context)
+        return self._influx
 
     def start(self, host: Host) -> None:
         runner = ConnectorRunner(host.node)
@@ -33,7 +38,8 @@ class Connectors(Feature):
         return values
 
     def problems(self, access: Access) -> list[str]:
-        return [text for connectors in self._visible(access) for text in connectors.problems()]
+        of_connectors = [text for connectors in self._visible(access) for text in connectors.problems()]
+        return of_connectors + self._influx.problems(access)
 
     def _visible(self, access: Access) -> list[StoreConnectors]:
         """Return the connectors that this node runs, or an empty list if the token is limited to some streams."""

@@ -42,6 +42,8 @@ from shoal.storage.queries.filters import (
     select,
 )
 from shoal.storage.queries.filters import version_after as version_after  # noqa: PLC0414 - re-exported for Queries
+from shoal.storage.queries.id_ranges import ids_beginning as ids_beginning  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.id_ranges import last_ids as last_ids  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.latest import latest as latest  # noqa: PLC0414 - re-exported for Queries
 from shoal.storage.queries.latest import stream_ids as stream_ids  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.placeholders import count_placeholders as count_placeholders  # noqa: PLC0414 - a part of Queries

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar, TypeVarTuple
 
 import msgspec
@@ -25,6 +25,9 @@ from shoal.types import Direction, EventFilter, Query, Snapshot, StreamInfo
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
+
+IdRow = tuple[str, bytes | str, int, int | None, bytes | None]
+"""An event's stream id, id, version, own time and data. The data is None if only the id is remembered."""
 
 
 class Proposed(msgspec.Struct, frozen=True):
@@ -331,6 +334,12 @@ class Queries(Protocol):
         self, connection: Any, stream_id: str, event_ids: Sequence[bytes | str]
     ) -> dict[bytes | str, StoredId]:
         """Look up event ids in a stream, including the ids of removed events."""
+
+    def last_ids(self, connection: Any, stream_ids: Collection[str]) -> Iterator[IdRow]:
+        """Yield the last event of each stream, unless its row was removed."""
+
+    def ids_beginning(self, connection: Any, wanted: Mapping[bytes, Collection[str]]) -> Iterator[IdRow]:
+        """Yield the events, also removed ones, whose UUIDs begin with a key of `wanted`, in that key's streams."""
 
     def stream_rows(self, connection: Any, stream_id: str, low: int, high: int, bounds: Bounds) -> list[Row]:
         """Return a stream's events with versions `low` to `high`, in the direction and size limits of `bounds`."""

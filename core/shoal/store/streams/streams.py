@@ -5,7 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from functools import partial
 from operator import attrgetter
 
@@ -60,6 +69,7 @@ from shoal.store.common.checks import (
     removal_flags,
 )
 from shoal.store.common.pages import events_of
+from shoal.store.common.ports import IdRow
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams import removals, scavenging, store_reads, stream_reads
@@ -594,6 +604,23 @@ class LocalStreams(Streams):
                     connection, write.stream_id, [event.event_id for event in write.events]
                 ).items()
             ]
+        )
+
+    async def visit_last_ids(
+        self, stream_ids: Collection[str], visit: Callable[[Iterator[IdRow]], None]
+    ) -> None:
+        """Catch up with the leader, and pass the last events of these streams to `visit`, in another thread."""
+        context = self._context
+        await context.read_barrier(None)
+        await context.read_applied(lambda connection: visit(context.queries.last_ids(connection, stream_ids)))
+
+    async def visit_ids_beginning(
+        self, wanted: Mapping[bytes, Collection[str]], visit: Callable[[Iterator[IdRow]], None]
+    ) -> None:
+        """Pass what `Queries.ids_beginning` finds on this node to `visit`, in another thread."""
+        context = self._context
+        await context.read_applied(
+            lambda connection: visit(context.queries.ids_beginning(connection, wanted))
         )
 
     async def _page_consistency(self, consistency: Consistency | None) -> Consistency | None:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import logging
 import re
 from base64 import b64decode
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Container, Iterator, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -28,12 +28,14 @@ from shoal.errors import (
     Unavailable,
 )
 from shoal.features.connectors.influx import line_protocol
+from shoal.features.connectors.influx.last_write import Returns
+from shoal.features.connectors.influx.mistakes import REMEDY_FOR_1970, Mistakes
 from shoal.features.connectors.influx.points import Lines, Points, needed_bytes
 from shoal.http.protocol import preconditions, problems
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.budget import Share
 from shoal.http.protocol.context import Context
-from shoal.model.machine.commands import Write
+from shoal.model.machine.commands import ProposedEvent, Write
 from shoal.model.machine.feature_levels import OWN_TIMES, SKIP_KNOWN
 from shoal.store.local import LocalStore
 from shoal.types import ANY_VERSION, JSON
@@ -75,6 +77,7 @@ class InfluxApi:
         self._context = context
         self._now_ms = context.now_ms
         self._warned_ms: dict[str, int] = {}
+        self._mistakes = Mistakes()
 
     def matches(self, path: str) -> bool:
         """Whether this is one of InfluxDB's paths."""
@@ -144,22 +147,53 @@ class InfluxApi:
         text = await bodies.parse(line_protocol.decode, raw)
         del raw
         points = Points(text, unit_ns, context.limits, access, context.event_ids(in_thread=large))
-        next_part = partial(next, points.parts(), None)
-        while (part := await bodies.off_loop(next_part) if large else next_part()) is not None:
-            streams, most = [*part.items()], context.limits.writes_per_append
-            for first in range(0, len(streams), most):
-                await self._append(store, dict(streams[first : first + most]), points)
-        if points.dated_1970 is not None:
-            self._warn(
-                "points from %s are dated 1970, such as one of %r (logged once a minute): "
-                "check the sender's clock, and send `precision=s` or `ms` unless its timestamps are nanoseconds",
-                request.remote,
-                points.dated_1970,
-            )
+        returns = Returns(points)
+        async for part in self._each(points.parts(), in_thread=large):
+            skipped = await self._append_part(store, part, points)
+            await returns.compare(store.streams, part, skipped | points.repeating)
+            self._note_mistakes(request, name, store.name, part, points.dated_1970)
+        if returns:
+            async for part in self._each(returns.parts(), in_thread=large):
+                await self._append_part(store, part, points)
         if (refusal := points.refusal()) is not None:
             # Log the refusal too. Some clients ignore the response, so their users would not notice the lost points.
             self._warn("refused points from %s (logged once a minute): %s", request.remote, refusal)
             raise refusal
+
+    async def _each(
+        self, parts: Iterator[dict[str, Lines]], *, in_thread: bool
+    ) -> AsyncIterator[dict[str, Lines]]:
+        next_part = partial(next, parts, None)
+        while (
+            part := await self._context.bodies.off_loop(next_part) if in_thread else next_part()
+        ) is not None:
+            yield part
+
+    def _note_mistakes(
+        self,
+        request: web.BaseRequest,
+        database: str,
+        store: str,
+        part: dict[str, Lines],
+        dated_1970: set[str],
+    ) -> None:
+        written, now_ms = [stream_id for stream_id, lines in part.items() if lines], self._now_ms()
+        self._mistakes.note_times(store, written, dated_1970, now_ms)
+        if dated_1970:
+            self._warn(
+                "points from %s are dated 1970, such as one of %r (logged once a minute). %s",
+                request.remote,
+                min(dated_1970),
+                REMEDY_FOR_1970,
+            )
+        if store == DEFAULT_STORE and (
+            mixed := self._mistakes.note_databases(database, written, self._context.node.stores, now_ms)
+        ):
+            self._warn("%s (last written from %s, logged once a minute)", mixed, request.remote)
+
+    def problems(self, access: Access) -> list[str]:
+        """Describe the senders' current mistakes in the streams that a token may see."""
+        return self._mistakes.problems(access.allows, self._context.node.stores, self._now_ms())
 
     def _warn(self, message: str, *arguments: object) -> None:
         """Log a warning, unless the same kind of warning was logged within the last minute."""
@@ -167,36 +201,56 @@ class InfluxApi:
             self._warned_ms[message] = self._now_ms()
             _log.warning(message, *arguments)
 
-    async def _append(self, store: LocalStore, streams: dict[str, Lines], points: Points) -> None:
-        """Append the new events. If the store refuses some events, drop them and retry with the rest."""
+    async def _append_part(self, store: LocalStore, part: dict[str, Lines], points: Points) -> set[str]:
+        """Append the new events, and return the streams in which others were skipped. Refused lines leave `part`."""
+        streams, most = [*part.items()], self._context.limits.writes_per_append
+        skipped: set[str] = set()
+        for first in range(0, len(streams), most):
+            skipped |= await self._append(store, dict(streams[first : first + most]), points)
+        return skipped
+
+    async def _append(self, store: LocalStore, streams: dict[str, Lines], points: Points) -> set[str]:
+        """Do one append of `_append_part`. If the store refuses some events, drop them and retry with the rest."""
         level = store.feature_level
+        known: dict[str, set[bytes | str]] = {}
         while writes := [
-            Write(stream_id, ANY_VERSION, [event for _, event in lines.values()])
+            Write(stream_id, ANY_VERSION, events)
             for stream_id, lines in streams.items()
-            if lines
+            if (events := _events(lines, known.get(stream_id, ())))
         ]:
             if level < OWN_TIMES and any(event.own_id for write in writes for event in write.events):
                 raise Unavailable(
                     f"timestamps need feature level {OWN_TIMES}: confirm it with `shoal cluster confirm`"
                 )
             try:
-                await store.streams.append_proposed(writes, skip_known=level >= SKIP_KNOWN)
+                appended = await store.streams.append_proposed(writes, skip_known=level >= SKIP_KNOWN)
             except StreamTombstoned as error:
-                for offset, _ in streams.pop(error.stream_id).values():
+                for offset, _, _ in streams[error.stream_id].values():
                     points.refuse(offset, error.detail)
+                streams[error.stream_id].clear()
             except (EventIdReused, EventDeleted) as error:
                 # The store refused the append because it has seen some of the event ids before. Remove those events,
                 # and try again.
                 deleted = isinstance(error, EventDeleted)
                 candidates = [write for write in writes if not deleted or write.stream_id == error.stream_id]
-                if not (known := await store.streams.versions_of(candidates)):
+                if not (found := await store.streams.versions_of(candidates)):
                     raise
-                for stream_id, event_id, version in known:
-                    offset, _ = streams[stream_id].pop(event_id)
+                for stream_id, event_id, version in found:
                     if deleted and version <= error.facts["reuse_ids"]:
+                        offset, _, _ = streams[stream_id].pop(cast("bytes", event_id))
                         points.refuse(offset, f"this point was deleted with the stream {stream_id!r}")
+                    else:
+                        known.setdefault(stream_id, set()).add(event_id)
             else:
-                return
+                return {
+                    *known,
+                    *(each.stream_id for each in appended.results if each.skipped or each.duplicate),
+                }
+        return {*known}
+
+
+def _events(lines: Lines, known: Container[bytes | str]) -> list[ProposedEvent]:
+    return [line[1] for event_id, line in lines.items() if event_id not in known]
 
 
 def _json(body: Any, status: int = 200) -> web.Response:

@@ -69,12 +69,11 @@ def _from_utf_8(text: str) -> str:
     return text if text.isascii() else text.encode("latin-1").decode("utf-8", "surrogateescape")
 
 
-def parse(text: str, unit_ns: int) -> Iterator[tuple[int, Point | str]]:
+def parse(text: str, unit_ns: int, at: int = 0) -> Iterator[tuple[int, Point | str]]:
     """Parse the result of `decode`. Yield (offset, point) for each line, or (offset, reason) if it is invalid.
 
-    Comment lines are skipped.
+    Comment lines are skipped. Parsing begins at the offset `at`.
     """
-    at = 0
     while (start := _start(text, at)) and (key := start[1]):
         found: Point | str
         try:

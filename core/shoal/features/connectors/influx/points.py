@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 import msgspec
@@ -17,8 +17,10 @@ from shoal.model.encoding.names import check_event_type, check_writable_stream_i
 from shoal.model.machine.commands import TimedEvent
 from shoal.types import Limits
 
-Lines = dict[bytes | str, tuple[int, TimedEvent]]
-"""The events of one stream. Maps each event id to the offset of its line in the request, and the event."""
+Line = tuple[int, TimedEvent, int | None]
+"""The offset of a line in the request, its event, and its timestamp in nanoseconds."""
+Lines = dict[bytes, Line]
+"""The lines of one stream by event id. A repeated point has the place of its first line and the offset of its last."""
 
 _YEAR_NS: Final = 365 * 86_400 * 10**9
 _SHOWN: Final = 10
@@ -68,19 +70,31 @@ class Points:
         self._ids = ids
         self._shown: list[tuple[int, str]] = []
         self._lines = self._forbidden = self._refused = 0
-        self.dated_1970: str | None = None
-        """The stream id of a point dated 1970, if any. Such a date usually means that `precision` is wrong."""
+        self.dated_1970: set[str] = set()
+        """The streams with a point dated 1970 in the latest part. That usually means that `precision` is wrong."""
+        self.repeating: set[str] = set()
+        """The streams that have the same point more than once in the latest part."""
 
     def parts(self) -> Iterator[dict[str, Lines]]:
         """Yield the valid points in batches, grouped by stream id. Each batch fits the limits of one append."""
+        return self._parts(line_protocol.parse(self._text, self._unit_ns))
+
+    def again(self, offsets: Iterable[int]) -> Iterator[dict[str, Lines]]:
+        """Like `parts`, for the lines at these offsets, which are not counted a second time."""
+        text, unit_ns = self._text, self._unit_ns
+        parsed = (next(line_protocol.parse(text, unit_ns, offset)) for offset in offsets)
+        return Points(text, unit_ns, self._limits, self._access, self._ids)._parts(parsed)  # noqa: SLF001 - same class
+
+    def _parts(self, parsed: Iterable[tuple[int, line_protocol.Point | str]]) -> Iterator[dict[str, Lines]]:
         limits, most_bytes = self._limits, min(_PART_BYTES, self._limits.body_bytes)
         part: dict[str, Lines] = {}
         known: dict[str, _Series] = {}
         size = 0
-        for offset, point in line_protocol.parse(self._text, self._unit_ns):
+        for offset, point in parsed:
             if self._lines and not self._lines % limits.events_per_append:
                 yield part
                 part, known, size = {}, {}, 0
+                self.dated_1970, self.repeating = set(), set()
             self._lines += 1
             if isinstance(point, str):
                 self.refuse(offset, point)
@@ -102,16 +116,20 @@ class Points:
             if (size := size + needed) > most_bytes:
                 yield part
                 part, size = {}, needed
+                self.dated_1970, self.repeating = set(), set()
             if time_ns is None:
                 event_id, time_us = self._ids.take(1)[0], None
             else:
                 event_id, time_us = point_id(encoded, time_ns, data), time_ns // 1000
                 if 0 <= time_ns < _YEAR_NS:
-                    self.dated_1970 = stream_id
+                    self.dated_1970.add(stream_id)
             event = TimedEvent(
                 event_id, time_ns is not None, event_type, data, None, metadata, None, None, time_us
             )
-            part.setdefault(stream_id, {})[event_id] = offset, event
+            lines = part.setdefault(stream_id, {})
+            if event_id in lines:
+                self.repeating.add(stream_id)
+            lines[event_id] = offset, event, time_ns
         yield part
 
     def _series(self, key: str) -> _Series:

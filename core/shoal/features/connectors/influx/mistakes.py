@@ -1,0 +1,118 @@
+"""Notices senders' mistakes that no response reveals: databases that share a stream, and times in 1970."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Container, Iterable
+from typing import Final, TypeVar
+
+from shoal.config import DEFAULT_STORE, valid_store_name
+
+REMEMBERED_STREAMS: Final = 10_000
+"""For how many of the most recently written streams the database is remembered."""
+REPORTED_STREAMS: Final = 1_000
+"""For how many streams each kind of mistake is remembered."""
+REPORTED_MS: Final = 3_600_000
+"""How long a mistake is reported after it last happened, unless it is seen to be corrected."""
+REMEDY_FOR_1970: Final = (
+    "Check the sender's clock, and send `precision=s`, `ms` or `us` unless its timestamps are nanoseconds"
+)
+_DATABASES: Final = 5
+_NAME_CHARACTERS: Final = 200
+
+T = TypeVar("T")
+K = TypeVar("K")
+
+
+class Mistakes:
+    """The mistakes in the writes that this node has received since it started."""
+
+    def __init__(self) -> None:
+        self._database: OrderedDict[str, str] = OrderedDict()
+        """The database of each stream's last write. Only the default store takes points of other databases."""
+        self._mixed: OrderedDict[str, OrderedDict[str, int]] = OrderedDict()
+        """When each database last took turns with another one in a stream."""
+        self._dated_1970: OrderedDict[tuple[str, str], int] = OrderedDict()
+
+    def note_databases(
+        self, database: str, stream_ids: Iterable[str], stores: Container[str], now_ms: int
+    ) -> str | None:
+        """Note a write to the default store. Return a warning if it mixed databases."""
+        database, mixed = database[:_NAME_CHARACTERS], None
+        for stream_id in stream_ids:
+            before = self._database.get(stream_id, database)
+            _remember(self._database, stream_id, database, REMEMBERED_STREAMS)
+            if before != database and _lands_in_default(before, stores):
+                turns = self._mixed.get(stream_id, OrderedDict())
+                for name in (before, database):
+                    _remember(turns, name, now_ms, _DATABASES)
+                _remember(self._mixed, stream_id, turns, REPORTED_STREAMS)
+                mixed = stream_id, before
+        return None if mixed is None else _describe_mixed([mixed[0]], {mixed[1], database})
+
+    def note_times(
+        self, store: str, stream_ids: Iterable[str], dated_1970: Collection[str], now_ms: int
+    ) -> None:
+        """Note a write to some streams, of which those in `dated_1970` got a point with such a date."""
+        for stream_id in stream_ids if dated_1970 or self._dated_1970 else ():
+            if stream_id in dated_1970:
+                _remember(self._dated_1970, (store, stream_id), now_ms, REPORTED_STREAMS)
+            else:
+                self._dated_1970.pop((store, stream_id), None)
+
+    def problems(self, allows: Callable[[str], bool], stores: Container[str], now_ms: int) -> list[str]:
+        """Describe the current mistakes in the streams that a token `allows`, each kind once and with its remedy."""
+        mixed: dict[str, set[str]] = {}
+        for stream_id, turns in self._mixed.items():
+            names = {
+                name
+                for name, at_ms in turns.items()
+                if _is_recent(at_ms, now_ms) and _lands_in_default(name, stores)
+            }
+            if len(names) > 1 and allows(stream_id):
+                mixed[stream_id] = names
+        dated = sorted(
+            stream_id
+            for (store, stream_id), at_ms in self._dated_1970.items()
+            if _is_recent(at_ms, now_ms) and store in stores and allows(stream_id)
+        )
+        found = [_describe_mixed(sorted(mixed), mixed[min(mixed)])] if mixed else []
+        if dated:
+            found.append(f"points in line protocol are dated 1970 in {_streams(dated)}. {REMEDY_FOR_1970}")
+        return found
+
+
+def _remember(recent: OrderedDict[K, T], key: K, value: T, most: int) -> None:
+    recent[key] = value
+    recent.move_to_end(key)
+    if len(recent) > most:
+        recent.popitem(last=False)
+
+
+def _is_recent(at_ms: int, now_ms: int) -> bool:
+    return abs(now_ms - at_ms) < REPORTED_MS  # the clock may have been set back
+
+
+def _lands_in_default(database: str, stores: Container[str]) -> bool:
+    return database == DEFAULT_STORE or database not in stores
+
+
+def _streams(stream_ids: list[str]) -> str:
+    more = len(stream_ids) - 1
+    return f"the stream {stream_ids[0]!r}" + (f" and {more} more" if more else "")
+
+
+def _describe_mixed(stream_ids: list[str], databases: set[str]) -> str:
+    names = sorted(databases)
+    commands = [
+        f"`PUT /v1/stores/{name}`" for name in names if name != DEFAULT_STORE and valid_store_name(name)
+    ]
+    create = (
+        f"Create a store for each database by sending the node {' and '.join(commands)}, or add"
+        if commands
+        else "Add"
+    )
+    return (
+        f"points for the databases {' and '.join(map(repr, names))} are mixed in {_streams(stream_ids)} of the "
+        f"store {DEFAULT_STORE!r}. {create} a tag that tells the senders apart"
+    )
