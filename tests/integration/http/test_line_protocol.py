@@ -258,3 +258,21 @@ async def test_the_python_clients_of_influxdb_write_the_same_event(tmp_path: Pat
             await asyncio.to_thread(write_with_version_2, node.url, token)
         [event] = await stored(node, **bearer(token))
     assert (event["metadata"], event["data"]) == ({"a b": "c,d"}, {"s": 'x\n"\\'})
+
+
+async def test_the_path_that_home_assistant_stores_is_guarded_and_accepted(tmp_path: Path) -> None:
+    token = await add(tmp_path, "admin")
+    async with running_node(tmp_path) as node:
+        statuses = []
+        for password in ("wrong", token):
+            # Some HTTP clients merge the two slashes.
+            reader, writer = await asyncio.open_connection(*node.address)
+            head = (
+                f"POST //write?db=main&p={password} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\n"
+            )
+            writer.write(f"{head}m f=1".encode())
+            statuses.append((await reader.readline()).split()[1])
+            writer.close()
+            await writer.wait_closed()
+        [event] = await stored(node, **bearer(token))
+    assert (statuses, event["data"]) == ([b"401", b"204"], {"f": 1})

@@ -48,6 +48,8 @@ METHODS: Final = {
     "/health": ["GET", "HEAD"],
 }
 """The paths, and the methods that each supports."""
+_ALIASES: Final = {"//write": "/write"}
+"""Home Assistant's dialog stores a URL with the path `/`, to which its client adds `/write`."""
 
 _VERSION: Final = "1.8.0+shoal"
 """The InfluxDB version reported to clients. Version 1.8 supports the write routes of both InfluxDB 1 and 2."""
@@ -81,11 +83,11 @@ class InfluxApi:
 
     def matches(self, path: str) -> bool:
         """Whether this is one of InfluxDB's paths."""
-        return path in METHODS
+        return _ALIASES.get(path, path) in METHODS
 
     async def handle(self, request: web.BaseRequest, path: str, raw_query: str, share: Share) -> web.Response:
         """Return the response to a request. Raises ShoalError, which `error_response` turns into a response."""
-        context, query = self._context, dict(parse_qsl(raw_query))
+        context, query, path = self._context, dict(parse_qsl(raw_query)), _ALIASES.get(path, path)
         if await context.authenticator.allows_anyone():
             context.browsers.check(request)
         if request.method not in METHODS[path]:
