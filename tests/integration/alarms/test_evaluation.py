@@ -369,22 +369,44 @@ async def test_a_backlog_is_evaluated_in_the_order_of_its_times(
     assert await node.after(5) == expected
 
 
-async def test_the_warning_follows_the_latest_value_of_each_stream(node):
+@pytest.mark.parametrize("no_number", ["unavailable", None])
+async def test_the_warning_follows_the_latest_value_of_each_stream(node, no_number):
     async def warnings():
         await node.after(1)
         restarted = await node.set(HOT, for_s=len(node.alarms.list().alarms), name=str(node.store.head))
         return [bool(each.warning) for each in (node.alarms.get("a").view(), restarted)]
 
     await node.set(HOT)
-    await node.add("oven", "unavailable")
+    await node.add("shed", 1)
+    await node.add("oven", no_number)
     await node.store.streams.append("shed", ANY_VERSION, [NewEvent("read", {"celsius": 1})] * 250)
     assert await warnings() == [True, True]
     await node.add("oven", 20, ago_s=2 * HOUR)
     assert await warnings() == [True, True]
     await node.add("oven", 20)
     assert await warnings() == [False, False]
-    await node.add("oven", "unavailable", ago_s=HOUR)
+    await node.add("oven", no_number, ago_s=HOUR)
     assert await warnings() == [False, False]
+
+
+@pytest.mark.parametrize("limit", [{"above": 30}, {"equals": "40"}])
+@pytest.mark.parametrize(
+    ("field", "good", "broken"),
+    [("a.b", {"a": {"b": 40}}, {"a": {"b": None}}), ("a.b", {"a.b": 40}, {"a.b": None}), ("0", [40], [None])],
+)
+async def test_null_warns_and_ends_no_incident_but_a_missing_field_does_neither(
+    node, limit, field, good, broken
+):
+    await node.set({"kind": "value", "field": field, **limit})
+    warnings = []
+    for data in (good, {"battery": 80}, broken):
+        await node.store.streams.append("oven", ANY_VERSION, [NewEvent("read", data)])
+        await node.after(1)
+        view = node.alarms.get("a").view()
+        assert view.firing
+        warnings.append(view.warning)
+    assert warnings[:2] == [None, None]
+    assert f"{field} in oven is null" in warnings[2]
 
 
 async def test_the_values_of_a_hard_deleted_stream_are_erased_from_an_alarm(node, tmp_path, monkeypatch):

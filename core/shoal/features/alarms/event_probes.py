@@ -23,7 +23,7 @@ from shoal.features.alarms.evaluation import (
     Observation,
     short,
 )
-from shoal.features.alarms.fields import Value
+from shoal.features.alarms.fields import Blank, Value
 from shoal.features.alarms.probes import C, Probe, Sources
 from shoal.features.alarms.rules import SilentCondition, ValueCondition, duration
 from shoal.features.alarms.state import AlarmState
@@ -529,6 +529,10 @@ class ValueProbe(_EventProbe[ValueCondition]):
             if isinstance(value, str):
                 shown = short(msgspec.json.encode(value).decode())
                 problem = f"is {shown}, which is not a number: use `equals` to compare strings"
+            elif isinstance(value, Blank):
+                problem = "is null, as when a sensor reports nan: check the sensor"
+            elif isinstance(value, int | float):
+                problem = "is not a finite number: check the sensor"
             return f"has {'' if self._stream_with_value else 'seen '}no value: {name} in {short(stream_id)} {problem}"
         for stream_id, (first_ms, last_ms) in self._late_ms.items():
             if last_ms - first_ms >= LATE_WARNING_MS:

@@ -6,17 +6,25 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Iterable
 from decimal import Decimal
+from enum import Enum
 from typing import Any, Final
 
 from shoal.features.alarms.rules import TEXT_CHARACTERS
-from shoal.model.reads.series import FieldPath, field_path, value_at
+from shoal.model.reads.series import FieldPath, field_path, is_null_at, value_at
 from shoal.types import Event, decode_payload
 
 CACHE_BYTES: Final = 2_000_000
 _ENTRY_BYTES: Final = 200
 _VALUE_BYTES: Final = 50
 
-Value = str | float | bool | tuple[()] | None
+
+class Blank(Enum):
+    """A field that is present, but has no value. In contrast, None stands for a missing field."""
+
+    NULL = "null"
+
+
+Value = str | float | bool | tuple[()] | Blank | None
 """A field's value in a compact form for caching. The empty tuple stands for objects, arrays and binary data."""
 
 
@@ -43,15 +51,18 @@ class FieldCache:
         if values is None:
             # Avoid `event.data`, which would keep the decoded payload in memory.
             data = decode_payload(event.data_raw, event.content_type)
-            found = ((name, value_at(data, path)) for name, path in self._paths.items())
-            values = {name: _compact(value) for name, value in found if value is not None}
+            found = ((name, _value(data, path)) for name, path in self._paths.items())
+            values = {name: value for name, value in found if value is not None}
             self._values[event.position] = values
             if len(self._values) * (_ENTRY_BYTES + _VALUE_BYTES * len(self._paths)) > CACHE_BYTES:
                 self._values.popitem(last=False)
         return values.get(field)
 
 
-def _compact(value: Any) -> Value:
+def _value(data: Any, path: FieldPath) -> Value:
+    value = value_at(data, path)
+    if value is None:
+        return Blank.NULL if is_null_at(data, path) else None
     if isinstance(value, str):
         # Truncate to one character more than a string in an alarm rule may have, so that truncation cannot create a
         # false match.

@@ -216,6 +216,16 @@ def value_at(data: Any, path: FieldPath) -> Any:
     return None
 
 
+def is_null_at(data: Any, path: FieldPath) -> bool:
+    """Whether the field at `path` is present in an event's data, and is null."""
+    for *steps, last in filter(None, interpretations(path)):
+        parent = _follow(data, tuple(steps))
+        in_array = isinstance(parent, list) and is_index(last) and int(last) < len(parent)
+        if (in_array or (isinstance(parent, dict) and last in parent)) and _follow(parent, (last,)) is None:
+            return True
+    return False
+
+
 def _follow(data: Any, steps: FieldPath) -> Any:
     for step in steps:
         if isinstance(data, dict):
