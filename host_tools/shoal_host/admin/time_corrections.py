@@ -5,14 +5,19 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
+from typing import Final, NamedTuple
 
 from shoal.errors import InvalidRequest
 from shoal.store.api import Store
 from shoal.store.common.pages import first_survivor
-from shoal.types import Event
+from shoal.types import Direction, Event
 from shoal_host.arguments.amounts import DURATIONS_MS, duration_us
 from shoal_host.arguments.times import read_time
 from shoal_host.terminal.output import local_time
+
+COMPARED_EVENTS: Final = 5_000
+"""How many events at each end of a range are read before and after a correction, to see what it changed."""
+_PAGE_EVENTS: Final = 500
 
 
 def read_shift(text: str) -> int:
@@ -50,9 +55,62 @@ class EventRange:
         first, last = self.first, self.last
         return (
             f"events {first.position} to {last.position} of store {store}: "
-            f"{local_time(first.clock_us)} becomes {local_time(first.clock_us + shift_us)}, "
-            f"{local_time(last.clock_us)} becomes {local_time(last.clock_us + shift_us)}"
+            f"{local_time(first.clock_us)} would become {local_time(first.clock_us + shift_us)}, "
+            f"{local_time(last.clock_us)} would become {local_time(last.clock_us + shift_us)}. "
+            "Events whose times came from their senders stay as they are."
         )
+
+
+class Times(NamedTuple):
+    """The times of events by their positions. `is_whole` is false if the middle of a long range was left out."""
+
+    at_us: dict[int, int]
+    is_whole: bool
+
+
+async def times_in(store: Store, events: EventRange) -> Times:
+    """Read the current times of the events at both ends of a range."""
+    first, last = events.first.position, events.last.position
+    found: dict[int, int] = {}
+    directions: tuple[tuple[Direction, int], ...] = (("forward", first - 1), ("backward", last + 1))
+    for direction, start in directions:
+        after, limit = start, len(found) + COMPARED_EVENTS
+        while len(found) < limit:
+            count = min(_PAGE_EVENTS, limit - len(found), last - first + 2)
+            page = await store.streams.read_all(after, count, direction, consistency="linearizable")
+            new = [each for each in page if first <= each.position <= last and each.position not in found]
+            found |= {each.position: each.clock_us for each in new if not each.lost}
+            if not page or len(new) < len(page):
+                return Times(found, is_whole=True)
+            after = page[-1].position
+    return Times(found, is_whole=False)
+
+
+class Outcome(NamedTuple):
+    """What a correction did: the `changed` events as (position, old time, new time), and the number of the others."""
+
+    changed: list[tuple[int, int, int]]
+    unchanged: int
+    is_whole: bool
+
+    @classmethod
+    def of(cls, before: Times, after: Times) -> Outcome:
+        """Compare the times of the events that could be read both before and after a correction."""
+        both = [(at, before.at_us[at], after.at_us[at]) for at in sorted(before.at_us.keys() & after.at_us)]
+        changed = [each for each in both if each[1] != each[2]]
+        return cls(changed, len(both) - len(changed), before.is_whole)
+
+    def describe(self) -> str:
+        """Say how many events changed, and what the times of the first and the last of them are now."""
+        compared = f"{len(self.changed) + self.unchanged:,} events"
+        if not self.is_whole:
+            compared = f"the {compared} at the ends of the range, which were checked"
+        parts = [f"corrected {len(self.changed):,} of {compared}"]
+        for position, old_us, new_us in dict.fromkeys(self.changed[:1] + self.changed[-1:]):
+            parts.append(f"event {position} was at {local_time(old_us)}, and is at {local_time(new_us)}")
+        if self.unchanged:
+            parts.append(f"{self.unchanged:,} kept the times that their senders gave them")
+        return "; ".join(parts)
 
 
 async def at_positions(store: Store, first: int, last: int | None) -> EventRange:

@@ -19,7 +19,8 @@ from shoal.node.node import Dependencies
 from shoal.node.shared_clock import TIME_FILE, keep_time, read_time
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import FakeClock
-from shoal.types import timestamp
+from shoal.types import ANY_VERSION, NewEvent, timestamp
+from shoal_host.admin import time_corrections
 from shoal_host.admin.time_corrections import read_shift, read_time_span, shown_shift
 from shoal_host.commands.cluster import cluster_time
 from shoal_host.group import main
@@ -190,6 +191,32 @@ async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correctio
             ("--from-position", "9", "--shift", "1d"),
         ):
             await shoal(*mistake, code=2)
+
+
+async def test_a_correction_reports_what_it_changed_and_is_not_kept_if_that_is_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
+        node = HttpNode(shoald.urls[0], session)
+
+        async def shoal(*arguments: str) -> Any:
+            command = ("cluster", "time", "--url", node.url, "--yes", *arguments)
+            return await asyncio.to_thread(CliRunner().invoke, main, command)
+
+        dated, undated = NewEvent("t", {}, occurred_at="2040-01-01T00:00:00Z"), NewEvent("t", {})
+        await shoald._node.store("main").streams.append("s", ANY_VERSION, [dated, undated, dated])
+        for useless in (("--from-position", "3", "--shift", "-1d"), ("--take-back", "unknown")):
+            refused = await shoal(*useless)
+            assert refused.exit_code
+            assert "nothing was changed" in refused.stderr
+        assert (await node.call("GET", "/v1/corrections")).json["corrections"] == []
+        said = (await shoal("--from-position", "1", "--shift", "-1d")).stdout
+        assert "corrected 1 of 3 events; event 2 was at" in said
+        assert "2 kept the times that their senders gave them" in said
+        monkeypatch.setattr(time_corrections, "COMPARED_EVENTS", 1)
+        said = (await shoal("--from-position", "1", "--shift", "-1d")).stdout
+        assert "corrected 0 of the 2 events at the ends of the range" in said
+        assert len((await node.call("GET", "/v1/corrections")).json["corrections"]) == 2
 
 
 def test_a_span_of_time_that_ends_before_it_begins_is_refused() -> None:

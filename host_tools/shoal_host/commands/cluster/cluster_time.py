@@ -9,17 +9,19 @@ from uuid import uuid4
 import click
 
 from shoal.base.clock import kernel_synchronised
-from shoal.errors import InvalidRequest, NotFound, Unavailable, Unreachable
+from shoal.errors import InvalidRequest, NotFound, ShoalError, Unavailable, Unreachable
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store
 from shoal_host.admin.cluster_client import ClusterClient, View, with_cluster
 from shoal_host.admin.time_corrections import (
     EventRange,
+    Outcome,
     at_positions,
     of_time,
     read_shift,
     read_time_span,
     shown_shift,
+    times_in,
 )
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import one_line
@@ -77,7 +79,7 @@ def time(
     Nodes whose clocks are synchronised keep their own time.
 
     --shift corrects events that got their time from a wrong clock. It shows what will change, and asks first. Only
-    the events' field clock_time changes. --take-back undoes a correction. Events with an occurred_at keep that time.
+    the events' field clock_time changes, and times that came from senders stay. --take-back undoes a correction.
     --now and corrections need a token with the role admin.
     """
     asked = [
@@ -90,7 +92,7 @@ def time(
             "choose one: --now, a correction (--shift with a range of events), or --take-back"
         )
     if take_back is not None:
-        with_cluster(target, lambda client: client.take_back(target.store, take_back))
+        with_cluster(target, lambda client: _take_back(client, target.store, take_back))
         print_result({"taken_back": take_back}, f"correction {take_back} is undone", as_json=as_json)
     elif asked[1]:
         if shift is None or (events_of is None) == (from_position is None):
@@ -116,10 +118,35 @@ def _correct(event_range: EventRange, shift_us: int, target: Target, *, yes: boo
         "to_position": event_range.last.position,
         "shift_us": shift_us,
     }
+    before = with_store(target, lambda store: times_in(store, event_range))
     done = with_cluster(target, lambda client: client.correct(target.store, wanted))
-    print_result(
-        done, f"corrected; shoal cluster time --take-back {done['id']} undoes the correction", as_json=as_json
-    )
+    undo = f"shoal cluster time --take-back {done['id']} undoes the correction"
+    try:
+        outcome = Outcome.of(before, with_store(target, lambda store: times_in(store, event_range)))
+    except ShoalError:
+        note(f"the correction is saved, but its effect could not be checked; {undo}")
+        raise
+    # A read does not show where an event's time came from, so only trying tells that a correction has no effect.
+    if outcome.is_whole and not outcome.changed:
+        with_cluster(target, lambda client: client.take_back(target.store, done["id"]))
+        raise InvalidRequest(
+            "nothing was changed: these events have their times from their senders, and only times from a node's "
+            "clock can be corrected. Set the sender's clock, and append the readings again with the right times"
+        )
+    counts = {
+        "changed": len(outcome.changed),
+        "unchanged": outcome.unchanged,
+        "all_checked": outcome.is_whole,
+    }
+    print_result(done | counts, f"{outcome.describe()}; {undo}", as_json=as_json)
+
+
+async def _take_back(client: ClusterClient, store: str, correction_id: str) -> None:
+    if all(each["id"] != correction_id for each in await client.corrections(store)):
+        raise NotFound(
+            f"nothing was changed: store {store} has no correction {correction_id!r}; shoal cluster time lists them"
+        )
+    await client.take_back(store, correction_id)
 
 
 # -- showing the time ----------------------------------------------------------------------------
@@ -148,7 +175,8 @@ def _show(target: Target, *, now: bool, as_json: bool) -> None:
         click.echo(
             one_line(
                 f"the events at {positions} of store {each['store']} are dated in the future, up to {until}: if a "
-                "clock was wrong, correct them with --events-of and --shift"
+                "node's clock was wrong, correct them with --events-of and --shift; if a sender's was, set that "
+                "clock, because times from senders cannot be corrected"
             )
         )
 

@@ -111,7 +111,7 @@ function timeCard(clock, refresh) {
 			"Boards differ by": clock.boards.length > 1 && `${number(clock.apart_ms / 1000)} s`,
 		}),
 		clock.events_ahead.length > 0 &&
-			hint("Some events have times in the future. `shoal cluster time` can correct them."),
+			hint("Some events have times in the future. `shoal cluster time` can correct those from a board's clock."),
 		clock.source !== "ntp" &&
 			hasGlobalRole("admin") &&
 			confirmButton(
