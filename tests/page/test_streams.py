@@ -64,6 +64,16 @@ def test_every_field_has_its_own_column_whatever_its_name(page, visit, store) ->
     check_view(page, "stream-wide")
 
 
+def test_fields_that_a_tile_leaves_out_are_counted_and_shown_with_the_stream(page, visit, store) -> None:
+    record(store, "pump", "measured", [(7_200, {"rare": 77})])
+    record(store, "pump", "measured", [(1, {f"f{number}": 1 for number in range(25)})] * 20)
+    record(store, "wide", "measured", [(1, {"spectrum": [1] * 300})])
+    visit("now")
+    expect(card(page, "wide")).to_contain_text("too many fields to list them all")
+    card(page, "pump").get_by_role("link", name="2 more fields").click()
+    expect(card(page, "More fields")).to_contain_text(re.compile(r"rare 77\s+\(5 days ago\)"))
+
+
 def test_a_stream_whose_latest_values_are_uncertain_is_marked_in_each_view(page, visit, store) -> None:
     for stream in ("late", "punctual"):
         record(store, stream, "measured", [(1, {"metres": 4})])

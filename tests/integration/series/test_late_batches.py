@@ -76,4 +76,4 @@ async def test_the_search_skips_old_blocks_and_says_when_it_reaches_its_limit(
                 await record(node, [NEWEST], "other")
         await commit(node)
         found = await newest(node)
-    assert (values(found), found.sampled) == (({"n": 3_999}, True) if interleaved else ({"n": NEWEST}, False))
+    assert (values(found), found.sampled) == ({"n": NEWEST}, interleaved)

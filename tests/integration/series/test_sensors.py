@@ -221,7 +221,7 @@ async def test_streams_are_selected_by_their_ids(node: HttpNode, query: str, wan
     assert [each["stream_id"] for each in (await get(node, f"latest?{query}"))["streams"]] == wanted
 
 
-async def test_fields_come_from_cbor_and_not_from_large_or_binary_events(node: HttpNode) -> None:
+async def test_fields_come_from_cbor_and_large_events_but_not_from_binary_ones(node: HttpNode) -> None:
     store = await node.fresh()
     for stream, data, media in (
         ("cbor", cbor2.dumps({"a/b": 1}), "application/cbor"),
@@ -235,4 +235,4 @@ async def test_fields_come_from_cbor_and_not_from_large_or_binary_events(node: H
         assert (await store.append(stream, event)).status == 201
     await record(store, "large", {1: {"a": 1, "text": "x" * 70_000}})
     found = [[field["field"] for field in each["fields"]] for each in (await get(store, "latest"))["streams"]]
-    assert found == [["/a~1b"], [], []]
+    assert found == [["/a~1b"], [], ["a"]]

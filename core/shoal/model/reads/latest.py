@@ -1,4 +1,4 @@
-"""Examines a stream's recent events to find the fields that can be charted, and their latest values."""
+"""Finds a stream's fields that can be charted, and their latest values."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 from shoal.errors import InvalidRequest
+from shoal.model.reads.field_index import LEAVES, FieldIndex, FieldKey, Sample
 from shoal.model.reads.series import FieldPath, field_name, field_path, is_index, leaves, number_in, state_in
 
 MAX_FIELDS: Final = 24
-LEAVES: Final = 256
-"""The maximum number of fields that are examined in each event."""
+"""The maximum number of fields for each stream in a list of streams."""
 
 _DAY_US: Final = 86_400_000_000
 _STATE_WORDS: Final = frozenset({"on", "off", "open", "closed", "online", "offline", "true", "false"})
@@ -56,7 +56,11 @@ class LatestStream(msgspec.Struct, frozen=True):
     `time` and `epoch_us` say when its latest event happened, and `first_epoch_us` says when its first event happened.
     `sampled` is true if the search was incomplete, because too many events were stored out of time order. The stream
     may then have newer values than those shown. `lost` appears if damage has destroyed some of the stream's newest
-    events, and is their number.
+    events, and is their number. An event that is dated after its arrival counts with its arrival time.
+
+    `omitted_fields` appears if the list `fields` was shortened, and is the number of fields that it lacks. Ask with
+    `stream` to get them all. `incomplete` appears if the stream may have further fields: it is `indexing` while the
+    node still reads the stream's older events, and `too_many_fields` if there are more than the node keeps track of.
     """
 
     stream_id: str
@@ -67,25 +71,46 @@ class LatestStream(msgspec.Struct, frozen=True):
     fields: list[LatestField]
     sampled: bool = False
     lost: int | msgspec.UnsetType = msgspec.UNSET
+    omitted_fields: int | msgspec.UnsetType = msgspec.UNSET
+    incomplete: Literal["indexing", "too_many_fields"] | msgspec.UnsetType = msgspec.UNSET
 
 
-def latest_fields(events: Iterable[tuple[int, str, Any]]) -> list[LatestField]:
+def shortened(stream: LatestStream) -> LatestStream:
+    """Return `stream` with at most `MAX_FIELDS` fields, and with the number of the others."""
+    omitted = len(stream.fields) - MAX_FIELDS
+    if omitted <= 0:
+        return stream
+    return msgspec.structs.replace(stream, fields=stream.fields[:MAX_FIELDS], omitted_fields=omitted)
+
+
+def latest_fields(recent: Iterable[tuple[str, Sample]], index: FieldIndex) -> list[LatestField]:
     """Return the latest values of the data fields that hold a number or a state.
 
-    `events` has the time, type and data of each event, newest first.
+    `recent` has the type and data of the stream's newest events, newest first. `index` adds the values of other events.
     """
-    values: dict[tuple[str, FieldPath], list[tuple[int, Any]]] = defaultdict(list)
-    for clock_us, event_type, data in events:
+    values: dict[FieldKey, dict[int, Sample]] = defaultdict(dict)
+    oldest = (0, 0)
+    for event_type, (time_us, position, version, own_us, data) in recent:
+        oldest = time_us, position
         for steps, value in islice(leaves(data), LEAVES):
-            values[event_type, steps].append((clock_us, value))
+            values[event_type, steps][position] = Sample(time_us, position, version, own_us, value)
+    for key, samples in index.samples():
+        values[key].update((each.position, each) for each in samples)
+    found = []
     # Put fields that are inside arrays last, so that a long array cannot use up the `MAX_FIELDS` limit.
-    keys = sorted(values, key=lambda key: any(map(is_index, key[1])))
-    found = (_described(event_type, steps, values[event_type, steps]) for event_type, steps in keys)
-    return [*islice(filter(None, found), MAX_FIELDS)]
+    for key in sorted(values, key=lambda key: any(map(is_index, key[1]))):
+        samples = sorted(values[key].values(), reverse=True)
+        # Look at older values only if the newer ones give no result. Otherwise a field that once held a number
+        # could never become a state.
+        counts = {sum(each[:2] >= oldest for each in samples) or 1, len(samples)}
+        if field := next(filter(None, (_described(*key, samples[:n]) for n in sorted(counts))), None):
+            found.append(field)
+    return found
 
 
-def _described(event_type: str, steps: FieldPath, values: list[tuple[int, Any]]) -> LatestField | None:
-    """Describe an event field from its (time, value) pairs, newest first. Return None if it is not worth charting."""
+def _described(event_type: str, steps: FieldPath, samples: list[Sample]) -> LatestField | None:
+    """Describe an event field from its values, newest first. Return None if it is not worth charting."""
+    values = [(each.time_us, each.value) for each in samples]
     name = field_name(steps)
     try:
         field_path(name, "field")
@@ -96,7 +121,8 @@ def _described(event_type: str, steps: FieldPath, values: list[tuple[int, Any]])
     numbers = [(at, number_in(value)) for at, value in values if not isinstance(value, bool)]
     if kept := [(at, number) for at, number in numbers if number is not None]:
         kind = "number"
-        if _is_own_time(*kept[0]):
+        time_us, number = kept[0]
+        if any(_is_own_time(each.own_us, number) for each in samples if each.time_us == time_us):
             return None
     elif kept := [(at, value) for at, value in values if isinstance(value, bool)]:
         kind = "boolean"

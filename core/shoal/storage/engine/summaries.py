@@ -1,7 +1,8 @@
 """Computes long time series from cached summaries (such as minimum, maximum and sum) of groups of events.
 
 Summaries are built on demand, and appends never update them. Each request first deletes the outdated summaries, and
-then reads the events that no summary covers. All work runs in short steps on a dedicated thread.
+then reads the events that no summary covers. All work runs in short steps on a dedicated thread. The field indexes
+of streams, which serve their latest values, are cached in the same way.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import asyncio
 import json
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from hashlib import sha256
 from itertools import chain
@@ -20,12 +21,14 @@ import apsw
 
 from shoal.errors import ShoalError, Timeout
 from shoal.model.reads.blocks import Values
+from shoal.model.reads.field_index import Indexed
 from shoal.model.reads.series import Intervals, Series, SeriesQuery, Summary, interpretations, summary_of
 from shoal.model.rows import CONTENT_TYPE, DATA, POSITION
 from shoal.model.time.corrections import decode_corrections
 from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.storage.disk.workers import Worker
 from shoal.storage.engine.readers import StoreReaders
+from shoal.storage.queries import field_index
 from shoal.storage.queries.series_chunks import Read, chain_at, changes, is_large, positions_of, read_chunk
 from shoal.storage.tables.summaries_db import Changes, Chunk, SummariesDb, SummariesLostError
 from shoal.store.common.ports import ScanView, Scope
@@ -41,6 +44,11 @@ PARTIAL_CHUNKS: Final = 16
 REQUEST_STEPS: Final = 3
 """How many summary chunks are built while a time series request waits. The rest are built in the background."""
 WAITING_SERIES: Final = 256
+WAITING_STREAMS: Final = 1_024
+SAVED_COST: Final = 32
+"""A field index is saved only once updating it costs this much, so that a refresh rarely writes to disk."""
+BACKGROUND_STEPS: Final = 2
+"""How many steps of a field index are built in the background before requests get their turn."""
 BUSY_PAUSE: Final = 4
 """While appends arrive, the summary builder sleeps after each step for the step's duration times this factor."""
 
@@ -76,6 +84,8 @@ class StoreSummaries:
         self._timeout_ms = timeout_ms
         self._waiting: dict[bytes, tuple[Callable[[], ScanView], SeriesQuery]] = {}
         self._building: asyncio.Task[None] | None = None
+        self._unindexed: dict[str, Callable[[], ScanView]] = {}
+        self._indexing: asyncio.Task[None] | None = None
         self._is_closed = self._logged_full = False
 
     async def series(self, view: Callable[[], ScanView], query: SeriesQuery) -> Series | None:
@@ -121,11 +131,47 @@ class StoreSummaries:
                     error,
                 )
 
+    async def fields(self, view: Callable[[], ScanView], names: Sequence[str]) -> dict[str, Indexed]:
+        """Return the field indexes of streams. Those that are incomplete are finished in the background."""
+        # A request does not wait for the work that the background is already doing.
+        steps = 1 if self._unindexed.keys() & names else field_index.REQUEST_STEPS
+        try:
+            found = await self._index(view(), names, steps)
+        except SummariesLostError:
+            return {}
+        for name, each in found.items():
+            if not each.is_complete and len(self._unindexed) < WAITING_STREAMS:
+                self._unindexed[name] = view
+        if self._unindexed and not self._is_closed and (self._indexing is None or self._indexing.done()):
+            self._indexing = asyncio.create_task(self._finish_indexes())
+        return found
+
+    async def _finish_indexes(self) -> None:
+        while self._unindexed:
+            name, view = next(iter(self._unindexed.items()))
+            began, head = time.monotonic(), self._head()
+            try:
+                if (await self._index(view(), [name], BACKGROUND_STEPS))[name].is_complete:
+                    del self._unindexed[name]
+            except SummariesLostError:
+                self._unindexed.clear()  # already logged; the next request tries again
+            except ShoalError as error:
+                _log.warning(
+                    "stopped indexing the fields of a stream, until it is requested again: %s", error
+                )
+                del self._unindexed[name]
+            if self._head() != head:
+                await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
+
+    async def _index(self, view: ScanView, names: Sequence[str], steps: int) -> dict[str, Indexed]:
+        keys = {name: sha256(json.dumps([self._history(), name]).encode()).hexdigest() for name in names}
+        return await self._readers.run_briefly(self._worker, None, _index, self._db, keys, view, steps)
+
     def close(self) -> None:
         """Stop building."""
         self._is_closed = True
-        if self._building is not None:
-            self._building.cancel()
+        for task in filter(None, (self._building, self._indexing)):
+            task.cancel()
 
     def _key(self, query: SeriesQuery, scope: Scope) -> bytes:
         """Return the cache key of a time series.
@@ -153,6 +199,26 @@ class StoreSummaries:
                 )
             self._logged_full = True
             raise
+
+
+def _index(
+    connection: apsw.Connection, db: SummariesDb, keys: dict[str, str], view: ScanView, steps: int
+) -> dict[str, Indexed]:
+    """Update the cached field indexes of the streams in `keys`, which maps their ids to their keys in the cache."""
+    db.prepare()
+    cached = db.field_indexes(keys.values())
+    firsts = {key: index.first for key, index in cached.items()}
+    found = field_index.update(connection, view, {name: cached.get(key) for name, key in keys.items()}, steps)
+    changed = {
+        keys[name]: index
+        for name, (index, cost, is_complete) in found.items()
+        if cost >= SAVED_COST
+        or (cost and not is_complete)
+        or firsts.get(keys[name], index.first) != index.first  # values of removed events leave the cache
+    }
+    if changed:
+        db.save_field_indexes(changed)
+    return found
 
 
 def _step(

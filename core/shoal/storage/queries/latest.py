@@ -9,18 +9,20 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from heapq import nlargest
 from itertools import accumulate
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import apsw
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from shoal.model.lost import is_lost
+from shoal.model.reads.field_index import Indexed, Sample
 from shoal.model.reads.latest import LatestStream, StreamSearch, latest_fields
-from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
+from shoal.model.rows import CLOCK_US, CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
 from shoal.model.time.timestamps import EARLIEST_US, Span, happened
+from shoal.storage.queries.field_index import REQUEST_STEPS, payloads_at, update
 from shoal.storage.queries.filters import (
     VISIBLE,
     glob,
@@ -43,14 +45,17 @@ Only streams whose event times are out of order need this search. Those streams 
 MIN_SEARCHED_EVENTS: Final = 2_048
 """The smallest search budget that a stream gets, however many streams share `SEARCHED_EVENTS`."""
 RECENT_BYTES: Final = 64 * 1024
-"""The maximum amount of event data that is decoded per stream to find its latest values."""
+"""The maximum amount of event data that is decoded per stream, apart from what its field index needs."""
+_TAIL_STEP: Final = 256
 
 
 class _Event(NamedTuple):
-    """An event without its payload. Instances sort by the event's time, `clock_us`, and then by position."""
+    """An event without its payload. It sorts like `Sample`, whose first four fields it shares."""
 
     clock_us: int
     position: int
+    version: int
+    own_us: int
     type: str
     content_type: str | None
     size: int
@@ -115,8 +120,15 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
     return sorted(json.loads(scalar(connection, sql, **arguments)))[:count]
 
 
-def latest(connection: apsw.Connection, view: ScanView, names: Sequence[str]) -> list[LatestStream]:
-    """Return the latest values of each named stream that has readable events."""
+def latest(
+    connection: apsw.Connection, view: ScanView, names: Sequence[str], indexes: Mapping[str, Indexed]
+) -> list[LatestStream]:
+    """Return the latest values of each named stream that has readable events.
+
+    `indexes` has the field indexes that are cached for `view`, and the others are built here.
+    """
+    if missing := dict.fromkeys(name for name in names if name not in indexes):
+        indexes = {**indexes, **update(connection, view, missing, REQUEST_STEPS)}
     tails: dict[str, list[Row]] = defaultdict(list)
     for row in view.tail:
         tails[row[STREAM_ID]].append(row)
@@ -130,7 +142,9 @@ def latest(connection: apsw.Connection, view: ScanView, names: Sequence[str]) ->
         rows, events, window = tails[name], newest[name], stored.get(name)
         if not events:
             continue
-        version, first_us = (0, happened(rows[0])) if window is None else (window.version, window.first_us)
+        version, first_us = (
+            (0, _of_row(rows[0]).clock_us) if window is None else (window.version, window.first_us)
+        )
         heads[name] = (
             rows[-1][VERSION] if rows else version,
             events[0].clock_us,
@@ -139,18 +153,29 @@ def latest(connection: apsw.Connection, view: ScanView, names: Sequence[str]) ->
         small = [each for each in events if each.size <= RECENT_BYTES]
         decoded[name] = small[: sum(size <= RECENT_BYTES for size in accumulate(each.size for each in small))]
         payloads |= {row[POSITION]: row[DATA] for row in rows}
-    payloads |= _payloads(connection, [each.position for events in decoded.values() for each in events])
+    payloads |= payloads_at(connection, [each.position for events in decoded.values() for each in events])
     found = []
     for name, (version, last_us, first_us) in heads.items():
-        fields = latest_fields(
-            (each.clock_us, each.type, decode_payload(payloads[each.position], each.content_type))
-            for each in decoded[name]
-        )
+        # Work on a copy, because a query may run twice.
+        index = indexes[name].fields.copy() if tails[name] else indexes[name].fields
+        for rows in (tails[name][at : at + _TAIL_STEP] for at in range(0, len(tails[name]), _TAIL_STEP)):
+            index.add(_decoded(_of_row(row), row[DATA]) for row in rows)
+        fields = latest_fields((_decoded(each, payloads[each.position]) for each in decoded[name]), index)
+        time_us = max([last_us, *(each.epoch_us for each in fields)])
+        incomplete: Literal["indexing", "too_many_fields"] | UnsetType = UNSET
+        if not indexes[name].is_complete:
+            incomplete = "indexing"
+        elif index.overflow >= index.first:
+            incomplete = "too_many_fields"
         lost = sum(each.lost for each in newest[name]) or UNSET
-        found.append(
-            LatestStream(name, version, timestamp(last_us), last_us, first_us, fields, name in sampled, lost)
-        )
+        head = (name, version, timestamp(time_us), time_us, first_us)
+        found.append(LatestStream(*head, fields, name in sampled, lost, incomplete=incomplete))
     return found
+
+
+def _decoded(event: _Event, data: bytes) -> tuple[str, Sample]:
+    value = decode_payload(data, event.content_type)
+    return event.type, Sample(event.clock_us, event.position, event.version, event.own_us, value)
 
 
 def _search(
@@ -182,7 +207,7 @@ def _next_version(connection: apsw.Connection, name: str, window: _Window, after
     Return the version of the last such candidate that precedes `window`, or None if there is no candidate.
     """
     earlier = window.earlier
-    # An event cannot happen after it is recorded. So once the search reaches an event recorded at or before `after_us`,
+    # No event counts as later than its recording. So once the search reaches an event recorded at or before `after_us`,
     # neither that event nor any older one can match.
     if earlier is None or earlier.recorded_us <= after_us:
         return None
@@ -197,9 +222,9 @@ def _next_version(connection: apsw.Connection, name: str, window: _Window, after
 
 
 def _of_row(row: Row) -> _Event:
-    return _Event(
-        happened(row), row[POSITION], row[EVENT_TYPE], row[CONTENT_TYPE], len(row[DATA]), is_lost(row)
-    )
+    own_us = happened(row)
+    times = (min(own_us, row[CLOCK_US]), row[POSITION], row[VERSION], own_us)
+    return _Event(*times, row[EVENT_TYPE], row[CONTENT_TYPE], len(row[DATA]), is_lost(row))
 
 
 def _windows(
@@ -209,7 +234,8 @@ def _windows(
 
     `limits` maps each stream to a pair: the highest version to consider, and the earliest event time to include.
     """
-    time = happened_at(connection)
+    own = happened_at(connection)
+    time = f"min({own}, {time_index.CLOCK_US})"
     readable = (
         "FROM event e WHERE e.stream = s.id AND e.version BETWEEN s.first AND s.last AND e.position <= :base"
     )
@@ -222,7 +248,8 @@ def _windows(
     sql = f"""
         SELECT json_group_array(json_array(s.name, s.version, json(({first})), json(({earlier})), json((
             SELECT json_group_array(json_array(
-                {time}, e.position, t.name, e.content_type, length(e.data), e.metadata_type IS '{LOST_MARK}'
+                {time}, e.position, e.version, {own}, t.name, e.content_type, length(e.data),
+                e.metadata_type IS '{LOST_MARK}'
             )) FROM event e JOIN type t ON t.id = e.type WHERE e.position IN (
                 SELECT position FROM (SELECT e.position, {time} AS time {backwards} LIMIT :size)
                 WHERE time >= s.since_us ORDER BY time DESC, position DESC LIMIT {RECENT_EVENTS}
@@ -241,12 +268,3 @@ def _windows(
         for name, version, start, before, events in rows
         if start
     }
-
-
-def _payloads(connection: apsw.Connection, positions: Sequence[int]) -> Iterator[tuple[int, bytes]]:
-    sql = (
-        "SELECT json_group_array(json_array(e.position, hex(e.data))) "
-        "FROM json_each(:positions) j CROSS JOIN event e ON e.position = j.value"
-    )
-    for position, data in json.loads(scalar(connection, sql, positions=json.dumps(positions))):
-        yield position, bytes.fromhex(data)

@@ -1,14 +1,16 @@
 """The file in which a node caches values of time series for fast queries. It can always be rebuilt.
 
 A series is stored as chunks, each of which covers a range of positions. A chunk's values are sorted by time and split
-into blocks (shoal.model.reads.blocks). Use the file from one thread at a time.
+into blocks (shoal.model.reads.blocks). The file also holds the field indexes of streams. Use it from one thread at a
+time.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -18,6 +20,7 @@ import msgspec
 
 from shoal.base.clock import Clock
 from shoal.model.reads.blocks import Blocks, Values
+from shoal.model.reads.field_index import FieldIndex
 from shoal.model.time.timestamps import Span
 from shoal.storage.disk.files import Files
 from shoal.storage.tables.database import open_connection
@@ -49,7 +52,8 @@ _SCHEMA: Final = """
     CREATE INDEX IF NOT EXISTS chunk_by_series ON chunk (series, start);
     CREATE TABLE IF NOT EXISTS block (
         chunk INTEGER NOT NULL REFERENCES chunk ON DELETE CASCADE, number, data, PRIMARY KEY (chunk, number)
-    )
+    );
+    CREATE TABLE IF NOT EXISTS field_index (id INTEGER PRIMARY KEY, key TEXT NOT NULL UNIQUE, data)
 """
 
 _log = logging.getLogger(__name__)
@@ -288,6 +292,29 @@ class SummariesDb:
             series,
         )
 
+    # -- field indexes ---------------------------------------------------------------------------
 
-def _packed(value: Sequence[Any] | dict[str, int]) -> bytes:
+    def field_indexes(self, keys: Iterable[str]) -> dict[str, FieldIndex]:
+        """Return those of the field indexes with the given keys that are cached."""
+        sql = "SELECT json_group_object(key, hex(data)) FROM field_index WHERE key IN (SELECT value FROM json_each(?))"
+        found = json.loads(self._rows(sql, json.dumps([*keys]))[0][0])
+        with self._guarded():
+            return {key: _decode_index(zlib.decompress(bytes.fromhex(data))) for key, data in found.items()}
+
+    def save_field_indexes(self, indexes: Mapping[str, FieldIndex]) -> None:
+        """Store field indexes by key. Beyond a quarter of the size limit, those that were saved first are evicted."""
+        self._rows(
+            "BEGIN; REPLACE INTO field_index SELECT NULL, key, unhex(value) FROM json_each(?); "
+            "DELETE FROM field_index WHERE id IN (SELECT id FROM ("
+            "SELECT id, sum(length(data) + 2 * length(key)) OVER (ORDER BY id DESC) AS bytes FROM field_index"
+            ") WHERE bytes > ?); COMMIT",
+            json.dumps({key: _packed(index).hex() for key, index in indexes.items()}),
+            self._limit_bytes // 4,
+        )
+
+
+_decode_index: Final = msgspec.msgpack.Decoder(FieldIndex).decode
+
+
+def _packed(value: Sequence[Any] | dict[str, int] | FieldIndex) -> bytes:
     return zlib.compress(msgspec.msgpack.encode(value), 1)

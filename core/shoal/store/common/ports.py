@@ -13,6 +13,7 @@ from shoal.model.machine.head import Head
 from shoal.model.machine.machine import Change, StoreState
 from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed
 from shoal.model.machine.stored_ids import StoredId
+from shoal.model.reads.field_index import Indexed
 from shoal.model.reads.latest import LatestStream, StreamSearch
 from shoal.model.reads.series import Series, SeriesQuery
 from shoal.model.rows import Row
@@ -418,7 +419,9 @@ class Queries(Protocol):
     def stream_ids(self, connection: Any, view: ScanView, search: StreamSearch, count: int) -> list[str]:
         """Return the ids of the first `count` readable streams that match `search`, in ascending order."""
 
-    def latest(self, connection: Any, view: ScanView, names: Sequence[str]) -> list[LatestStream]:
+    def latest(
+        self, connection: Any, view: ScanView, names: Sequence[str], indexes: Mapping[str, Indexed]
+    ) -> list[LatestStream]:
         """Return the latest values of each named stream that has readable events."""
 
     def events_of_id(

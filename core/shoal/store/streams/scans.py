@@ -8,6 +8,7 @@ from typing import Final, Protocol
 
 from shoal.accel.filter import filter_by_wildcard
 from shoal.errors import Timeout
+from shoal.model.reads.field_index import Indexed
 from shoal.model.reads.latest import LatestStream, StreamSearch
 from shoal.model.reads.series import Series, SeriesQuery
 from shoal.model.rows import STREAM_ID
@@ -38,6 +39,12 @@ class Summaries(Protocol):
 
         `view` returns the store's current state. Returns None if the series is too small to have summaries, or if they
         are still being built.
+        """
+
+    async def fields(self, view: Callable[[], ScanView], names: Sequence[str]) -> dict[str, Indexed]:
+        """Return the field indexes of streams, as of a `view` that is taken before the first wait.
+
+        The result is empty if no indexes can be cached.
         """
 
 
@@ -95,7 +102,7 @@ class LocalScans:
     async def lost(self, scope: Scope, stream_id: str | None, pattern: str | None) -> int:
         """Count the lost events that could have had values of a series. Raises Timeout."""
         context = self._context
-        view = ScanView(scope, context.memory.base, dict(context.memory.hidden()), [])
+        view = _stored_view(context, scope)
         return await context.reader.run(context.queries.count_placeholders, view, stream_id, pattern)
 
     async def stream_ids(self, search: StreamSearch, scope: Scope, count: int) -> list[str]:
@@ -113,8 +120,10 @@ class LocalScans:
         selection = EventFilter(system=scope.system)
         async with self._limiter.take():
             tail = [row for each in stream_ids for row in context.memory.matching_in_stream(selection, each)]
-            view = ScanView(scope, context.memory.base, dict(context.memory.hidden()), tail)
-            return await context.reader.run(context.queries.latest, view, stream_ids)
+            stored = partial(_stored_view, context, scope)
+            view = stored()._replace(tail=tail)
+            indexes = await self._summaries.fields(stored, stream_ids)
+            return await context.reader.run(context.queries.latest, view, stream_ids, indexes)
 
     async def related(
         self, relation: Relation, scope: Scope, after: int | None, count: int, direction: Direction
@@ -132,6 +141,11 @@ class LocalScans:
             view = scan_view(context, scope, EventFilter(system=scope.system))
             rows, reached = await context.reader.run(context.queries.related_rows, view, relation, bounds)
         return EventsPage([Event.of_row(row) for row in rows], head, reached)
+
+
+def _stored_view(context: StoreContext, scope: Scope) -> ScanView:
+    """Return a view without the rows that are only in memory."""
+    return ScanView(scope, context.memory.base, dict(context.memory.hidden()), [])
 
 
 def scan_view(

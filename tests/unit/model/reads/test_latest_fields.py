@@ -6,9 +6,15 @@ from typing import Any
 
 import pytest
 
-from shoal.model.reads.latest import MAX_FIELDS, latest_fields
+from shoal.model.reads import latest
+from shoal.model.reads.field_index import FieldIndex, Sample
 
 NOW_US = 1_800_000_000_000_000
+
+
+def latest_fields(newest_first: list[tuple[int, str, Any]]) -> list[latest.LatestField]:
+    samples = [(kind, Sample(at, -n, 0, at, data)) for n, (at, kind, data) in enumerate(newest_first)]
+    return latest.latest_fields(samples, FieldIndex())
 
 
 def events(*data: Any, seconds: tuple[int, ...] = ()) -> list[tuple[int, str, Any]]:
@@ -63,7 +69,7 @@ def test_the_same_field_of_two_event_types_is_not_merged() -> None:
 
 def test_a_long_array_does_not_displace_other_fields() -> None:
     found = latest_fields(events({"spectrum": [1] * 100, "volts": 3}))
-    assert (found[0].field, len(found)) == ("volts", MAX_FIELDS)
+    assert (found[0].field, len(found)) == ("volts", 101)
 
 
 def test_fields_that_no_series_could_name_are_left_out() -> None:

@@ -28,7 +28,7 @@ from shoal.http.protocol.params import (
 )
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.model.encoding.names import check_event_type, check_text
-from shoal.model.reads.latest import LatestStream, StreamSearch
+from shoal.model.reads.latest import LatestStream, StreamSearch, shortened
 from shoal.model.reads.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
 from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.store.common.ports import Relation, Scope
@@ -137,6 +137,7 @@ class LatestRead(ReadQuery, frozen=True, kw_only=True):
 
     The result has the streams that meet all given conditions, sorted by id and starting after the id `after`. `search`
     matches any part of the stream id, ignoring case. `with_values` leaves out the streams that have no fields.
+    Each stream has at most 24 fields, unless `stream` selects it.
     """
 
     stream: Text | None = None
@@ -387,9 +388,9 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
     while len(found) < limit and done < min(searched, len(names)):
         some = names[done : min(done + LATEST_BATCH, searched)]
         found += (
-            each
+            shortened(each) if query.stream is None else each
             for each in await call.store.scans.latest(some, scope)
-            if each.fields or not query.with_values
+            if each.fields or each.incomplete or not query.with_values
         )
         done += len(some)
     following = (

@@ -1,8 +1,10 @@
 // Chooses charts and a time range for the streams that /v1/latest describes.
 
+import { h } from "../dom.js";
 import { keysOf } from "../fields.js";
+import { count, duration, number } from "../format.js";
 import { nodeNowMs } from "../status.js";
-import { warning } from "../widgets.js";
+import { link, text, warning } from "../widgets.js";
 import { RANGES } from "./ranges.js";
 
 const SHOWN_READINGS = 200;
@@ -19,6 +21,24 @@ export const unitOf = (field) => UNITS.get(keysOf(field).at(-1).toLowerCase().sp
 
 export const lateWarning = (stream) =>
 	stream?.sampled && warning("Too many late events to search, so newer values may exist. Check the sensor's clock.");
+
+const INCOMPLETE = {
+	indexing: "Older events are still being read, so rarely sent fields may be missing. Look again in a moment.",
+	too_many_fields: "This stream has too many fields to list them all. Its events have the others.",
+};
+
+export const incompleteWarning = (stream) => stream?.incomplete && warning(INCOMPLETE[stream.incomplete]);
+
+/** Words for the fields that a list of streams leaves out, if there are any. */
+export const moreFields = (stream) => stream.omitted_fields > 0 && count(stream.omitted_fields, "more field");
+
+/** A field's latest value, as a link to its chart. It has its age if the stream has gone on for long without it. */
+export function latestValue({ title, unit = "", lines: [{ query, info }] }, stream) {
+	const value = info.kind === "number" ? number(info.value) : info.value;
+	const isOld = (stream.epoch_us - info.epoch_us) / 1000 > HOUR_MS;
+	const age = isOld && ` (${duration(Math.max(0, nodeNowMs() - info.epoch_us / 1000) / 1000)} ago)`;
+	return h("small", {}, link("chart", { ...query, unit }, text(title, 30)), " ", text(`${value} ${unit}`), age);
+}
 
 /** A chart definition for each field of a stream. */
 export function fieldCharts({ stream_id: stream, fields }) {

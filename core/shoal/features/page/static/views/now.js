@@ -5,9 +5,15 @@ import { BOARD_PREFIX, boardCharts, findBoard, isAgentStream, isReading } from "
 import { Chart, keepLive } from "../charts/chart.js";
 import { dashboard } from "../charts/dashboard.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
-import { fieldCharts, fittingRange, lateWarning } from "../charts/sensors.js";
+import {
+	fieldCharts,
+	fittingRange,
+	incompleteWarning,
+	latestValue,
+	lateWarning,
+	moreFields,
+} from "../charts/sensors.js";
 import { h, patch } from "../dom.js";
-import { number } from "../format.js";
 import { select } from "../forms.js";
 import { onEvents } from "../live.js";
 import { coalesced, pause } from "../polling.js";
@@ -116,7 +122,9 @@ function sensorCards(rangeMs) {
 		const charted = others.splice(0, CARD_CHARTS);
 		const key = JSON.stringify([stream.stream_id, charted.map(({ title }) => title).sort()]);
 		const sensor = known.get(key) ?? newCard(stream.stream_id, charted);
-		patch(sensor.others, others.length > 0 && row(others.map(latestValue)), lateWarning(stream));
+		const values = others.map((each) => latestValue(each, stream));
+		const more = moreFields(stream) && link("stream", { id: stream.stream_id }, moreFields(stream));
+		patch(sensor.others, values.length > 0 && row(values, more), lateWarning(stream), incompleteWarning(stream));
 		return [key, sensor];
 	}
 	function show(streams) {
@@ -127,11 +135,6 @@ function sensorCards(rangeMs) {
 			if (!sensor.element.parentNode) element.insertBefore(sensor.element, element.children[index]);
 	}
 	return { element, show, charts: () => [...known.values()].flatMap(({ charts }) => charts) };
-}
-
-function latestValue({ title, unit = "", lines: [{ query, info }] }) {
-	const value = info.kind === "number" ? number(info.value) : info.value;
-	return h("small", {}, link("chart", { ...query, unit }, text(title, 30)), " ", text(`${value} ${unit}`));
 }
 
 function describePage({ streams, next }, parameters) {

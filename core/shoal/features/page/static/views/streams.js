@@ -4,7 +4,7 @@ import { getLocal, inStore, read } from "../api.js";
 import { Chart, keepLive } from "../charts/chart.js";
 import { csvButton } from "../charts/csv.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
-import { fieldCharts, fittingRange, lateWarning } from "../charts/sensors.js";
+import { fieldCharts, fittingRange, incompleteWarning, latestValue, lateWarning } from "../charts/sensors.js";
 import { h } from "../dom.js";
 import { EVENT_COLUMNS, PAGE_EVENTS, streamLink } from "../event-list.js";
 import { count, duration, number, visible } from "../format.js";
@@ -14,6 +14,7 @@ import { nodeNowMs } from "../status.js";
 import { address, card, cards, heading, hint, json, link, payload, row, table, text, time } from "../widgets.js";
 import { appendButton } from "./append.js";
 
+const STREAM_CHARTS = 24;
 const PAGE_STREAMS = 50;
 const SHOWN_SNAPSHOTS = 20;
 const SHOWN_FIELDS = 20;
@@ -51,6 +52,7 @@ export async function streamView({ id, from, range }, signal) {
 	return [
 		heading(["Stream ", text(id, 1024)], appendButton(id)),
 		lateWarning(stream),
+		incompleteWarning(stream),
 		stream?.fields.length > 0 && charts(stream, RANGES.has(range) ? range : fittingRange([stream]), signal),
 		card(
 			null,
@@ -67,12 +69,14 @@ export async function streamView({ id, from, range }, signal) {
 }
 
 function charts(stream, range, signal) {
-	const all = fieldCharts(stream).map((definition) => new Chart(definition, RANGES.get(range)));
+	const others = fieldCharts(stream);
+	const all = others.splice(0, STREAM_CHARTS).map((definition) => new Chart(definition, RANGES.get(range)));
 	keepLive(() => all, signal);
 	const download = csvButton(() => all);
 	return [
 		row(h("h2", {}, "Charts"), rangeLinks("stream", { id: stream.stream_id, range }), download),
 		cards(all.map((chart) => chart.element)),
+		others.length > 0 && card("More fields", row(others.map((each) => latestValue(each, stream)))),
 	];
 }
 
