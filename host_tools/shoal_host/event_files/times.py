@@ -191,8 +191,8 @@ def _parsed(text: str, form: str | None) -> datetime | None:
     if (padded := _with_all_digits(within_day, form)) is not None:
         with suppress(ValueError, OverflowError):
             return datetime.strptime(padded, form) + timedelta(days)  # noqa: DTZ007 - the caller adds the zone
-    # In a time without hyphens, only the format knows the order of the digits.
-    return read_iso_time(text) if _ISO_TIME.fullmatch(text) else None
+    # Without hyphens, or with the day before the month, only the format knows the order of the digits.
+    return read_iso_time(text) if _ISO_TIME.fullmatch(text) and "%Y-%d" not in form else None
 
 
 def _with_all_digits(text: str, form: str) -> str | None:

@@ -90,3 +90,9 @@ def test_json_lines_may_have_an_offset_without_a_colon() -> None:
     line = '{"event_type": "t", "data": 1, "occurred_at": "2026-03-02T00:00:00+0100"}'
     shoal("append", "s", "-", stdin=line)
     assert shoal.json("read", "s")["events"][0]["clock_time"] == "2026-03-01T23:00:00.000000Z"
+
+
+@pytest.mark.parametrize("offset", ["+0100", "+01:00"])
+def test_a_format_with_the_day_first_is_not_read_as_iso(offset: str) -> None:
+    read = time_reader(checked_format("%Y-%d-%m %H:%M%z"), None, "time")
+    assert read(f"2026-02-03 00:00{offset}") == WHEN
