@@ -112,22 +112,14 @@ async def test_sending_back_a_get_keeps_the_secret_and_the_progress(node, fakes)
     assert fakes.removed == []
 
 
-@pytest.mark.parametrize(
-    ("change", "is_new"),
-    [
-        ({"url": "postgresql://bob:new@127.0.0.1:5432/a?sslmode=require"}, False),
-        ({"url": "postgresql://127.0.0.1/b"}, True),
-        ({"table": "other"}, True),
-    ],
-)
-async def test_only_another_destination_starts_over(node, fakes, change, is_new):
-    body = {"url": "postgresql://ada:old@127.0.0.1/a"}
-    await put(node, body, "/v1/outputs/central")
+async def test_an_input_keeps_its_id_and_its_session_at_another_address(node, fakes):
+    await put(node)
     first = (await fakes.only()).context
     await first.save(b"42")
-    await put(node, body | change, "/v1/outputs/central")
+    reply = await node.call("PUT", "/v1/inputs/home", HOME | {"url": "mqtt://127.0.0.1:2"})
+    assert "another broker" in reply.json["status"]["last_change"]
     second = (await fakes.only()).context
-    assert (second.id != first.id, second.saved == b"null", fakes.removed == [first.id]) == (is_new,) * 3
+    assert (second.id, second.saved, fakes.removed) == (first.id, b"42", [])
 
 
 async def test_a_refused_definition_leaves_the_former_one_running(node, fakes, monkeypatch):

@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from shoal.features.connectors import running_connector
 from shoal.features.connectors.outputs import engine
-from shoal.features.connectors.outputs.target import Outage, WrongSetup
+from shoal.features.connectors.outputs.target import Outage, Suspect, WrongSetup
 from tests.support.fakes.output_target import FakeTarget, set_output, until_status
 from tests.support.fixtures.alarms import set_alarm, shown
 from tests.support.waiting import until
@@ -62,6 +62,21 @@ async def test_a_long_failure_parks_nothing_and_is_logged_once(server, target, f
     assert target.received == list(range(100))
     assert caplog.text.count("is failing") == 1
     assert max(target.batches[-5:]) > 1, "the batches grow again"
+
+
+async def test_a_rule_that_refuses_everything_parks_nothing_and_keeps_the_order(server, target, monkeypatch):
+    monkeypatch.setattr(engine, "BATCH_EVENTS", 4)
+    monkeypatch.setattr(engine, "IDLE_RETRIES", 10**6)
+    monkeypatch.setattr("shoal.store.subscriptions.output_progress.CHECKPOINT_LAG_POSITIONS", 1)
+    target.failure = Suspect("a rule")
+    await server.append("a", *range(12))
+    await set_output(server)
+    await until(lambda: len(target.batches) > 40, poll_s=0.005)
+    assert target.batches.count(4) == 3, "each event is offered once, and then only the first"
+    await until_status(server, state="failing", lag=12, parked=0)
+    target.failure = None
+    await until_status(server, state="running", lag=0, parked=0, transferred=12)
+    assert target.received == list(range(12))
 
 
 async def test_a_target_that_hangs_is_reported_and_tried_again(server, target, monkeypatch):

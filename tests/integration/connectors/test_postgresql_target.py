@@ -17,8 +17,8 @@ import pytest
 from msgspec.structs import replace
 
 from shoal.features.connectors.outputs.engine import create_target
-from shoal.features.connectors.outputs.postgresql import failure_of
-from shoal.features.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.features.connectors.outputs.postgresql_errors import failure_of
+from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Suspect, WrongSetup
 from shoal.model.lost import placeholder
 from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal.types import BINARY, CBOR, Event
@@ -115,8 +115,10 @@ async def test_bad_content_is_refused_and_the_connection_stays_open(url, databas
         assert "NUL" in refused[1]
         await database.execute("ALTER TABLE shoal_events ADD CHECK (data <> '13')")
         for data in (rb'"\ud800"', b"1e-99999999", b"13"):
-            with pytest.raises(Refused, match="PostgreSQL: "):
+            with pytest.raises(Suspect, match="PostgreSQL: "):
                 await target.send([event(4), event(5, data)])
+            with pytest.raises(Suspect if data == b"13" else Refused):
+                await target.send([event(5, data)])
         await target.send([event(6)])
     assert await column(database, "position") == [3, 6]
 
@@ -131,14 +133,14 @@ async def test_a_wrong_setup_names_its_remedy(server, url, database):
     await check("CREATE DATABASE", url + "missing")
     await check("offers no TLS", url + "?sslmode=require")
     await check("readable PEM file", url + "?sslrootcert=/missing.pem")
-    await check("create the schema", url + "?table=missing.events")
+    await check("CREATE SCHEMA", url + "?table=missing.events")
 
     name = await database.fetchval("SELECT current_database()")
     await database.execute(f"CREATE USER guest_{name} PASSWORD 'x'")
     guest = server.url(name, f"guest_{name}", "x")
-    await check("CREATE on the schema", guest)
+    await check("CREATE ON SCHEMA", guest)
     await send(url)
-    await check("grant the user INSERT and SELECT", guest)
+    await check("GRANT INSERT, SELECT", guest)
     await database.execute(f"GRANT INSERT, SELECT (recorded_at, fingerprint) ON shoal_events TO guest_{name}")
     assert await send(guest, event(2)) == {}
     await database.execute(
@@ -154,8 +156,8 @@ async def test_a_wrong_setup_names_its_remedy(server, url, database):
     )
     await check("lacks the columns time timestamp with time zone, stream_id text, ", url + "?table=other")
     await check("needs PRIMARY KEY", url + "?table=keyless")
-    await check('"site".*change the table', url + "?table=wider")
-    await check("no partition.*change the table", url + "?table=split")
+    await check('"site".*a default', url + "?table=wider")
+    await check("no partition.*create a partition", url + "?table=split")
     await database.execute(f"ALTER DATABASE {name} SET default_transaction_read_only = on")
     await check("address of the primary")
 
@@ -165,7 +167,7 @@ async def test_a_wrong_setup_names_its_remedy(server, url, database):
     [("53100", WrongSetup), ("53300", Outage), ("57P03", Outage), ("40P01", Outage), ("XX001", WrongSetup)],
 )
 def test_trouble_on_the_server_parks_nothing(state, kind):
-    assert type(failure_of({"sqlstate": state, "message": "text"})) is kind
+    assert type(failure_of({"sqlstate": state, "message": "text"}, {})) is kind
 
 
 async def test_outputs_create_a_table_together_and_again_after_it_is_dropped(url, database):

@@ -22,12 +22,14 @@ class FakeTarget:
     def __init__(self) -> None:
         self.received: list[Any] = []
         self.batches: list[int] = []
+        self.id: str | None = None
         self.failure: Exception | None = None
         self.named: set[Any] = set()
         self.unnamed: set[Any] = set()
 
-    async def connect(self) -> None:
+    async def connect(self) -> str | None:
         """Always succeed, even while a failure is simulated, like a server that checks permissions only on writes."""
+        return self.id
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
         self.batches.append(len(events))

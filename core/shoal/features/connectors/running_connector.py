@@ -15,7 +15,8 @@ from msgspec.structs import asdict, replace
 from shoal.base.backoff import backoff
 from shoal.errors import ShoalError, Unavailable
 from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError
-from shoal.features.connectors.definitions import Definition, InputDefinition
+from shoal.features.connectors.definitions import Definition, InputDefinition, OutputDefinition, destination
+from shoal.features.connectors.outputs.changes import carry_over
 from shoal.features.connectors.views import Counts, Input, Output, Refusal, Status
 from shoal.outbound.attempt import reason_for
 from shoal.outbound.urls import hide_secrets, lacks_secrets
@@ -50,6 +51,7 @@ class RunningConnector:
     def __init__(self, definition: Definition, context: ConnectorContext) -> None:
         self.definition = definition
         self.activity = context.activity
+        self.last_change: str | None = None
         self._context = context
         self._created: Connector | None = None
         self._creating = asyncio.Lock()
@@ -87,6 +89,18 @@ class RunningConnector:
         if (reason := await self._call_remote(lambda connector: connector.remove())) is not None:
             _log.warning("%s could not clean up on the remote system: %s", self.activity.label, reason)
 
+    async def carry_over(self, saved: bytes, new: Definition) -> tuple[bytes, str]:
+        """Return the state that this stopped connector leaves to its `new` definition, and a sentence for users."""
+        former = self.definition
+        if isinstance(former, OutputDefinition) and isinstance(new, OutputDefinition):
+            return await carry_over(self._context.store, self._context.name, saved, former, new)
+        if destination(former, "input") == destination(new, "input"):
+            return saved, "It keeps its client id, and with it its session at the broker."
+        return saved, (
+            "It keeps its client id, so the same broker at a new address delivers the waiting messages. "
+            "If this is another broker, the messages that wait at the former one stay there."
+        )
+
     async def status(self) -> Status:
         """The connector's state. While the store cannot be read, the counts are the last known ones."""
         # `_run_repeatedly` reports these errors, so ignore them here.
@@ -101,7 +115,8 @@ class RunningConnector:
         """Return the connector's definition and status for API responses, with the URL's secrets hidden."""
         fields = asdict(self.definition) | {"url": hide_secrets(self.definition.url)}
         view = Input if isinstance(self.definition, InputDefinition) else Output
-        return view(name=self._context.name, status=await self.status(), **fields)
+        status = replace(await self.status(), last_change=self.last_change)
+        return view(name=self._context.name, status=status, **fields)
 
     async def _run_repeatedly(self) -> None:
         for attempt in count(1):

@@ -20,7 +20,6 @@ from shoal.features.connectors.definitions import (
     Kind,
     check_level,
     check_name,
-    destination,
     server_of,
     with_secrets,
 )
@@ -97,7 +96,7 @@ class StoreConnectors:
         return self._connectors[f"{kind}/{name}"][1]
 
     async def set(self, kind: Kind, name: str, definition: Definition) -> Input | Output:
-        """Create or replace a connector. If the destination changes, the connector's progress is reset.
+        """Create or replace a connector. The status of a replaced one says what became of its progress.
 
         Raises InvalidRequest, Unavailable.
         """
@@ -119,8 +118,9 @@ class StoreConnectors:
                 )
                 stored = _Stored(kind, name, secrets.token_hex(8), shown, msgspec.Raw(b"null"))
                 await self._running(key, stored, definition).connector()  # validates the definition
-                moved = former is not None and destination(former, kind) != destination(definition, kind)
-                await self._replace(key, (stored, definition), release=moved)
+                await self._replace(key, (stored, definition))
+            else:
+                self.get(kind, name).last_change = "Nothing changed, so it continues where it was."
             return await self.get(kind, name).view()
 
     async def remove(self, kind: Kind, name: str) -> None:
@@ -128,7 +128,7 @@ class StoreConnectors:
         async with self._changing:
             await self._writer.save_changes()
             self.get(kind, name)
-            await self._replace(f"{kind}/{name}", None, release=True)
+            await self._replace(f"{kind}/{name}", None)
 
     def problems(self) -> list[str]:
         """Describe each failing connector in two sentences: what is wrong, and what to do."""
@@ -150,21 +150,22 @@ class StoreConnectors:
             for metric, value in running.activity.metrics(status, stored.kind).items()
         }
 
-    async def _replace(self, key: str, new: tuple[_Stored, Definition] | None, *, release: bool) -> None:
+    async def _replace(self, key: str, new: tuple[_Stored, Definition] | None) -> None:
         """Stop the connector at `key`, and replace it with `new`, or delete it if `new` is None.
 
         If the change cannot be saved, restart the old connector.
         """
-        former = self._connectors.get(key)
+        former, said = self._connectors.get(key), None
         try:
             if former is not None:
                 await former[1].stop()
                 # Delete the old connector's saved progress before its definition. In the opposite order, a crash could
                 # leave the progress behind, and retention would keep events for a connector that no longer exists.
-                if release:
+                if new is None:
                     await former[1].remove()
-                elif new is not None:
-                    new[0].id, new[0].saved = former[0].id, former[0].saved
+                else:
+                    saved, said = await former[1].carry_over(bytes(former[0].saved), new[1])
+                    new[0].id, new[0].saved = former[0].id, msgspec.Raw(saved)
             async with self._writer.lock:
                 await self._writer.write({key: None if new is None else _encode(*new)})
                 self._connectors.pop(key, None)
@@ -174,6 +175,7 @@ class StoreConnectors:
             raise
         if new is not None:
             self._start(key, *new)
+            self._connectors[key][1].last_change = said
 
     def _start(self, key: str, stored: _Stored, definition: Definition) -> None:
         running = self._running(key, stored, definition)

@@ -44,7 +44,8 @@ class Status(Counts, frozen=True, kw_only=True):
     """The state of a connector. Times are in RFC 3339 format.
 
     `transferred`, the rate and the times are reset when the leader changes. `last_error` is kept after the connector
-    recovers, so check `state` to see whether the connector is still failing.
+    recovers, so check `state` to see whether the connector is still failing. `last_change` says what the latest
+    replacement of the definition under this leader did to the connector's progress.
     """
 
     state: Literal["starting", "running", "failing"]
@@ -53,6 +54,7 @@ class Status(Counts, frozen=True, kw_only=True):
     last_success_at: str | None
     last_error: str | None
     last_error_at: str | None
+    last_change: str | None = None
 
 
 class Input(InputDefinition, frozen=True, kw_only=True, forbid_unknown_fields=False):

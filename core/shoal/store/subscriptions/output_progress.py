@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from shoal.errors import AlreadyExists, DatabaseCorrupt, NotFound
-from shoal.model.delivery.definitions import make_definition
+from shoal.model.delivery.definitions import Definition, make_definition
 from shoal.model.delivery.selectors import compile_selector
 from shoal.model.delivery.settlement import REASON_CHARS
 from shoal.model.machine.commands import DeleteSubscription, Parked, Settle
@@ -83,6 +83,21 @@ class OutputFeed:
             await self.finish([], {})
         return rows
 
+    def is_replay(self, rows: list[Row]) -> bool:
+        """Whether this batch consists of parked events."""
+        return rows[0][POSITION] in self._replaying
+
+    async def look_ahead(self, count: int) -> list[Row]:
+        """Return up to `count` further events without saving progress, although the last batch is not finished.
+
+        Never call `next` or `finish` afterwards, because they would skip these events. Open a new feed instead.
+        """
+        self._replays_wanted = False
+        reading, self._reading = self._reading, None
+        if reading is not None:
+            await reading
+        return await self._source.next(count)
+
     async def finish(self, rows: list[Row], refused: Mapping[int, str]) -> None:
         """Start saving the result of a batch that was sent to an external system.
 
@@ -147,13 +162,21 @@ class OutputProgress:
         self._wakeups = wakeups
         self._feeds: dict[OutputFeed, str] = {}
 
+    def is_prepared(self, name: str, pattern: str | None, after: int) -> bool:
+        """Whether the output has the subscription that `prepare` creates for these arguments."""
+        known = self._context.memory.subscriptions.get(OUTPUT_PREFIX + name)
+        return known is not None and known.definition == self._definition(pattern, after)
+
+    def _definition(self, pattern: str | None, after: int) -> Definition:
+        return make_definition("event_pattern" if pattern else "all", pattern, after, self._context.limits)
+
     async def prepare(self, name: str, pattern: str | None, after: int) -> None:
         """Create the output's subscription, which starts after position `after`. Raises ShoalError.
 
         An existing subscription is kept if it has the same `pattern` and `after`, and is replaced otherwise.
         """
         context, subscription = self._context, OUTPUT_PREFIX + name
-        wanted = make_definition("event_pattern" if pattern else "all", pattern, after, context.limits)
+        wanted = self._definition(pattern, after)
         known = context.memory.subscriptions.get(subscription)
         if known is not None and known.owner is Owner.CLIENT:
             raise AlreadyExists(

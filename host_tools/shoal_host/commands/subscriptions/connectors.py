@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from shoal.errors import NotFound
-from shoal.features.connectors.definitions import DEFINITIONS, Kind, server_of
+from shoal.features.connectors.definitions import DEFINITIONS, Kind, OutputDefinition, destination, server_of
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.subscriptions.subscription import parked, replay, skip
@@ -115,7 +115,11 @@ def set_input(target: Target, name: str, address: str | None, *, as_json: bool, 
     "--stream", "stream_pattern", type=NAME, help="Send only this stream, or a pattern with * and ?."
 )
 @click.option(
-    "--from", "start", type=click.Choice(["beginning", "now"]), help="Where to start. Default: beginning."
+    "--from",
+    "start",
+    type=click.Choice(["beginning", "now"]),
+    help="Where to start; waiting events are never skipped. "
+    "Default: beginning, or the saved value if the destination stays the same.",
 )
 @click.option("--prefix", type=NAME, help="Prefix each stream id with this text at the destination.")
 @click.option("--table", type=NAME, help="For PostgreSQL: the table. Default: shoal_events.")
@@ -148,10 +152,23 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
         problem, field = re.split(r" - at `\$\.|[`\[][^ ]*$", str(error))[:2]
         options = {each.name: each.opts[0] for each in click.get_current_context().command.params}
         raise click.BadParameter(problem, param_hint=options.get(field, "URL")) from error
+    if isinstance(definition, OutputDefinition) and "start" not in given:
+        definition = _with_saved_start(target, name, definition)
     made = _use(kind, target, lambda connectors: connectors.set(name, definition))
     print_result(made, f"{name}: {_describe(made)}", as_json=as_json)
+    if made.status.last_change is not None and not as_json:
+        print_result(made, made.status.last_change, as_json=False)
     if (failure := _use(kind, target, lambda connectors: connectors.test(name)).error) is not None:
         note(one_line(f"warning: {name} is saved and keeps trying, but does not work yet: {failure}"))
+
+
+def _with_saved_start(target: Target, name: str, definition: OutputDefinition) -> OutputDefinition:
+    """Keep `--from` if the destination stays, so that a new password does not send the store's whole history."""
+    found = _use("output", target, lambda connectors: connectors.list())
+    for former in getattr(found, "outputs", ()):
+        if former.name == name and destination(former, "output") == destination(definition, "output"):
+            return msgspec.structs.replace(definition, start=former.start)
+    return definition
 
 
 def _describe(shown: Input | Output) -> str:

@@ -20,12 +20,15 @@ from shoal.base.backoff import backoff
 from shoal.errors import InvalidRequest, StreamNotFound
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import PORTS, OutputDefinition
-from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Target, WrongSetup
+from shoal.features.connectors.outputs.changes import Saved
+from shoal.features.connectors.outputs.delivery import Outcome, deliver
+from shoal.features.connectors.outputs.target import Origin, Outage, Target, WrongSetup
 from shoal.features.connectors.outputs.target_warnings import TargetWarnings
 from shoal.features.connectors.views import Counts, Refusal
 from shoal.model.encoding.names import check_text, check_writable_stream_id
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
+from shoal.model.rows import POSITION, Row
 from shoal.outbound.attempt import reason_for
 from shoal.store.streams.retention_holds import LOSSES, lost_events
 from shoal.store.subscriptions.output_progress import OutputFeed
@@ -45,24 +48,12 @@ LINGER_S: Final = 0.05
 FIRST_RETRY_S: Final = 0.1
 OUTAGE_RETRY_S: Final = 10.0
 SETUP_RETRY_S: Final = 30.0
+IDLE_RETRIES: Final = 20
+"""While the target accepts nothing, the first waiting event is retried this often before all of them are."""
 REFUSALS_SHOWN: Final = 5
 WARN_EVERY_MS: Final = 3_600_000
 
 _log = logging.getLogger("shoal.connectors")
-
-
-class _Saved(msgspec.Struct, frozen=True):
-    """The replicated state of an output, which sends events to an external system.
-
-    `after` is the output's starting point: it sends the events that follow this position. `created` is the store's head
-    position when the output was created. `target_id` identifies the external system that received the events.
-    `warnings` is `TargetWarnings.days`.
-    """
-
-    after: int
-    created: int
-    target_id: str | None = None
-    warnings: dict[str, int] = {}
 
 
 class Output:
@@ -73,14 +64,15 @@ class Output:
         self._context = context
         self._store = store = context.store
         self._url = _checked_url(definition, context)
-        self._saved = msgspec.json.decode(context.saved, type=_Saved | None)
-        self._initial = _Saved(store.head if definition.start == "now" else 0, store.head)
+        self._saved = msgspec.json.decode(context.saved, type=Saved | None)
+        self._initial = Saved(store.head if definition.start == "now" else 0, store.head)
         days = self._saved.warnings if self._saved else {}
         self._warnings = TargetWarnings(days, context.activity, context.clock)
         self._prepared = asyncio.Event()
         self._batch_events = BATCH_EVENTS
         self._timeout_factor = 1
         self._failures = 0
+        self._sent_ahead: set[int] = set()
         self._warn_after_ms = 0
         self._counting = asyncio.Lock()
         self._lost = self._lost_version = 0
@@ -116,7 +108,12 @@ class Output:
     async def status(self) -> Counts:
         """Count the events that are unsent, parked (refused by the target) or lost (removed before being sent)."""
         subscriptions, name = self._store.subscriptions, OUTPUT_PREFIX + self._context.name
-        if self._saved is None or not await subscriptions.exists(name):
+        saved, pattern, progress = self._saved, self._definition.stream_pattern, self._store.output_progress
+        if (
+            saved is None
+            or saved.restart
+            or not progress.is_prepared(self._context.name, pattern, saved.after)
+        ):
             # The request that creates an output calls this method, and must not return until the output's subscription
             # exists. Without that subscription, retention could remove events that have not been sent.
             await self._prepared.wait()
@@ -146,12 +143,13 @@ class Output:
         saved = self._saved or self._initial
         replaced = None not in (target_id, saved.target_id) and target_id != saved.target_id
         if replaced:
+            saved, self._sent_ahead = saved.rewound(), set()
             _log.warning(
                 "output %r sends all events again: its target was restored or replaced", context.name
             )
-        if replaced or self._saved is None:
+        if replaced or saved.restart or self._saved is None:
             await progress.remove(context.name)
-        if (saved := replace(saved, target_id=target_id or saved.target_id)) != self._saved:
+        if (saved := replace(saved, target_id=target_id or saved.target_id, restart=False)) != self._saved:
             await context.save(msgspec.json.encode(saved))
             self._saved = saved
         if self._url.startswith("shoal+"):
@@ -170,8 +168,11 @@ class Output:
             await target.close()
 
     async def _send_all(self, feed: OutputFeed, target: Target) -> None:
-        """Send batches until the target fails. Progress is saved while the next batch is being sent."""
-        activity, prefix = self._context.activity, self._definition.prefix
+        """Send batches until the target fails, or the feed must be opened again.
+
+        Progress is saved while the next batch is being sent.
+        """
+        activity = self._context.activity
         while True:
             rows = await feed.next(self._batch_events)
             if not rows:
@@ -182,40 +183,58 @@ class Output:
                 await asyncio.sleep(LINGER_S)
                 await feed.wait()
                 continue
-            events = [*map(Event.of_row, rows)]
-            if prefix:
-                for event in events:
-                    event.stream_id = prefix + event.stream_id
-            timeout_s = self._timeout_factor * (SEND_S + sum(map(row_bytes, rows)) / SLOWEST_BYTES_PER_S)
             try:
-                refused = await self._deliver(target, events, timeout_s)
+                refused, doubt = await self._deliver(target, rows)
             except (Outage, WrongSetup, OSError) as error:
                 # Halve the batch size, in case the batch was too large for a slow connection.
-                self._batch_events = max(1, len(events) // 2)
+                self._batch_events = max(1, len(rows) // 2)
                 if isinstance(error, TimeoutError):
                     self._timeout_factor = min(MAX_TIMEOUT_FACTOR, 2 * self._timeout_factor)
                 await feed.saved()
                 raise
             self._batch_events, self._failures = min(BATCH_EVENTS, 2 * self._batch_events), 0
             await self._save_warnings()
+            # Replayed events are parked already. Others are parked only if the target has shown that it works.
+            works = len(refused) < len(rows) or rows[0][POSITION] < max(self._sent_ahead, default=0)
+            if doubt is not None and not works and not feed.is_replay(rows):
+                await feed.saved()
+                activity.failed(f"{doubt}. If the target accepts a later event, the refused ones are parked")
+                await self._look_ahead(feed, target, rows[0])
+                return
             await feed.finish(rows, refused)
-            activity.succeeded(len(events) - len(refused))
+            self._sent_ahead.difference_update(row[POSITION] for row in rows)
+            activity.succeeded(len(rows) - len(refused))
             self._log_refusals(refused)
 
-    async def _deliver(self, target: Target, events: Sequence[Event], timeout_s: float) -> Mapping[int, str]:
-        """Send the events. Return a map from the position of each refused event to the reason.
+    async def _look_ahead(self, feed: OutputFeed, target: Target, first: Row) -> None:
+        """Offer each later event once, to learn whether the target refuses everything. Return when it accepts one.
 
-        If the destination refuses the whole batch, bisect the batch to find the offending events.
+        No progress is saved. The `first` waiting event always goes first, so that a repaired target gets it in order.
         """
-        try:
-            async with asyncio.timeout(timeout_s):
-                refused = await target.send(events)
-        except Refused as error:
-            if half := len(events) // 2:
-                first = await self._deliver(target, events[:half], timeout_s)
-                return {**first, **await self._deliver(target, events[half:], timeout_s)}
-            refused = {events[0].position: str(error)}
-        return {position: self._context.activity.safe(reason) for position, reason in refused.items()}
+        idle = 0
+        while idle < IDLE_RETRIES:
+            later = await feed.look_ahead(BATCH_EVENTS)
+            for rows in ([first], later):
+                refused, _ = await self._deliver(target, rows)
+                self._sent_ahead = {row[POSITION] for row in rows} - refused.keys()
+                if self._sent_ahead:
+                    return
+            await asyncio.sleep(FIRST_RETRY_S)
+            if not later:
+                idle += 1
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(backoff(idle, FIRST_RETRY_S, SETUP_RETRY_S)):
+                        await feed.wait()
+
+    async def _deliver(self, target: Target, rows: Sequence[Row]) -> Outcome:
+        """Send the events, except those that `_look_ahead` has delivered."""
+        events = [Event.of_row(row) for row in rows if row[POSITION] not in self._sent_ahead]
+        if prefix := self._definition.prefix:
+            for event in events:
+                event.stream_id = prefix + event.stream_id
+        timeout_s = self._timeout_factor * (SEND_S + sum(map(row_bytes, rows)) / SLOWEST_BYTES_PER_S)
+        refused, doubt = await deliver(target, events, timeout_s)
+        return Outcome({at: self._context.activity.safe(reason) for at, reason in refused.items()}, doubt)
 
     async def _save_warnings(self) -> None:
         if self._saved is not None and self._saved.warnings != self._warnings.days:

@@ -16,7 +16,7 @@ from shoal.features.connectors.definitions import PORTS
 from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
 from shoal.features.connectors.mqtt.mapping import origin_of
 from shoal.features.connectors.mqtt.topics import PLACEHOLDER, check_template
-from shoal.features.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Suspect, WrongSetup
 from shoal.model import event_json
 from shoal.outbound.attempt import ExchangeFailed
 from shoal.outbound.mqtt import CLOSED_ON_PUBLISH, MESSAGE_REFUSALS, ConnectionEnded
@@ -29,6 +29,19 @@ _MAX_TOPIC_LEVELS: Final = 200
 """The maximum number of levels in a topic. Mosquitto disconnects a client that exceeds it."""
 _NONCHARACTERS: Final = "".join(chr(plane << 16 | low) for plane in range(17) for low in (0xFFFE, 0xFFFF))
 _NOT_IN_TOPICS: Final = re.compile(f"[+#\0-\x1f\x7f-\x9f\ufdd0-\ufdef{_NONCHARACTERS}]")
+_RULES: Final = (
+    "Not authorized",
+    "Topic name invalid",
+    "Malformed packet",
+    "Protocol error",
+    "Implementation specific error",
+    "Unspecified error",
+)
+"""The reasons with which a broker may refuse either some messages or all of them."""
+
+
+class _Disconnected(Exception):
+    """The broker ended the connection, as some brokers do to refuse a message."""
 
 
 class _Published(event_json.RecordedEvent, frozen=True):
@@ -54,9 +67,20 @@ class MqttBroker:
             self._link = await open_link(self._server)
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
-        link = self._link
-        if link is None:
-            raise Outage("the broker is not connected")
+        try:
+            return await self._publish(events)
+        except _Disconnected:
+            pass  # Any outage begins like this, so only a repetition casts suspicion on a message.
+        try:
+            return await self._publish(events)
+        except _Disconnected as error:
+            raise Suspect(str(error)) from None
+
+    async def _publish(self, events: Sequence[Event]) -> Mapping[int, str]:
+        """Publish the events, on a new connection if the broker has ended the previous one."""
+        with _as_target_error():
+            link = self._link = self._link or await open_link(self._server)
+        doubt = None
         refused: dict[int, str] = {}
         waiting = deque(events)
         in_flight: dict[int, Event] = {}
@@ -65,21 +89,41 @@ class MqttBroker:
         while waiting or in_flight:
             while waiting and len(in_flight) < min(link.limit("ReceiveMaximum", _WINDOW), 1_000):
                 event = waiting.popleft()
-                topic, payload = self._topic(event), self._payload(event)
+                try:
+                    topic, payload = self._topic(event), self._payload(event)
+                except (ValueError, TypeError, OverflowError, RecursionError) as error:
+                    refused[event.position] = f"the event cannot be written as JSON: {error}"
+                    continue
                 if problem := _problem(topic, payload, link):
                     refused[event.position] = problem
                 else:
                     in_flight[link.client.publish(topic, payload, qos=1).mid] = event
             link.flush()
             if in_flight:
-                with _as_target_error():
-                    await link.receive(CLOSED_ON_PUBLISH)
+                await self._receive(link)
             while responses:
                 number, reason = responses.pop(0)
                 event = in_flight.pop(number)
                 if reason.is_failure:
                     refused[event.position] = _refusal(reason, self._topic(event))
+                    if str(reason) not in MESSAGE_REFUSALS:
+                        doubt = doubt or refused[event.position]
+        if doubt is not None:
+            raise Suspect(doubt, refused)
         return refused
+
+    async def _receive(self, link: Link) -> None:
+        with _as_target_error():
+            try:
+                await link.receive(CLOSED_ON_PUBLISH)
+            except ConnectionEnded as error:
+                link.close()
+                self._link = None
+                if str(error.reason) in MESSAGE_REFUSALS:
+                    raise Refused(str(error)) from None
+                if error.reason is None or str(error.reason) in _RULES:
+                    raise _Disconnected(str(error)) from None
+                raise
 
     def _topic(self, event: Event) -> str:
         values = {"store": self._store, "stream_id": event.stream_id, "event_type": event.event_type}
@@ -109,14 +153,14 @@ def _problem(topic: str, payload: bytes, link: Link) -> str | None:
 
 
 def _refusal(reason: ReasonCode, topic: str) -> str:
-    """Return an error text if the broker refused a message because of that message's content or topic name.
+    """Return an error text if the broker may have refused a message because of its content or topic name.
 
-    If the broker refused it for any other reason, raise Outage or WrongSetup.
+    If the broker refused it for any other reason, raise Outage.
     """
     text = f"the broker refused a message for the topic {topic}: {str(reason).lower()}"
     if str(reason) == "Not authorized":
-        raise WrongSetup(f"{text}; allow this user to publish there")
-    if str(reason) not in (*MESSAGE_REFUSALS, "Topic name invalid"):
+        return f"{text}; allow this user to publish there"
+    if str(reason) not in (*MESSAGE_REFUSALS, *_RULES):
         raise Outage(text)
     return text
 
@@ -126,7 +170,5 @@ def _as_target_error() -> Iterator[None]:
     try:
         yield
     except ExchangeFailed as error:
-        if isinstance(error, ConnectionEnded) and str(error.reason) in MESSAGE_REFUSALS:
-            raise Refused(str(error)) from None
         remedy = remedy_for(error)
         raise (WrongSetup if remedy else Outage)(f"{error}{remedy}") from None

@@ -18,13 +18,14 @@ from shoal.client.http_messages import HISTORY
 from shoal.client.problems import error_of
 from shoal.errors import Forbidden, InvalidRequest, NotFound, OtherHistory, Unauthorized
 from shoal.features.connectors.definitions import server_of
-from shoal.features.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Suspect, WrongSetup
 from shoal.model.event_copies import Received, encode_copies
 from shoal.outbound.attempt import verifying_context
 from shoal.system.tls import client_context
 from shoal.types import JSON, Event
 
 RESPONSE_BYTES: Final = 4 * 1024 * 1024
+DENIED_STREAMS: Final = 1_000
 
 _NOT_SHOAL: Final = "the server does not respond like a shoal node: check the scheme, the host and the port"
 _NO_PLACEHOLDERS: Final = (
@@ -55,6 +56,7 @@ class OtherShoal:
         if token:
             self._headers["Authorization"] = f"Bearer {token}"
         self._origin = origin
+        self._denied: dict[str, str] = {}
         self._session: aiohttp.ClientSession | None = None
 
     async def connect(self) -> str:
@@ -88,7 +90,16 @@ class OtherShoal:
 
         A placeholder is sent, but counts as refused, because the other store does not treat it as a gap.
         """
-        refused, _ = await self._post(events)
+        # A token's streams never change, so a long backlog of forbidden streams needs no request for each event.
+        denied = {each.position: why for each in events if (why := self._denied.get(each.stream_id))}
+        if denied and len(denied) == len(events):
+            raise Suspect(denied[events[0].position], denied)
+        try:
+            refused, _ = await self._post(events)
+        except Suspect as error:
+            if len(events) == 1 and len(self._denied) < DENIED_STREAMS:
+                self._denied[events[0].stream_id] = str(error)
+            raise
         return {
             event.position: refused.get(place, _NO_PLACEHOLDERS)
             for place, event in enumerate(events)
@@ -143,9 +154,9 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
         error.detail if from_shoal and b'"code"' in body else f"a server or proxy responded with {status}"
     )
     if isinstance(error, Unauthorized | Forbidden):
-        return WrongSetup(
-            f"the target refused the token ({detail}): set the output again with a token that may append"
-        )
+        text = f"the target refused the token ({detail}): set the output again with a token that may append"
+        by_stream = from_shoal and isinstance(error, Forbidden)
+        return Suspect(f"{text}, or with a --prefix that fits its streams") if by_stream else WrongSetup(text)
     if (
         status >= HTTPStatus.INTERNAL_SERVER_ERROR
         or status in {408, 409, 429}

@@ -10,20 +10,29 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote, urlsplit
 
-from shoal.base.text import escape_controls
 from shoal.features.connectors.definitions import server_of
+from shoal.features.connectors.outputs.postgresql_errors import (
+    DENIED,
+    NO_SCHEMA,
+    OTHER_TABLE,
+    failure_of,
+    reason_for_value,
+)
 from shoal.features.connectors.outputs.postgresql_table import (
     COLUMNS,
     DEFAULT_TABLE,
     FIND_COLUMNS,
     FIND_ID,
     KEY,
+    MAY_INSERT,
+    READ_VALUES,
     Row,
     Table,
     missing_columns,
+    quoted,
     to_rows,
 )
-from shoal.features.connectors.outputs.target import Outage, Refused, WrongSetup, url_options
+from shoal.features.connectors.outputs.target import Outage, Refused, Suspect, WrongSetup, url_options
 from shoal.outbound.attempt import verifying_context
 from shoal.types import Event
 
@@ -46,21 +55,6 @@ _BEGIN: Final = (
 )
 # This lock stops two output connectors from creating the table at the same time.
 _LOCK_CREATION: Final = "SELECT pg_advisory_xact_lock(hashtext('shoal creates a table'))"
-
-_OTHER_TABLE: Final = "change the table, or name another one with --table"
-_REMEDIES: Final = {
-    "25006": "the server is a standby or read-only, so use the address of the primary",
-    "28000": "check the user and sslmode in the URL, and allow this node in pg_hba.conf",
-    "28P01": "correct the user and the password in the URL",
-    "3D000": "create it with CREATE DATABASE, or correct the URL",
-    "3F000": "create the schema, or name another one with --table",
-    "42501": "grant the user INSERT and SELECT on the table, or CREATE on the schema if the table is missing",
-    "42P10": f"the table needs PRIMARY KEY ({KEY}); {_OTHER_TABLE}",
-    "53100": "free some space on the database server's disk",
-}
-"""The remedy for each SQLSTATE error that only an operator can fix."""
-_TEMPORARY: Final = ("08", "25P03", "40", "53", "55P03", "57", "58")
-"""The SQLSTATE prefixes of lost connections, timeouts, deadlocks, lack of resources and shutdowns."""
 
 
 class Postgresql:
@@ -93,28 +87,47 @@ class Postgresql:
         except ImportError:
             raise WrongSetup("this node lacks the library asyncpg: pip install 'shoal[postgresql]'") from None
         tls = await asyncio.to_thread(self._tls_context)
-        try:
-            with _translated_errors():
-                self._connection = connection = await self._open(tls)
-                await connection.execute(f"{_BEGIN}; {_LOCK_CREATION}")
-                # asyncpg's default codec would store the earliest and the latest possible datetime as -infinity and
-                # infinity.
-                await connection.set_type_codec(
-                    "timestamptz", schema="pg_catalog", format="tuple", encoder=_since_2000, decoder=tuple
-                )
-                found = {row[0]: row[1] for row in await connection.fetch(FIND_COLUMNS, self._table.name)}
-                if not found:
-                    await connection.execute(self._table.create)
-                elif missing := missing_columns(found):
-                    raise WrongSetup(
-                        f"the table {self._table.name} lacks the columns {', '.join(missing)}: {_OTHER_TABLE}"
-                    )
-                await connection.execute(self._table.insert, *[[]] * len(COLUMNS))
+        user, database = quoted(self._server.user), quoted(self._database)
+        with _translated_errors(
+            {
+                DENIED: f"run GRANT CONNECT ON DATABASE {database} TO {user}",
+                "3D000": f"correct the URL, or run CREATE DATABASE {database} OWNER {user}",
+            }
+        ):
+            self._connection = connection = await self._open(tls)
+        with _translated_errors():
+            await connection.execute(f"{_BEGIN}; {_LOCK_CREATION}")
+            # asyncpg's default codec would store the earliest and the latest possible datetime as -infinity and
+            # infinity.
+            await connection.set_type_codec(
+                "timestamptz", schema="pg_catalog", format="tuple", encoder=_since_2000, decoder=tuple
+            )
+            await self._prepare_table(connection, user)
+            with _translated_errors({DENIED: f"run GRANT EXECUTE ON FUNCTION pg_control_system() TO {user}"}):
                 self._table_id = await connection.fetchval(FIND_ID, self._table.name)
-                await connection.execute("COMMIT")
-        except Refused as error:  # No event has been sent yet, so the database setup must be at fault.
-            raise WrongSetup(f"{error}; check the database and the table") from None
+            await connection.execute("COMMIT")
         return self._table_id
+
+    async def _prepare_table(self, connection: asyncpg.Connection[asyncpg.Record], user: str) -> None:
+        table = self._table
+        schema = quoted(table.schema or "public")
+        with _translated_errors({DENIED: f"run GRANT USAGE ON SCHEMA {schema} TO {user}"}):
+            found = {row[0]: row[1] for row in await connection.fetch(FIND_COLUMNS, table.name)}
+        if not found:
+            # Without a schema in the table's name, PostgreSQL takes the first one that the user may use.
+            schema = quoted(table.schema or await connection.fetchval("SELECT current_schema()") or "public")
+            grant = f"run GRANT USAGE, CREATE ON SCHEMA {schema} TO {user}"
+            create = f"correct --table, or run CREATE SCHEMA {schema} AUTHORIZATION {user}"
+            unusable = f"name a schema with --table SCHEMA.NAME, or {grant}"
+            with _translated_errors({DENIED: grant, NO_SCHEMA: create if table.schema else unusable}):
+                await connection.execute(table.create)
+        elif missing := missing_columns(found):
+            raise WrongSetup(f"the table {table.name} lacks the columns {', '.join(missing)}: {OTHER_TABLE}")
+        if not await connection.fetchval(MAY_INSERT, table.name, list(COLUMNS)):
+            raise WrongSetup(
+                f"the user lacks a privilege on the table; run GRANT INSERT, SELECT ({KEY}) ON {table.name} TO {user}"
+            )
+        await connection.execute(table.insert, *[[]] * len(COLUMNS))
 
     def _tls_context(self) -> ssl.SSLContext | None:
         """Return the TLS context for `sslmode`. This reads certificate files, so call it in a thread.
@@ -170,11 +183,13 @@ class Postgresql:
         try:
             with _translated_errors():
                 await self._insert(connection, rows)
-        except Refused:
+        except Suspect:
             # Keep the connection usable after a refused insert. Other errors need no rollback, because the connection
             # is then closed.
             with _translated_errors():
                 await connection.execute("ROLLBACK")
+                if len(rows) == 1:
+                    await _check_values(connection, rows[0])
             raise
         return refused
 
@@ -203,39 +218,34 @@ class Postgresql:
             self._connection.terminate()
 
 
+async def _check_values(connection: asyncpg.Connection[asyncpg.Record], row: Row) -> None:
+    """Raise Refused if PostgreSQL cannot even read the row's values, which proves that the table is not at fault."""
+    import asyncpg
+
+    try:
+        async with connection.transaction():
+            await connection.execute(READ_VALUES, *row)
+    except asyncpg.PostgresError as error:
+        if (fields := _fields(error))["sqlstate"].startswith(("22", "54")):
+            raise Refused(reason_for_value(fields)) from None
+        raise
+
+
+def _fields(error: asyncpg.PostgresError) -> dict[str, Any]:
+    return {**error.as_dict(), "sqlstate": error.sqlstate, "message": error.args[0]}
+
+
 def _since_2000(epoch_us: int) -> tuple[int]:
     return (epoch_us - 946_684_800_000_000,)
 
 
 @contextmanager
-def _translated_errors() -> Iterator[None]:
+def _translated_errors(remedies: Mapping[str, str] | None = None) -> Iterator[None]:
     import asyncpg
 
     try:
         yield
     except asyncpg.PostgresError as error:
-        raise failure_of(error.as_dict() | {"sqlstate": error.sqlstate, "message": error.args[0]}) from None
+        raise failure_of(_fields(error), remedies or {}) from None
     except (asyncpg.InterfaceError, asyncpg.InternalClientError):
         raise Outage("the connection to PostgreSQL was lost; if this repeats, check the port") from None
-
-
-def failure_of(error: Mapping[str, Any]) -> Outage | Refused | WrongSetup:
-    """Return the exception that corresponds to the fields of a PostgreSQL error.
-
-    `Refused` makes the output park events, so it is returned only if their content is known to be the cause.
-    """
-    state, message = error["sqlstate"], f"PostgreSQL: {escape_controls(error['message'])}"
-    if remedy := _REMEDIES.get(state):
-        return WrongSetup(f"{message}; {remedy}")
-    if state == "42P01" and not error.get("internal_query"):
-        return Outage(f"{message}; the output will recreate the table, which is then filled again")
-    if state == "08P01":  # PgBouncer uses this code for most errors, including a failed login.
-        return Outage(f"{message}; if this repeats, check the user, the password and the database")
-    if state.startswith(_TEMPORARY):
-        return Outage(message)
-    # In SQLSTATE class 23 (integrity violations), blame the event only if the error names a constraint or one of our
-    # columns. Other errors in that class, such as a missing partition, would fail every event.
-    violates_constraint = error.get("constraint_name") or error.get("column_name") in COLUMNS
-    if state.startswith(("22", "54")) or (state.startswith("23") and violates_constraint):
-        return Refused(message)
-    return WrongSetup(f"{message}; {_OTHER_TABLE}")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Final
@@ -52,7 +54,27 @@ FIND_ID: Final = (
 The id changes if the table or the PostgreSQL server is replaced, but not if a standby takes over.
 """
 
+MAY_INSERT: Final = (
+    "SELECT bool_and(has_column_privilege($1::text, name, 'INSERT') "
+    "AND (name NOT IN ('recorded_at', 'fingerprint') OR has_column_privilege($1::text, name, 'SELECT'))) "
+    "FROM unnest($2::text[]) AS name"
+)
+READ_VALUES: Final = "SELECT num_nulls({})".format(
+    ", ".join(f"${number}::{kind}" for number, kind in enumerate(COLUMNS.values(), 1))
+)
+"""A query that makes PostgreSQL read the values of one row, without involving any table."""
+
+_ESCAPES: Final = re.compile(
+    r"\\\\|(\\ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2}|\\u(?!00[0-7]|d[89a-f])[0-9a-f]{4})", re.IGNORECASE
+)
+"""Matches an escaped backslash, or captures the JSON escape of a character outside ASCII."""
+
 _encode = msgspec.json.Encoder(decimal_format="number").encode
+
+
+def quoted(name: str) -> str:
+    """Return `name` as an SQL identifier."""
+    return '"' + name.replace('"', '""') + '"'
 
 
 class Table:
@@ -63,7 +85,7 @@ class Table:
         if len(parts) > 2 or not all(p.isprintable() and 0 < len(p.encode()) <= NAME_BYTES for p in parts):
             raise ValueError(f"write the table as NAME or SCHEMA.NAME, each with 1 to {NAME_BYTES} bytes")
         self.schema, self.bare_name = parts[0] if len(parts) == 2 else None, parts[-1]
-        self.name = ".".join('"' + part.replace('"', '""') + '"' for part in parts)
+        self.name = ".".join(map(quoted, parts))
 
     @property
     def create(self) -> str:
@@ -100,8 +122,8 @@ def to_rows(events: Sequence[Event]) -> tuple[list[Row], dict[int, str]]:
     for event in events:
         try:
             rows.append(_row(event))
-        except ValueError as error:
-            refused[event.position] = str(error)
+        except (ValueError, TypeError, OverflowError, RecursionError) as error:
+            refused[event.position] = f"the event cannot become a row: {error}"
     return rows, refused
 
 
@@ -135,4 +157,5 @@ def _json(raw: bytes | None, content_type: str) -> str | None:
     text = (raw if content_type == JSON else _encode(decode_payload(raw, CBOR))).decode()
     if "\\u0000" in text and "\\u0000" in text.replace("\\\\", ""):
         raise ValueError(r"PostgreSQL cannot store the character NUL (\u0000) in JSON")
-    return text
+    # A database with the encoding SQL_ASCII stores any character as UTF-8, but cannot resolve its escape.
+    return _ESCAPES.sub(lambda found: json.loads(f'"{found[1]}"') if found[1] else found[0], text)

@@ -29,6 +29,18 @@ class Refused(Exception):
     """
 
 
+class Suspect(WrongSetup):
+    """The destination refused events by a rule of its own, such as a trigger or a permission for some streams.
+
+    Such a rule may refuse one event or all of them, so events are parked only if the destination accepts others. If
+    `refused` maps positions to reasons, all other events were delivered. Otherwise the batch is split in half.
+    """
+
+    def __init__(self, message: str, refused: Mapping[int, str] | None = None) -> None:
+        super().__init__(message)
+        self.refused = refused
+
+
 class Origin(NamedTuple):
     """Identifies where sent events come from: the output connector's name, the store's name, and `history`.
 
@@ -43,8 +55,8 @@ class Origin(NamedTuple):
 class Target(Protocol):
     """An output's connection to an external system. Calls never overlap, and any call may be cancelled.
 
-    The caller treats `OSError` and `TimeoutError` like `Outage`. After a failure, the caller closes this object and
-    never uses it again.
+    The caller treats `OSError` and `TimeoutError` like `Outage`. After a failure other than `Refused` or `Suspect`, the
+    caller closes this object and never uses it again.
     """
 
     async def connect(self) -> str | None:
@@ -58,7 +70,7 @@ class Target(Protocol):
         """Send `events` to the external system in position order. Some of them may have been sent before.
 
         Return the events that the system refused because of their content, as a map from position to reason. All other
-        events were delivered. Raises Outage, WrongSetup, Refused.
+        events were delivered. Raises Outage, WrongSetup, Refused, Suspect.
         """
 
     async def close(self) -> None:

@@ -1,0 +1,73 @@
+"""The saved state of an output, and what a change of the output's definition does to it."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.features.connectors.definitions import OutputDefinition, destination
+from shoal.model.machine.subscriptions import OUTPUT_PREFIX
+from shoal.store.local import LocalStore
+
+
+class Saved(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The replicated state of an output, which sends events to an external system.
+
+    `after` is the position at which the output's subscription began. `created` is the store's head position when the
+    output was created. `target_id` identifies the external system that received the events. `since` is the position
+    that the output had reached when it was last told to start "now". It is kept apart from `after`, because changing
+    that replaces the subscription, and with it the list of parked events. `restart` asks for a new subscription
+    even if `after` is unchanged. `warnings` is `TargetWarnings.days`.
+    """
+
+    after: int
+    created: int
+    target_id: str | None = None
+    since: int = 0
+    restart: bool = False
+    warnings: dict[str, int] = {}
+
+    def rewound(self) -> Saved:
+        """Return the state of an output that sends its events again."""
+        return replace(self, after=max(self.after, self.since), since=0)
+
+
+async def carry_over(
+    store: LocalStore, name: str, state: bytes, former: OutputDefinition, new: OutputDefinition
+) -> tuple[bytes, str]:
+    """Return the state with which a stopped output continues under a `new` definition, and a sentence that says how.
+
+    No waiting event is ever skipped. Raises Unavailable.
+    """
+    saved = msgspec.json.decode(state, type=Saved | None)
+    moved = destination(former, "output") != destination(new, "output")
+    if saved is None:
+        return state, f"It had not started yet, and starts from {new.start}."
+    if moved and new.start == "beginning":
+        return b"null", "Its destination changed, so it sends all events again, from the beginning."
+    subscriptions, subscription = store.subscriptions, OUTPUT_PREFIX + name
+    reached, first_parked = saved.after, None
+    if not saved.restart and await subscriptions.exists(subscription):
+        reached = (await subscriptions.stats(subscription)).checkpoint
+        first_parked = next(
+            (each.position for each in await subscriptions.parked(subscription, count=1)), None
+        )
+    changed = saved
+    if new.start == "now" and (moved or former.start != "now"):
+        since = reached if first_parked is None else min(reached, first_parked - 1)
+        changed = replace(saved, since=since, target_id=None if moved else saved.target_id)
+    elif new.start != former.start:
+        changed = replace(saved, after=0, since=0, restart=True)
+    if new.stream_pattern != former.stream_pattern:
+        changed = changed.rewound()
+        origin = f"after position {changed.after}" if changed.after else "from the beginning"
+        said = f"Its streams changed, so it sends all matching events {origin}, even those that it has sent."
+    elif changed.restart:
+        said = "It now starts from the beginning, so it sends all events again."
+    else:
+        said = f"It continues after position {reached}, and skips no waiting event."
+        if moved:
+            said += " The new destination gets no earlier events, unless you set --from beginning."
+        if first_parked is not None:
+            said += f" Its parked events stay parked: send them with `shoal output replay {name}`."
+    return msgspec.json.encode(changed), said

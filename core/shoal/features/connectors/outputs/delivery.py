@@ -1,0 +1,40 @@
+"""Sends one batch to a target, and finds the events in it that the target refuses."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from shoal.features.connectors.outputs.target import Refused, Suspect, Target
+from shoal.types import Event
+
+
+class Outcome(NamedTuple):
+    """`refused` maps the position of each refused event to the reason.
+
+    `doubt` is the first of those reasons that may be the target's fault instead of the event's.
+    """
+
+    refused: Mapping[int, str]
+    doubt: str | None = None
+
+
+async def deliver(target: Target, events: Sequence[Event], timeout_s: float) -> Outcome:
+    """Send the events. If the target refuses the whole batch, bisect the batch to find the offending events."""
+    if not events:
+        return Outcome({})
+    try:
+        async with asyncio.timeout(timeout_s):
+            return Outcome(await target.send(events))
+    except Suspect as error:
+        if error.refused:
+            return Outcome(error.refused, str(error))
+        outcome = Outcome({events[0].position: str(error)}, str(error))
+    except Refused as error:
+        outcome = Outcome({events[0].position: str(error)})
+    if half := len(events) // 2:
+        first = await deliver(target, events[:half], timeout_s)
+        second = await deliver(target, events[half:], timeout_s)
+        return Outcome({**first.refused, **second.refused}, first.doubt or second.doubt)
+    return outcome

@@ -1,0 +1,71 @@
+"""Tests what a new definition does to the progress of an output."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.integration.connectors.test_output_engine import PROGRESS, target  # noqa: F401 - a fixture
+from tests.support.fakes.output_target import set_output, until_status
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+SAME, OTHER = "shoal+http://new-key@127.0.0.1:1", "shoal+http://127.0.0.1:2"
+
+
+@pytest.mark.parametrize(
+    ("first", "url", "second", "sent", "said"),
+    [
+        ("now", OTHER, {"start": "now"}, ["waits"], "continues after position 2"),
+        ("beginning", OTHER, {"start": "now"}, ["waits"], "gets no earlier events"),
+        ("beginning", OTHER, {"start": "now", "stream_pattern": "a"}, ["waits"], "after position 2"),
+        ("beginning", SAME, {"start": "now"}, ["waits"], "skips no waiting event"),
+        ("beginning", SAME, {}, ["waits"], "continues after position 2"),
+        ("beginning", OTHER, {}, ["old", "sent", "waits"], "destination changed"),
+        ("now", SAME, {}, ["old", "sent", "waits"], "sends all events again"),
+        ("now", SAME, {"start": "now", "stream_pattern": "a"}, ["sent", "waits"], "after position 1"),
+    ],
+)
+async def test_a_change_skips_no_waiting_event_and_says_what_it_did(
+    server,
+    target,
+    first,
+    url,
+    second,
+    sent,
+    said,
+):
+    await server.append("a", "old")
+    await set_output(server, start=first)
+    await server.append("a", "sent")
+    await until_status(server, lag=0, last_change=None)
+    target.failure = OSError()
+    await server.append("a", "waits")
+    status = (await server.call("PUT", "/v1/outputs/out", {"url": url, **second})).json["status"]
+    assert said in status["last_change"]
+    assert status["lag"] == len(sent)
+    target.received, target.failure = [], None
+    await until_status(server, lag=0)
+    assert target.received == sent
+
+
+async def test_a_new_target_is_not_taken_for_a_restored_one_and_parked_events_remain(server, target):  # noqa: F811
+    target.named, target.id = {1}, "first"
+    await server.append("a", 1, 2)
+    await set_output(server)
+    await until_status(server, lag=0, parked=1)
+    target.named, target.id = set(), "second"
+    await set_output(server, OTHER, start="now")
+    assert "replay out" in (await until_status(server, state="running", parked=1))["last_change"]
+    await server.call("POST", f"{PROGRESS}/parked/replay")
+    await until_status(server, lag=0, parked=0)
+    assert target.received == [2, 1]
+
+
+async def test_a_target_that_was_set_from_now_gets_the_earlier_events_on_request(server, target):  # noqa: F811
+    await server.append("a", 1)
+    await set_output(server)
+    await until_status(server, lag=0, transferred=1)
+    await set_output(server, OTHER, start="now")
+    await until_status(server, state="running", transferred=0)
+    await set_output(server, OTHER, start="beginning")
+    await until_status(server, lag=0, transferred=1)
