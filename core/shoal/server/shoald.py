@@ -327,6 +327,13 @@ class Shoald:
 
     async def _drain(self, listeners: list[asyncio.Server]) -> None:
         """Refuse new connections, finish the requests in progress, and end the event streams."""
+        # asyncio needs two turns of the loop to hand over a connection that it has accepted, and leaves it open and
+        # unanswered if the listener closes meanwhile. So stop accepting first.
+        for listener in listeners:
+            for each in listener.sockets:
+                asyncio.get_running_loop().remove_reader(each.fileno())
+        for _ in range(2):
+            await asyncio.sleep(0)
         for listener in listeners:
             listener.close()
         self._service.context.closing.set()
