@@ -27,7 +27,7 @@ SAME, OTHER = "shoal+http://new-key@127.0.0.1:1", "shoal+http://127.0.0.1:2"
 )
 async def test_a_change_skips_no_waiting_event_and_says_what_it_did(
     server,
-    target,
+    target,  # noqa: F811 - the fixture
     first,
     url,
     second,

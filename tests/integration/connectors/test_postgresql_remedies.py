@@ -127,8 +127,10 @@ async def test_only_a_character_that_the_encoding_lacks_is_refused():
     assert await send(postgresql.url("in_sql_ascii"), escaped) == {}
     assert json.loads(postgresql.sql("SELECT data FROM shoal_events", "in_sql_ascii")[0]) == value
     assert await send(postgresql.url("in_latin1"), event(2, rb'"\u00B0C"')) == {}
-    with pytest.raises(Refused, match="ENCODING 'UTF8'"):
+    with pytest.raises(Refused, match="encoding is the cause") as raised:
         await send(postgresql.url("in_latin1"), escaped)
+    postgresql.sql(str(raised.value).rpartition("made with ")[2].replace("NAME", "in_utf8"))
+    assert await send(postgresql.url("in_utf8"), escaped) == {}
     for unreadable in (
         event(3, rb'"\ud800"'),
         event(3, stream_id="a\0"),

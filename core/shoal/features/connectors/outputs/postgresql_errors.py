@@ -16,7 +16,10 @@ DENIED: Final = "42501"
 NO_SCHEMA: Final = "3F000"
 OTHER_TABLE: Final = "change the table, or name another one with --table"
 
-_OTHER_ENCODING: Final = "the database's encoding is the cause: use one made with CREATE DATABASE ... ENCODING 'UTF8' TEMPLATE template0"
+_OTHER_ENCODING: Final = (
+    "the database's encoding is the cause, so set the output to a database made with "
+    "CREATE DATABASE NAME ENCODING 'UTF8' LOCALE 'C' TEMPLATE template0"
+)
 _REMEDIES: Final = {
     "25006": "use the address of the primary if this is a standby, or else turn default_transaction_read_only off",
     "28000": "check the user and sslmode in the URL, give the role LOGIN, and allow this node in pg_hba.conf",
