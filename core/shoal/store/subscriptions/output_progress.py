@@ -13,10 +13,10 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from shoal.errors import AlreadyExists, DatabaseCorrupt, NotFound
-from shoal.model.delivery.definitions import Definition, make_definition
+from shoal.model.delivery.definitions import make_definition
 from shoal.model.delivery.selectors import compile_selector
 from shoal.model.delivery.settlement import REASON_CHARS
-from shoal.model.machine.commands import DeleteSubscription, Parked, Settle
+from shoal.model.machine.commands import Definition, DeleteSubscription, Parked, Settle
 from shoal.model.machine.subscriptions import (
     OUTPUT_PREFIX,
     Owner,
