@@ -171,3 +171,12 @@ async def test_a_node_without_connectors_loads_none_of_their_libraries(tmp_path)
         "shoal.features.connectors.outputs.engine",
     )
     assert [name for name in loaded if name.startswith(unwanted)] == []
+
+
+async def test_set_keeps_an_omitted_start_for_the_same_destination_and_says_what_it_did(tmp_path):
+    address = f"127.0.0.1:{free_port()}"
+    async with running_node(tmp_path) as node:
+        await node.append("a", "old")
+        await shoal(node, f"output set out shoal+http://{address} --from now")
+        assert "continues after position 1" in await shoal(node, f"output set out shoal+http://key@{address}")
+        assert "sends all events again" in await shoal(node, f"output set out shoal+http://{address}/other")

@@ -66,7 +66,7 @@ async def carry_over(
         said = "It now starts from the beginning, so it sends all events again."
     else:
         said = f"It continues after position {reached}, and skips no waiting event."
-        if moved:
+        if moved and reached:
             said += " The new destination gets no earlier events, unless you set --from beginning."
         if first_parked is not None:
             said += f" Its parked events stay parked: send them with `shoal output replay {name}`."
