@@ -15,7 +15,7 @@ from shoal.features.connectors.definitions import InputDefinition
 from shoal.features.connectors.mqtt.mapping import Mapping
 from shoal.features.connectors.mqtt.packets import Message, PacketReader
 from shoal.features.connectors.mqtt.redeliveries import Redeliveries
-from shoal.features.connectors.mqtt.topics import pattern_of, without_overlaps
+from shoal.features.connectors.mqtt.topics import overlapping, pattern_of, without_covered
 from shoal.model.encoding.strict_json import check_json
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.outbound.attempt import ExchangeFailed
@@ -49,6 +49,10 @@ def mapped(payload, topic=b"a/b", **options):
             dict.fromkeys("abcd") | {"NaN": 'x " inf'},
         ),
         (b'{"a":1,"a":2}', {"a": 2}),
+        (b'{"a":1}\r\n\0\0', {"a": 1}),
+        (b"21.5\0", {"value": 21.5}),
+        (b'{"unit":"\xb0C","a":nan}\0', {"unit": "°C", "a": None}),
+        (b'{"K\xc3\xbcche":"\xb0C"}', {"Küche": "°C"}),
         (b'{"a":', {"value": '{"a":'}),
         (b'{"a":"\\ud800"}', {"value": '{"a":"\\ud800"}'}),
         pytest.param(b"[" * 5000 + b"]" * 5000, {"value": "[" * 5000 + "]" * 5000}, id="deep"),
@@ -60,10 +64,22 @@ def test_text_becomes_a_json_object(payload, data):
     assert check_json(event.data, Limits()) == data
 
 
-@pytest.mark.parametrize("payload", [b"\xff\xd8\xff\xe0JFIF", b"\0\1\2", b'{"a":"\xe9"}'])
+@pytest.mark.parametrize("payload", [b"\xff\xd8\xff\xe0JFIF", b"\0\1\2", bytes(range(256))])
 def test_other_bytes_are_stored_as_binary(payload):
-    event = mapped(payload).event
-    assert (event.data, event.content_type) == (payload, "application/octet-stream")
+    _, event, warning = mapped(payload)
+    assert (event.data, event.content_type, warning) == (payload, "application/octet-stream", None)
+
+
+@pytest.mark.parametrize("payload", [b"21 \xb0C", b"ON\0", b"5\0", b"\x1b[0mok", "warm".encode("utf-16")])
+def test_text_that_is_stored_as_bytes_has_a_warning(payload):
+    _, event, warning = mapped(payload)
+    assert event.data == payload
+    assert warning.startswith("stored as bytes")
+
+
+def test_broken_json_has_a_warning_and_a_word_has_none():
+    assert "not valid JSON" in mapped(b'{"a":').warning
+    assert mapped(b"ON").warning is mapped(b'{"value":1}').warning is None
 
 
 def test_any_payload_becomes_valid_data():
@@ -145,7 +161,7 @@ def test_wrong_options_are_refused(options):
     assert refused.value.pointer.startswith(f"/{next(iter(options))}")
 
 
-def test_every_wanted_topic_matches_exactly_one_subscription():
+def test_the_subscriptions_match_exactly_the_wanted_topics():
     chance = random.Random(2)
     topics = ["/".join(levels) for n in (1, 2, 3) for levels in itertools.product(["a", "b", "$s"], repeat=n)]
     for _ in range(60):
@@ -153,11 +169,21 @@ def test_every_wanted_topic_matches_exactly_one_subscription():
             "/".join([*chance.choices(["a", "b", "+", "$s"], k=chance.randint(0, 2)), chance.choice("ab+#")])
             for _ in range(3)
         ]
-        subscribed, pattern = without_overlaps(filters), pattern_of(filters)
+        subscribed, pattern = without_covered(filters), pattern_of(filters)
         for topic in topics:
             wanted = any(topic_matches_sub(each, topic) for each in filters)
             assert bool(pattern.fullmatch(topic)) == wanted
-            assert wanted <= sum(topic_matches_sub(each, topic) for each in subscribed) <= 1
+            matching = {each for each in subscribed if topic_matches_sub(each, topic)}
+            assert bool(matching) == wanted
+            assert len(matching) <= 1 or matching <= {*overlapping(subscribed)}
+    assert without_covered(["a/b", "a/+", "a/#", "a", "+/b", "+/b"]) == ["a/#", "+/b"]
+
+
+def test_subscription_ids_are_found_among_other_properties():
+    properties = b"\x01\x0b\x26\0\1\x0b\0\1\x0b\x0b\x81\1\x03\0\1\x0b\x0b\7"
+    body = b"\0\1t" + bytes([len(properties)]) + properties + b"x"
+    (message,) = PacketReader(10, has_properties=True).feed(bytes([0x30, len(body)]) + body)
+    assert (message.subscription_ids, message.payload) == ((129, 7), b"x")
 
 
 def test_an_oversized_message_is_cut_however_the_bytes_arrive():

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from typing import Final
 
 import msgspec
-from paho.mqtt.reasoncodes import ReasonCode
+from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from shoal.base.backoff import backoff
 from shoal.base.futures import cancel_and_wait
@@ -18,8 +19,9 @@ from shoal.features.connectors.definitions import InputDefinition, server_of
 from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
 from shoal.features.connectors.mqtt.mapping import Mapping
 from shoal.features.connectors.mqtt.packets import Message
-from shoal.features.connectors.mqtt.recorder import Recorder
-from shoal.features.connectors.mqtt.topics import without_overlaps
+from shoal.features.connectors.mqtt.receiver import HINT, Receiver, subscribe
+from shoal.features.connectors.mqtt.recorder import Recorder, SavedSession
+from shoal.features.connectors.mqtt.topics import without_covered
 from shoal.features.connectors.views import Counts, Refusal
 from shoal.outbound.attempt import ExchangeFailed, reason_for
 from shoal.outbound.mqtt import RECEIVE_MAXIMUM, ConnectionEnded, Session
@@ -35,7 +37,13 @@ _MESSAGE_OVERHEAD: Final = 200
 _TAKEOVER_CONNECTIONS: Final = 3
 """After this many short-lived connections in a row, assume that another MQTT client uses the same client id."""
 _TAKEN_OVER: Final = 0x8E
-_HINT: Final = "check that the broker is running"
+_INTERRUPTED_FETCHES: Final = 2
+"""After this many interruptions in a row, assume that a second connection makes the broker close the first."""
+_CROWDED: Final = Refusal(
+    "retained messages",
+    "a second connection failed, so they share the broker's queue with new messages, which may have been dropped: "
+    "allow this user a second client id, or raise the broker's limit (max_queued_messages in mosquitto.conf)",
+)
 
 
 class MqttInput:
@@ -48,9 +56,10 @@ class MqttInput:
         self._context = context
         self._mapping = Mapping(context.name, definition, context.store.limits)
         self._recorder = Recorder(self._mapping, context)
-        self._filters = without_overlaps(definition.topics)
+        self._filters = without_covered(definition.topics)
         self._denied: dict[str, str] = {}
-        self._short_connections = 0
+        self._short_connections = self._interrupted_fetches = 0
+        self._one_connection = self._crowded = False
 
     async def run(self) -> None:
         """Store messages until cancelled, and reconnect whenever the connection fails."""
@@ -62,7 +71,7 @@ class MqttInput:
                 session = Session(saved.client_id, persistent=True)
                 with closing(await open_link(self._server, session, self._mapping.max_bytes)) as link:
                     connected_ms = self._context.clock.monotonic_ms()
-                    await self._transfer(link, [each for each in saved.filters if each not in self._filters])
+                    await self._transfer(link)
             except (ExchangeFailed, OSError) as error:
                 stable = (
                     connected_ms is not None
@@ -83,15 +92,22 @@ class MqttInput:
             )
         return reason_for(error) + remedy_for(error)
 
-    async def _transfer(self, link: Link, former_filters: list[str]) -> None:
+    async def _transfer(self, link: Link) -> None:
         """Receive MQTT messages and store them concurrently, until the connection fails.
 
         Raises ExchangeFailed, OSError.
         """
-        await self._recorder.connected(resumed=link.client.session_present)
+        session = await self._recorder.connected(
+            self._filters, resumed=link.client.session_present, is_version_5=link.is_version_5
+        )
+        self._one_connection = session.one_connection
+        if self._interrupted_fetches >= _INTERRUPTED_FETCHES and not link.client.session_present:
+            # Each try ends the session and can lose messages, so the next leader must not try again.
+            await self._recorder.change_session(one_connection=True)
+            self._one_connection = True
         # Reading continues while a batch is being stored. When the queue is full, further messages wait at the broker.
         queue: asyncio.Queue[list[Message] | None] = asyncio.Queue(maxsize=16)
-        reading = asyncio.create_task(self._read(link, former_filters, queue))
+        reading = asyncio.create_task(self._read(link, session, queue))
         try:
             await self._store(link, queue)
             await reading
@@ -99,45 +115,74 @@ class MqttInput:
             await cancel_and_wait(reading)
 
     async def _read(
-        self, link: Link, former_filters: list[str], queue: asyncio.Queue[list[Message] | None]
+        self, link: Link, session: SavedSession, queue: asyncio.Queue[list[Message] | None]
     ) -> None:
         """Subscribe, and put the received messages into `queue`. On a failure, add None to mark the end."""
-        clock, activity = self._context.clock, self._context.activity
-        # Subscribe even if the broker has resumed the session, because a broker that crashed may have lost the latest
-        # subscriptions.
-        requested = self._filters
-        responses = _subscribe(link, requested)
-        if former_filters:
-            link.client.unsubscribe(former_filters)
-            link.flush()
+        clock, held_bytes = self._context.clock, 0
+
+        async def put(messages: list[Message]) -> None:
+            nonlocal held_bytes
+            await queue.put(messages)
+            held_bytes = held_bytes if queue.qsize() > 1 else 0
+            held_bytes += sum(len(each.payload) + _MESSAGE_OVERHEAD for each in messages)
+            if held_bytes > BATCH_BYTES:
+                await queue.join()
+
+        receiver = Receiver(link, self._filters, put, queue.join, shows_retain=session.shows_retain)
         checked_ms = clock.monotonic_ms()
-        held_bytes = 0
         try:
+            await self._subscribe(link, receiver, session)
             while True:
-                if messages := await link.receive(_HINT):
-                    await queue.put(messages)
-                    held_bytes = held_bytes if queue.qsize() > 1 else 0
-                    held_bytes += sum(len(each.payload) + _MESSAGE_OVERHEAD for each in messages)
-                    if held_bytes > BATCH_BYTES:
-                        await queue.join()
-                if responses:
-                    self._denied = _denied(requested, responses.pop())
-                    # Report a denied subscription only on the first attempt, not on retries.
-                    if self._denied and requested is self._filters:
-                        activity.failed(_describe(self._denied))
-                    elif not self._denied and self._short_connections < _TAKEOVER_CONNECTIONS:
-                        activity.succeeded()
+                await receiver.receive()
+                self._recorder.heard_ms = clock.epoch_ms()
                 if clock.monotonic_ms() - checked_ms >= STABLE_MS:
                     checked_ms = clock.monotonic_ms()
                     if self._denied:
-                        requested = [*self._denied]
-                        responses = _subscribe(link, requested)
+                        await self._retry_denied(receiver)
                     elif self._short_connections:
                         self._short_connections = 0
-                        activity.succeeded()
+                        self._context.activity.succeeded()
         except Exception:
             await queue.put(None)
             raise
+
+    async def _subscribe(self, link: Link, receiver: Receiver, session: SavedSession) -> None:
+        """Bring the session's subscriptions up to date, and store what has changed since the last connection."""
+        new = [each for each in self._filters if each not in (session.subscribed or ())]
+        # A broker that crashed may have lost the latest subscriptions, but only MQTT 5 repeats them without a replay.
+        self._denied = await receiver.subscribe(self._filters if link.is_version_5 else new)
+        if self._denied:
+            self._context.activity.failed(_describe(self._denied))
+        if former := [each for each in session.filters if each not in self._filters]:
+            link.client.unsubscribe(former)
+        await receiver.catch_up()
+        await self._save_granted()
+        await self._fetch_retained(receiver, self._filters, continued=not new)
+
+    async def _retry_denied(self, receiver: Receiver) -> None:
+        asked = [*self._denied]
+        self._denied = await receiver.subscribe(asked)
+        await receiver.catch_up()
+        if granted := [each for each in asked if each not in self._denied]:
+            await self._save_granted()
+            await self._fetch_retained(receiver, granted, continued=False)
+
+    async def _save_granted(self) -> None:
+        await self._recorder.change_session(
+            subscribed=[each for each in self._filters if each not in self._denied]
+        )
+
+    async def _fetch_retained(self, receiver: Receiver, filters: list[str], *, continued: bool) -> None:
+        connect = partial(open_link, self._server, None, self._mapping.max_bytes)
+        separately = not self._one_connection and self._interrupted_fetches < _INTERRUPTED_FETCHES
+
+        def done() -> None:
+            self._interrupted_fetches, self._crowded = 0, receiver.crowded
+            if not self._denied and self._short_connections < _TAKEOVER_CONNECTIONS:
+                self._context.activity.succeeded()
+
+        self._interrupted_fetches += separately
+        await receiver.fetch_retained(filters, connect if separately else None, done, continued=continued)
 
     async def _store(self, link: Link, queue: asyncio.Queue[list[Message] | None]) -> None:
         """Store the queued messages in batches and acknowledge them in order, until the queue yields None.
@@ -154,7 +199,7 @@ class MqttInput:
                 for message in batch:
                     link.client.ack(message.packet_id, 1 if message.packet_id else 0)
                 link.flush()
-                if stored or not self._denied:
+                if stored or (not self._denied and self._context.activity.state != "starting"):
                     self._context.activity.succeeded(stored)
             if parts[-1] is None:
                 return
@@ -167,17 +212,17 @@ class MqttInput:
         A separate MQTT client id is used, so the running input is not disconnected.
         """
         with _as_connector_error(), closing(await open_link(self._server)) as link:
-            responses = _subscribe(link, self._filters)
-            while not responses:
-                await link.receive(_HINT)
-            if denied := _denied(self._filters, responses[0]):
+            if denied := await subscribe(
+                link, self._filters, partial(link.receive, HINT), SubscribeOptions(1)
+            ):
                 raise ConnectorError(_describe(denied))
 
     async def status(self) -> Counts:
         """Return the input's message counts. Topic filters that the broker denied are added to `refusals`."""
-        counts = self._recorder.counts
+        counts = self._recorder.problems.counts
         denied = [Refusal(text, _describe({text: why})) for text, why in self._denied.items()]
-        return msgspec.structs.replace(counts, refusals=[*counts.refusals, *denied])
+        crowded = [_CROWDED] if self._crowded else []
+        return msgspec.structs.replace(counts, refusals=[*counts.refusals, *denied, *crowded])
 
     async def remove(self) -> None:
         """End the session, so that the broker stops queueing messages for it."""
@@ -185,23 +230,6 @@ class MqttInput:
         if saved.input_id == self._context.id and saved.client_id:
             with _as_connector_error():
                 (await open_link(self._server, Session(saved.client_id, persistent=False))).close()
-
-
-def _subscribe(link: Link, filters: Sequence[str]) -> list[list[ReasonCode]]:
-    """Subscribe at QoS 1. Returns an empty list, to which the broker's response is appended when it arrives."""
-    responses: list[list[ReasonCode]] = []
-    link.client.on_subscribe = lambda _client, _data, _id, reasons, _properties: responses.append(reasons)
-    link.client.subscribe([(text, 1) for text in filters])
-    link.flush()
-    return responses
-
-
-def _denied(filters: Sequence[str], reasons: Sequence[ReasonCode]) -> dict[str, str]:
-    return {
-        text: str(reason).lower() if reason.is_failure else "it grants only QoS 0"
-        for text, reason in zip(filters, reasons, strict=False)
-        if reason.value != 1
-    }
 
 
 def _describe(denied: dict[str, str]) -> str:

@@ -20,6 +20,7 @@ SILENCE_S = 30.0
 """A broker that responds to nothing for this long, not even to pings, counts as unreachable."""
 
 _PING: Final = b"\xc0\0"
+_PONG: Final = b"\xd0\0"
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -37,7 +38,23 @@ class Link:
         self._ended: ExchangeFailed | None = None
         self._loop = asyncio.get_running_loop()
         client.on_socket_close = self._stop_writing
-        self._ping()
+        self._pings = self._pongs = self._awaited = 0
+        self._keep_alive()
+
+    def ping(self) -> None:
+        """Send a ping. `awaits_pong` is true until `receive` has read the response."""
+        self._send_ping()
+        self._awaited = self._pings
+
+    @property
+    def awaits_pong(self) -> bool:
+        """Whether the broker has yet to respond to the last call of `ping`."""
+        return self._pongs < self._awaited
+
+    def _send_ping(self) -> None:
+        self._pings += 1
+        self._outgoing += _PING
+        self.flush()
 
     def limit(self, name: str, default: int) -> int:
         """Return a limit that the broker has announced, by the name of its MQTT 5 property."""
@@ -70,6 +87,7 @@ class Link:
                 if isinstance(packet, Message):
                     messages.append(packet)
                 else:
+                    self._pongs += packet == _PONG
                     self.client.handle(packet, hint)
         except ExchangeFailed as error:
             if not messages:
@@ -105,15 +123,14 @@ class Link:
     def _stop_writing(self, *_: object) -> None:
         self._loop.remove_writer(self._socket.fileno())
 
-    def _ping(self) -> None:
+    def _keep_alive(self) -> None:
         """Ping the broker regularly, so that it keeps the connection open while this client waits for a slow store."""
         if not self._outgoing:
-            self._outgoing += _PING
-            self.flush()
+            self._send_ping()
         # Cap the broker's keep-alive at SILENCE_S. With rarer pings, `receive` would take an idle connection for a dead
         # one.
         keepalive_s = min(self.limit("ServerKeepAlive", self.client.keepalive), SILENCE_S)
-        self._timer = self._loop.call_later(keepalive_s / 2, self._ping)
+        self._timer = self._loop.call_later(keepalive_s / 2, self._keep_alive)
 
     def close(self) -> None:
         """Disconnect without waiting for the broker."""

@@ -12,7 +12,7 @@ import msgspec
 from shoal.errors import InvalidRequest
 from shoal.features.connectors.definitions import InputDefinition
 from shoal.features.connectors.mqtt.packets import Message
-from shoal.features.connectors.mqtt.payloads import data_of, parse_zone, time_of
+from shoal.features.connectors.mqtt.payloads import data_of, fallback_of, parse_zone, time_of
 from shoal.features.connectors.mqtt.topics import PLACEHOLDER, check_filter, check_template, pattern_of
 from shoal.model.encoding.names import check_event_type, check_writable_stream_id
 from shoal.model.machine.commands import TimedEvent
@@ -25,7 +25,7 @@ _NOTIFICATION: Final = re.compile(rb'\{"id":"([0-9a-f-]{36})","state":')
 
 
 class Mapped(NamedTuple):
-    """The event made from an MQTT message. If the message's timestamp was not used, `warning` says why."""
+    """The event made from an MQTT message. If its time or its data could not be read, `warning` says why."""
 
     stream_id: str
     event: TimedEvent
@@ -73,6 +73,10 @@ class Mapping:
             )
         self._time_path = field_path(definition.time_field, "/time_field") if definition.time_field else None
         self._zone = parse_zone(definition.time_zone) if definition.time_zone else None
+        self.no_time_field = (
+            f"stored with the time of arrival, because no message had the field {definition.time_field}: "
+            "correct the input's time field, or give this topic an input without one"
+        )
         self.max_bytes = min(definition.max_message_bytes, limits.event_bytes)
         self._cached_names = lru_cache(maxsize=1024)(self._names)
 
@@ -93,12 +97,14 @@ class Mapping:
         data, content_type, value = data_of(message.payload, self._limits)
         if len(data) + len(metadata) > self._limits.event_bytes:
             raise InvalidRequest(f"the event would have more than {self._limits.event_bytes} bytes")
-        occurred_us = warning = None
+        occurred_us, warning = None, fallback_of(message.payload, value)
         if self._time_path and (time := value_at(value, self._time_path)) is not None:
             try:
                 occurred_us = time_of(time, self._zone, now_us)
             except ValueError as error:
                 warning = f"stored with the time of arrival, because {error}"
+        elif self._time_path:
+            warning = warning or self.no_time_field
         event = TimedEvent(event_id, False, event_type, data, content_type, metadata, None, None, occurred_us)  # noqa: FBT003
         return Mapped(stream_id, event, warning)
 

@@ -6,18 +6,28 @@ on a property that it cannot decode, and the broker then resends that message af
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from shoal.outbound.attempt import ExchangeFailed
 from shoal.outbound.mqtt_integers import MALFORMED, variable_integer
 
 _PUBLISH: Final = 3
+_SUBSCRIPTION_ID: Final = 0x0B
+_USER_PROPERTY: Final = 0x26
+_NUMBER_BYTES: Final = {0x01: 1, 0x02: 4, 0x23: 2}
+"""The sizes of the numeric properties of a PUBLISH packet. The others consist of strings with a length."""
 _HEADER_BYTES: Final = 1 << 17
 """The space for a packet's topic and properties, in addition to its payload."""
 
 
 class Message(NamedTuple):
-    """A received message. `packet_id` is 0 at QoS 0. `payload` is incomplete if it is shorter than `size`."""
+    """A received message. `packet_id` is 0 at QoS 0. `payload` is incomplete if it is shorter than `size`.
+
+    The receiver sets the last three fields. `replayed` marks a retained message that was sent because of a
+    subscription, and `delivered_before` one that the session also got when it was published. If `shows_retain` is
+    true, new messages have the flag `retained` as their publisher set it.
+    """
 
     topic: bytes
     payload: bytes
@@ -25,6 +35,10 @@ class Message(NamedTuple):
     packet_id: int = 0
     dup: bool = False
     retained: bool = False
+    subscription_ids: tuple[int, ...] = ()
+    replayed: bool = False
+    delivered_before: bool = False
+    shows_retain: bool = False
 
 
 class PacketReader:
@@ -67,8 +81,27 @@ class PacketReader:
         if flags & 0b110:  # The QoS is above 0, so it must be 1, the highest that we subscribe with.
             packet_id = int.from_bytes(body[at : at + 2])
             at += 2
+        ids: tuple[int, ...] = ()
         if self._has_properties:
-            at = sum(variable_integer(body, at) or (length, 1))
+            size, start = variable_integer(body, at) or (length, 1)
+            at = start + size
+            ids = _subscription_ids(body[start:at]) if size else ()
         if at > length:
             raise ExchangeFailed(MALFORMED)
-        return Message(topic, body[at:], length - at, packet_id, bool(flags & 0b1000), bool(flags & 1))
+        return Message(topic, body[at:], length - at, packet_id, bool(flags & 0b1000), bool(flags & 1), ids)
+
+
+def _subscription_ids(properties: bytes) -> tuple[int, ...]:
+    ids, at = [], 0
+    with suppress(ExchangeFailed):  # A malformed property must not keep the message from being stored.
+        while at < len(properties):
+            name, at = properties[at], at + 1
+            if name == _SUBSCRIPTION_ID:
+                number, at = variable_integer(properties, at) or (0, len(properties))
+                ids.append(number)
+            elif name in _NUMBER_BYTES:
+                at += _NUMBER_BYTES[name]
+            else:
+                for _ in range(2 if name == _USER_PROPERTY else 1):
+                    at += 2 + int.from_bytes(properties[at : at + 2])
+    return tuple(ids)

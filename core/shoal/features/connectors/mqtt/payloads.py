@@ -19,6 +19,8 @@ from shoal.types import BINARY, Limits
 
 _STRING_OR_NAN: Final = re.compile(rb'("(?:[^"\\]|\\.)*+"?)|[-+]?\b(?:nan|inf|infinity)\b', re.IGNORECASE)
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
+_INVALID_BYTE: Final = re.compile(r"[\udc80-\udcff]")
+_SAMPLE_BYTES: Final = 1_024
 _PLAUSIBLE_S: Final = (946_684_800, 7_258_118_400)
 """The range of plausible Unix times, the years 2000 to 2199. It excludes the 1970 that an unset clock reports."""
 
@@ -26,7 +28,10 @@ _PLAUSIBLE_S: Final = (946_684_800, 7_258_118_400)
 def data_of(payload: bytes, limits: Limits) -> tuple[bytes, str | None, Any]:
     """Return the data to store, its content type (None for JSON), and the decoded object if it is JSON."""
     text = payload.removeprefix(BOM_UTF8).strip()
-    for repair in (bytes, _repaired):
+    # Firmware in C often sends the NUL that ends a string. One byte before NULs is more likely a binary number.
+    if len(terminated := text.rstrip(b"\0").rstrip()) > 1:
+        text = terminated
+    for repair in (bytes, _repaired, _from_latin_1):
         with suppress(InvalidRequest, ValueError, RecursionError):
             data = repair(text)
             value = check_json(data, limits)
@@ -48,6 +53,32 @@ def _repaired(text: bytes) -> bytes:
     if type(value) is float:
         raise ValueError("the payload is text that only looks like a number")
     return msgspec.json.encode(value)
+
+
+def _from_latin_1(text: bytes) -> bytes:
+    """Read JSON that is not UTF-8 as Latin-1. Raises ValueError, RecursionError."""
+    if not text.startswith((b"{", b"[", b'"')):
+        raise ValueError("the payload is not JSON")
+    # Convert only the invalid bytes, because firmware may put a Latin-1 unit beside a name in UTF-8.
+    decoded = _INVALID_BYTE.sub(
+        lambda found: chr(ord(found[0]) & 0xFF), text.decode(errors="surrogateescape")
+    )
+    return _repaired(decoded.encode())
+
+
+def fallback_of(payload: bytes, value: Any) -> str | None:
+    """Return a warning if the payload looks like text or JSON, but `data_of` gave `value` without reading it so."""
+    if value is None:
+        start = payload[:_SAMPLE_BYTES].replace(b"\0", b"")
+        mostly_ascii = 2 * len(start.decode("ascii", "ignore")) > len(start)
+        if mostly_ascii and len(_CONTROL.findall(start.replace(b"\x1b", b""))) <= len(start) // 20:
+            return (
+                "stored as bytes, which charts and alarms cannot read, because the text is not UTF-8 or has control "
+                "characters: make the device send plain UTF-8"
+            )
+    elif payload.lstrip().startswith(b"{") and value.get("value") == payload.decode(errors="replace"):
+        return "stored as text in the field value, because it is not valid JSON: check what the device sends"
+    return None
 
 
 def parse_zone(name: str) -> tzinfo:

@@ -4,42 +4,52 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import count
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from shoal.base.backoff import backoff
 from shoal.base.ids import EventIds
-from shoal.errors import InvalidRequest, StreamNotFound, StreamTombstoned, Unavailable
+from shoal.errors import InvalidRequest, StreamTombstoned, Unavailable
 from shoal.features.connectors.connector import ConnectorContext
+from shoal.features.connectors.mqtt.copies import Copies
+from shoal.features.connectors.mqtt.last_messages import Last, Topics, without_known
 from shoal.features.connectors.mqtt.mapping import Mapped, Mapping, is_own, origin_of
 from shoal.features.connectors.mqtt.packets import Message
+from shoal.features.connectors.mqtt.problems import Problems
 from shoal.features.connectors.mqtt.redeliveries import Redeliveries, digest
-from shoal.features.connectors.views import Counts, Refusal
 from shoal.model.machine.commands import TimedWrite
 from shoal.outbound.mqtt import new_client_id
 from shoal.store.documents import Revision
-from shoal.types import ANY_VERSION
+from shoal.types import ANY_VERSION, timestamp
 
-_REFUSALS: Final = 10
 _FILTERS: Final = 256
-_RETAINED_TOPICS: Final = 4_096
-_SEARCHED_EVENTS: Final = 200
+_TIMED_TOPICS: Final = 10_000
+_SHOWS_RETAIN: Final = 4
+"""The feature level from which new messages keep their RETAIN flag. Earlier releases would take them for replays."""
 
 
 class SavedSession(msgspec.Struct):
     """The saved state of an MQTT session. `filters` lists the current and former topic filters.
 
-    `retained` maps each topic to the digest of its last retained message. `client_id` is left out of backups, so that a
-    restored store cannot take over the MQTT session of the store that was backed up.
+    `subscribed` lists the filters that the broker has granted, and is None if an earlier release saved the state.
+    `began_ms` is None until the first connection, and 0 if it is unknown. `shows_retain` is fixed when a session
+    begins, because Mosquitto 2.0 does not change that option of an existing subscription. `one_connection` is true
+    if a second connection of the same user ends the session.
+
+    `client_id` is left out of backups, so that a restored store cannot take over the MQTT session of the store that was
+    backed up.
     """
 
     input_id: str = ""
     filters: list[str] = []
-    retained: dict[str, str] = {}
     client_id: str = ""
+    subscribed: list[str] | None = None
+    began_ms: int | None = 0
+    shows_retain: bool = False
+    one_connection: bool = False
 
 
 class _LastBatch(msgspec.Struct):
@@ -50,6 +60,7 @@ class _LastBatch(msgspec.Struct):
 
     id: bytes = b""
     recent: dict[int, str] = {}
+    topics: Topics = msgspec.field(default_factory=Topics)
 
 
 def _decode_session(content: bytes | None, secrets: bytes | None) -> SavedSession:
@@ -63,21 +74,19 @@ def _decode_batch(content: bytes | None, _secrets: bytes | None) -> _LastBatch:
 
 
 class Recorder:
-    """Stores batches of messages, except those that are stored already. Only one call may run at a time."""
+    """Stores batches of messages, except those that are stored already. Only one call may run at a time.
+
+    The caller sets `heard_ms` to the time at which it last heard from the broker.
+    """
 
     def __init__(self, mapping: Mapping, context: ConnectorContext) -> None:
         self._mapping, self._context, self._store = mapping, context, context.store
         self._ids = EventIds(now_ms=context.clock.epoch_ms)
-        saved = msgspec.json.decode(context.saved, type=Counts | None) or Counts()
-        self._skipped, self._lost, self._refusals = saved.skipped, saved.lost, saved.refusals
-        self._refusals_saved = True
-        self._redeliveries = Redeliveries({})
+        self.problems = Problems(context)
+        self.heard_ms = 0
+        self._redeliveries, self._copies = Redeliveries({}), Copies(())
         self._resumed = False
-
-    @property
-    def counts(self) -> Counts:
-        """The counts of skipped and lost messages, and the reasons for the latest refusals."""
-        return Counts(skipped=self._skipped, lost=self._lost, refusals=self._refusals)
+        self._timed: set[int] = set()
 
     async def session(self) -> Revision[SavedSession]:
         """Load the MQTT session state that is saved under this input connector's name. Raises Unavailable.
@@ -93,27 +102,54 @@ class Recorder:
         """
         await self._store.read_barrier(None)
         base = await self.session()
-        old = base.value if base.value.input_id == self._context.id else SavedSession()
+        old = (
+            base.value
+            if base.value.input_id == self._context.id
+            else SavedSession(self._context.id, began_ms=None)
+        )
         known = [*(each for each in old.filters if each not in filters), *filters][-_FILTERS:]
-        session = SavedSession(self._context.id, known, old.retained, old.client_id or new_client_id())
+        # An earlier release put its current filters at the end of the list.
+        subscribed = old.filters[-len(filters) :] if old.subscribed is None else old.subscribed
+        session = replace(
+            old,
+            filters=known,
+            client_id=old.client_id or new_client_id(),
+            subscribed=[each for each in subscribed if each in filters],
+        )
         await self._save_session(base, session)
         return session
 
     async def _save_session(self, base: Revision[SavedSession], session: SavedSession) -> None:
         if session != base.value:
-            content = msgspec.json.encode(msgspec.structs.replace(session, client_id=""))
+            content = msgspec.json.encode(replace(session, client_id=""))
             await self._store.documents.save(base, content, msgspec.json.encode(session.client_id))
 
-    async def connected(self, *, resumed: bool) -> None:
-        """Prepare for a new connection to the broker. Raises Unavailable.
+    async def connected(self, filters: Sequence[str], *, resumed: bool, is_version_5: bool) -> SavedSession:
+        """Prepare for a new connection to the broker, and report a lost session. Raises Unavailable.
 
         `resumed` is true if the broker has resumed the previous MQTT session.
         """
-        self._resumed = resumed
-        base = await self._last_batch()
-        self._redeliveries = Redeliveries(base.value.recent if resumed else {})
-        if base.value.recent and not resumed:
-            await self._store.documents.save(base, b"{}")
+        self._resumed, self._copies = resumed, Copies(filters)
+        batch, base = await self._last_batch(), await self.session()
+        self._redeliveries = Redeliveries(batch.value.recent if resumed else {})
+        session, now_ms = base.value, self._context.clock.epoch_ms()
+        if not resumed and session.began_ms is not None:
+            # The id of a batch begins with its time.
+            since_ms = max(session.began_ms, self.heard_ms, int.from_bytes(batch.value.id[:6]))
+            self.problems.lose_session(_describe_gap(since_ms, now_ms))
+        if not resumed or session.began_ms is None:
+            shows_retain = not resumed and is_version_5 and self._store.feature_level >= _SHOWS_RETAIN
+            session = replace(session, subscribed=[], began_ms=now_ms, shows_retain=shows_retain)
+        await self._save_session(base, session)
+        if batch.value.recent and not resumed:
+            await self._store.documents.save(batch, msgspec.json.encode(replace(batch.value, recent={})))
+        await self.problems.save()
+        return session
+
+    async def change_session(self, **fields: object) -> None:
+        """Save new values for fields of `SavedSession`. This may run beside `record`. Raises Unavailable."""
+        base = await self.session()
+        await self._save_session(base, replace(base.value, **fields))
 
     async def _last_batch(self) -> Revision[_LastBatch]:
         return await self._store.documents.load(f"inputs/{self._context.name}/batch", _decode_batch)
@@ -124,110 +160,75 @@ class Recorder:
         While the store is unavailable, this method keeps retrying.
         """
         batch_id, *event_ids = self._ids.take(len(messages) + 1)
-        events = self._map(messages, event_ids)
+        mapped = self._map(messages, event_ids)
         self._redeliveries.end_batch()
-        batch = _LastBatch(batch_id, self._redeliveries.recent)
-        retained: dict[str, str] | None = None
+        events: list[tuple[Message, Mapped]] = []
+        batch = None
         for attempt in count(1):
             try:
                 if attempt > 1:
                     await self._store.read_barrier(None)
-                if retained is None:
-                    events, retained = await self._without_known_retained(events)
-                events = await self._append(events, batch)
-                await self._save_state(retained)
+                if batch is None:
+                    changes = (await self._last_batch()).value.topics
+                    events, changes = await without_known(
+                        self._context, changes, mapped, resumed=self._resumed
+                    )
+                    self.problems.skipped += sum(each is not None for _, each in mapped) - len(events)
+                    batch = _LastBatch(batch_id, self._redeliveries.recent, changes)
+                await self._append(events, batch)
+                await self.problems.save()
                 break
             except Unavailable as error:
                 self._context.activity.failed(f"the messages cannot be stored now: {error.detail}")
                 await asyncio.sleep(backoff(attempt, 0.05, 2))
         return len(events)
 
-    def _map(self, messages: Sequence[Message], event_ids: Sequence[bytes]) -> list[tuple[Message, Mapped]]:
+    def _map(
+        self, messages: Sequence[Message], event_ids: Sequence[bytes]
+    ) -> list[tuple[Message, Mapped | None]]:
+        """Leave out repeats and copies, and pair each other message with its event, if it has one."""
         store, history, now_us = self._store.name, self._store.history, self._context.clock.wall().epoch_us
         origin = origin_of(store, history).encode()
-        events = []
+        pairs: list[tuple[Message, Mapped | None]] = []
         for message, event_id in zip(messages, event_ids, strict=True):
+            # Both must see every message.
+            if any([self._redeliveries.is_repeat(message), self._copies.is_copy(message)]):
+                self.problems.skipped += 1
+                continue
             mapped = None
             try:
-                if not self._redeliveries.is_repeat(message) and not is_own(
-                    message.payload, store, history, origin
-                ):
+                if not is_own(message.payload, store, history, origin):
                     mapped = self._mapping.event_of(message, event_id, now_us)
             except InvalidRequest as error:
-                self._report(message, error.detail, lost=1)
-                continue
-            if mapped is None:
-                self._skipped += 1
-                continue
-            if mapped.warning:
-                self._report(message, mapped.warning, lost=0)
-            events.append((message, mapped))
-        return events
+                self.problems.lose(message.topic, error.detail)
+            else:
+                if mapped is None:
+                    self.problems.skipped += 1
+                else:
+                    self._warn(message, mapped)
+            pairs.append((message, mapped))
+        return pairs
 
-    def _report(self, message: Message, reason: str, *, lost: int) -> None:
-        """Record why a message was refused.
+    def _warn(self, message: Message, mapped: Mapped) -> None:
+        """Report a fallback. A missing time field is one only on a topic that has not had the field."""
+        topic, warning = hash(message.topic), mapped.warning
+        if mapped.event.occurred_us is not None and topic not in self._timed:
+            if len(self._timed) < _TIMED_TOPICS:
+                self._timed.add(topic)
+            self.problems.withdraw(message.topic, self._mapping.no_time_field)
+        elif warning == self._mapping.no_time_field and topic in self._timed:
+            warning = None
+        if warning := self._copies.doubt(message) or warning:
+            self.problems.warn(message.topic, warning)
 
-        Each topic keeps only its latest reason, so a noisy topic hides no others.
+    async def _append(self, events: list[tuple[Message, Mapped]], batch: _LastBatch) -> None:
+        """Append the events in order of arrival, unless a previous attempt succeeded.
+
+        Events that cannot be stored are removed from `events`.
         """
-        safe = self._context.activity.safe
-        refusal = Refusal(safe(message.topic.decode(errors="backslashreplace")), safe(reason))
-        others = [each for each in self._refusals if each.subject != refusal.subject]
-        self._refusals = [*others, refusal][-_REFUSALS:]
-        self._lost += lost
-        self._refusals_saved = self._refusals_saved and not lost
-
-    async def _without_known_retained(
-        self, events: list[tuple[Message, Mapped]]
-    ) -> tuple[list[tuple[Message, Mapped]], dict[str, str]]:
-        """Drop from `events` the retained MQTT messages that are already stored.
-
-        Returns the remaining events, and a map from topic digest to payload digest for all retained messages.
-        """
-        if not any(message.retained for message, _ in events):
-            return events, {}
-        saved = (await self.session()).value.retained
-        kept, retained = [], {}
-        in_batch: dict[bytes, list[bytes]] = {}
-        for message, mapped in events:
-            earlier = in_batch.setdefault(message.topic, [])
-            if message.retained:
-                topic, content = digest(message.topic), digest(message.payload)
-                retained[topic] = content
-                if await self._is_known(mapped, earlier, seen=saved.get(topic) == content):
-                    continue
-            earlier.insert(0, mapped.event.data)
-            kept.append((message, mapped))
-        self._skipped += len(events) - len(kept)
-        return kept, retained
-
-    async def _is_known(self, mapped: Mapped, earlier: list[bytes], *, seen: bool) -> bool:
-        """Return whether a retained MQTT message is already stored as an event.
-
-        `earlier` holds the data of this batch's earlier messages on the same topic, newest first. `seen` is true if the
-        topic's previous retained message had the same payload as this message.
-        """
-        data = mapped.event.data
-        if self._resumed and seen:
-            return True
-        stored: list[bytes] = []
-        for limit in (1, _SEARCHED_EVENTS):
-            if (earlier or stored)[:1] == [data]:
-                return True
-            with suppress(StreamNotFound, StreamTombstoned):
-                page = await self._store.streams.read_page(mapped.stream_id, None, limit, "backward")
-                stored = [each.data_raw for each in page.events if each.metadata_raw == mapped.event.metadata]
-        history = earlier + stored
-        if self._resumed:
-            return data in history
-        # The broker has lost this client's session, so messages may have been missed. Only a repeat of the newest value
-        # counts as a duplicate. A repeat of an older value can be a real change (ON, OFF, ON).
-        return history[0] == data if history else seen
-
-    async def _append(
-        self, events: list[tuple[Message, Mapped]], batch: _LastBatch
-    ) -> list[tuple[Message, Mapped]]:
-        """Append the events in order of arrival, unless a previous attempt succeeded. Return the stored events."""
-        while events and (base := await self._last_batch()).value.id != batch.id:
+        while (base := await self._last_batch()).value.id != batch.id:
+            if not events and batch.topics.last == base.value.topics.last:
+                return
             writes: list[TimedWrite] = []
             for _, (stream_id, event, _) in events:
                 if not writes or writes[-1].stream_id != stream_id:
@@ -238,15 +239,15 @@ class Recorder:
             except StreamTombstoned as error:
                 for message, mapped in events:
                     if mapped.stream_id == error.stream_id:
-                        self._report(message, f"{error.detail}: exclude the topic", lost=1)
+                        self.problems.lose(message.topic, f"{error.detail}: exclude the topic")
+                        batch.topics.last[digest(message.topic)] = Last()
                 events[:] = [each for each in events if each[1].stream_id != error.stream_id]
-        return events
 
-    async def _save_state(self, retained: dict[str, str]) -> None:
-        if retained:
-            base = await self.session()
-            latest = dict([*(base.value.retained | retained).items()][-_RETAINED_TOPICS:])
-            await self._save_session(base, msgspec.structs.replace(base.value, retained=latest))
-        if not self._refusals_saved:
-            await self._context.save(msgspec.json.encode(self.counts))
-            self._refusals_saved = True
+
+def _describe_gap(since_ms: int, until_ms: int) -> str:
+    since, until = (f"{timestamp(each * 1_000)[:19]}Z" for each in (since_ms, until_ms + 999))
+    return (
+        f"the broker did not have the session, so messages from {since if since_ms else 'the last connection'} to "
+        f"{until} may be missing. If the broker has restarted, let it save its sessions: "
+        "set `persistence true` in mosquitto.conf"
+    )

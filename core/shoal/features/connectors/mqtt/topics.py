@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from itertools import zip_longest
 from typing import Final
 
@@ -43,34 +43,37 @@ def pattern_of(filters: Iterable[str]) -> re.Pattern[str]:
     return re.compile("|".join(patterns) or "(?!)", re.DOTALL)
 
 
-def without_overlaps(filters: Iterable[str]) -> list[str]:
-    """Replace filters that can match the same topic with one filter that covers them.
-
-    A broker may send a message once for each matching subscription, and such copies look like new messages.
-    """
-    result: list[str] = []
-    waiting = list(filters)
-    while waiting:
-        text = waiting.pop(0)
-        for other in result:
-            if (cover := _cover(text, other)) is not None:
-                result.remove(other)
-                waiting.append(cover)
-                break
-        else:
-            result.append(text)
-    return result
+def without_covered(filters: Iterable[str]) -> list[str]:
+    """Leave out each filter whose topics all match one of the other filters."""
+    kept: list[str] = []
+    for text in filters:
+        if not any(_covers(other, text) for other in kept):
+            kept = [*(other for other in kept if not _covers(text, other)), text]
+    return kept
 
 
-def _cover(first: str, second: str) -> str | None:
-    """Return the narrowest MQTT topic filter that covers both filters, or None if no topic matches both."""
+def overlapping(filters: Sequence[str]) -> list[str]:
+    """Return the filters that share a topic with another. A broker may send such a message once for each filter."""
+    return [text for text in filters if any(other != text and _overlap(text, other) for other in filters)]
+
+
+def _covers(wide: str, narrow: str) -> bool:
+    if wide.startswith("$") != narrow.startswith("$"):
+        return False
+    for outer, inner in zip_longest(wide.split("/"), narrow.split("/")):
+        if outer == "#":
+            return True
+        if inner in (None, "#") or outer not in (inner, "+"):
+            return False
+    return True
+
+
+def _overlap(first: str, second: str) -> bool:
     if first.startswith("$") != second.startswith("$"):
-        return None
-    levels: list[str] = []
+        return False
     for pair in zip_longest(first.split("/"), second.split("/")):
         if "#" in pair:
-            return "/".join([*levels, "#"])
+            return True
         if None in pair or (pair[0] != pair[1] and "+" not in pair):
-            return None
-        levels.append(pair[0] if pair[0] == pair[1] else "+")
-    return "/".join(levels)
+            return False
+    return True

@@ -1,0 +1,58 @@
+"""Recognises the copies of a message that a broker sends if the message matches several subscriptions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from shoal.features.connectors.mqtt.packets import Message
+from shoal.features.connectors.mqtt.redeliveries import digest
+from shoal.features.connectors.mqtt.topics import overlapping, pattern_of
+
+_RECENT: Final = 1_000
+_LARGEST_ID: Final = (1 << 28) - 1
+
+
+def subscription_ids(filters: Sequence[str]) -> dict[str, int]:
+    """Return an id for each filter that overlaps another. It depends only on the filter, as queued messages keep it."""
+    return {text: int(digest(text.encode()), 16) % _LARGEST_ID + 1 for text in overlapping(filters)}
+
+
+class Copies:
+    """Detects copies on one connection, by the subscription ids of MQTT 5.
+
+    Equal messages for different subscriptions are copies. Equal messages for the same subscription are not.
+    """
+
+    def __init__(self, filters: Sequence[str]) -> None:
+        ids = subscription_ids(filters)
+        self._ids = frozenset(ids.values())
+        self._patterns = {text: pattern_of([text]) for text in ids}
+        self._recent: dict[str, frozenset[int]] = {}
+        self._previous: Message | None = None
+
+    def is_copy(self, message: Message) -> bool:
+        """Return whether the message has arrived for another subscription already, and remember it."""
+        if not (ids := self._ids.intersection(message.subscription_ids)):
+            return False
+        content = digest(message.topic, message.payload)
+        earlier = self._recent.pop(content, frozenset())
+        copy = bool(earlier) and earlier.isdisjoint(ids)
+        self._recent[content] = earlier | ids if copy else ids
+        if len(self._recent) > _RECENT:
+            del self._recent[next(iter(self._recent))]
+        return copy
+
+    def doubt(self, message: Message) -> str | None:
+        """Return a warning if the message may be a copy, but has no subscription id that could prove it."""
+        previous, self._previous = self._previous, message
+        if message.subscription_ids or message.replayed or previous is None or previous[:2] != message[:2]:
+            return None
+        topic = message.topic.decode(errors="replace")
+        matching = [text for text, pattern in self._patterns.items() if pattern.fullmatch(topic)]
+        if len(matching) <= 1:
+            return None
+        return (
+            f"stored two equal messages, which may be one message sent for both {matching[0]} and {matching[1]}. "
+            "The broker does not mark copies: choose topic filters that do not overlap"
+        )

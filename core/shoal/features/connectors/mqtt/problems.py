@@ -1,0 +1,89 @@
+"""Counts the messages that an input leaves out, and keeps the problems that its status shows."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+import msgspec
+
+from shoal.features.connectors.connector import ConnectorContext
+from shoal.features.connectors.views import Counts, Refusal
+
+_SESSION: Final = "its session"
+_STORED: Final = "stored"
+_KEPT: Final = 10
+_QUIET_MS: Final = 60_000
+
+_log = logging.getLogger("shoal.connectors")
+
+
+def _kind(refusal: Refusal) -> str:
+    if refusal.subject == _SESSION:
+        return _SESSION
+    return _STORED if refusal.reason.startswith(_STORED) else "lost"
+
+
+class Problems:
+    """Keeps the latest lost sessions, lost messages and warnings. One kind never displaces another."""
+
+    def __init__(self, context: ConnectorContext) -> None:
+        self._context = context
+        saved = msgspec.json.decode(context.saved, type=Counts | None) or Counts()
+        self.skipped, self._lost, self._refusals = saved.skipped, saved.lost, saved.refusals
+        self._unsaved = False
+        self._warned_ms: list[int] = []
+
+    @property
+    def counts(self) -> Counts:
+        """The counts of skipped and lost messages, and the latest problems."""
+        return Counts(skipped=self.skipped, lost=self._lost, refusals=self._refusals)
+
+    def lose(self, topic: bytes, reason: str) -> None:
+        """Record that a message could not be stored."""
+        self._add(self._refusal(topic, reason))
+        self._lost += 1
+        self._unsaved = True
+
+    def warn(self, topic: bytes, how: str) -> None:
+        """Record that a message was stored in an unexpected way. `how` begins with "stored"."""
+        refusal, now_ms = self._refusal(topic, how), self._context.clock.monotonic_ms()
+        if self._add(refusal):
+            # Many topics can take turns in the list, so limit the log lines and the writes.
+            self._warned_ms = [each for each in self._warned_ms if now_ms - each < _QUIET_MS]
+            if len(self._warned_ms) < _KEPT:
+                self._warned_ms.append(now_ms)
+                self._unsaved = True
+                _log.warning(
+                    "%s, topic %s: %s", self._context.activity.label, refusal.subject, refusal.reason
+                )
+
+    def withdraw(self, topic: bytes, how: str) -> None:
+        """Remove a warning that no longer applies."""
+        if self._refusals and (refusal := self._refusal(topic, how)) in self._refusals:
+            self._refusals = [each for each in self._refusals if each != refusal]
+            self._unsaved = True
+
+    def lose_session(self, reason: str) -> None:
+        """Record that the broker no longer has the input's session."""
+        self._add(Refusal(_SESSION, reason))
+        self._unsaved = True
+        _log.warning("%s: %s", self._context.activity.label, reason)
+
+    async def save(self) -> None:
+        """Save new problems, so that the next leader shows them too. Raises Unavailable."""
+        if self._unsaved:
+            await self._context.save(msgspec.json.encode(self.counts))
+            self._unsaved = False
+
+    def _refusal(self, topic: bytes, reason: str) -> Refusal:
+        safe = self._context.activity.safe
+        return Refusal(safe(topic.decode(errors="backslashreplace")), safe(reason))
+
+    def _add(self, new: Refusal) -> bool:
+        """Add a problem, and return whether its subject is new. A topic keeps only its latest problem of a kind."""
+        kind = _kind(new)
+        same = [each for each in self._refusals if _kind(each) == kind]
+        others = [each for each in same if kind == _SESSION or each.subject != new.subject]
+        self._refusals = [each for each in self._refusals if _kind(each) != kind] + [*others, new][-_KEPT:]
+        return len(others) == len(same)

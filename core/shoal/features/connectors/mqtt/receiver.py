@@ -1,0 +1,236 @@
+"""Subscribes on an input's connection, and passes on its messages and the broker's retained messages in order.
+
+Subscribing makes a broker put all retained messages into the session's queue, where they can crowd out new messages.
+They are therefore fetched on a second, temporary connection, at QoS 0.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import closing
+from typing import Any, Final, TypeVar
+
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
+from paho.mqtt.reasoncodes import ReasonCode
+from paho.mqtt.subscribeoptions import SubscribeOptions
+
+from shoal.base.futures import cancel_and_wait
+from shoal.features.connectors.mqtt.copies import subscription_ids
+from shoal.features.connectors.mqtt.link import Link
+from shoal.features.connectors.mqtt.packets import Message
+from shoal.features.connectors.mqtt.topics import pattern_of
+from shoal.outbound.attempt import ExchangeFailed
+
+T = TypeVar("T")
+
+HINT: Final = "check that the broker is running"
+FEW_RETAINED: Final = 50
+"""This many retained messages leave room in a broker's queue."""
+LINGER_S: Final = 1.0
+"""How long to wait for a broker that looks up its retained messages in the background."""
+
+_SHORT_BACKLOG: Final = 10
+"""A broker that has queued fewer messages than this is assumed to have dropped none."""
+_HELD_BYTES: Final = 1 << 25
+_POLL_S: Final = 0.05
+
+
+class _ReplayFailed(Exception):
+    """The temporary connection has failed."""
+
+
+async def subscribe(
+    link: Link,
+    filters: Sequence[str],
+    receive: Callable[[], Awaitable[object]],
+    options: SubscribeOptions,
+    ids: dict[str, int] | None = None,
+) -> dict[str, str]:
+    """Subscribe, and call `receive` until the broker has responded. Return the denied filters with the reasons."""
+    groups: dict[int, list[str]] = {}
+    for text in filters:
+        groups.setdefault((ids or {}).get(text, 0), []).append(text)
+    responses: dict[int | None, list[ReasonCode]] = {}
+    link.client.on_subscribe = lambda _client, _data, number, reasons, _: responses.update({number: reasons})
+    requests = {}
+    for subscription_id, group in groups.items():
+        properties = None
+        if subscription_id:
+            properties = Properties(PacketTypes.SUBSCRIBE)  # type: ignore[no-untyped-call]
+            properties.SubscriptionIdentifier = subscription_id
+        wanted: list[Any] = [(text, options if link.is_version_5 else options.QoS) for text in group]
+        requests[link.client.subscribe(wanted, properties=properties)[1]] = group
+    link.flush()
+    while requests.keys() - responses.keys():
+        await receive()
+    return {
+        text: str(reason).lower() if reason.is_failure else "it grants only QoS 0"
+        for number, group in requests.items()
+        for text, reason in zip(group, responses[number], strict=False)
+        if reason.value != options.QoS
+    }
+
+
+class Receiver:
+    """Reads one connection. Its methods raise ExchangeFailed and OSError, and only one may run at a time.
+
+    `put` queues messages for storing, and `drained` waits until all of them are acknowledged. `shows_retain` says
+    whether the session's subscriptions keep the RETAIN flag of new messages. `crowded` becomes true if many
+    retained messages had to pass through the session's queue.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        filters: Sequence[str],
+        put: Callable[[list[Message]], Awaitable[None]],
+        drained: Callable[[], Awaitable[None]],
+        *,
+        shows_retain: bool,
+    ) -> None:
+        self._link, self._put, self._drained, self._shows_retain = link, put, drained, shows_retain
+        has_ids = link.is_version_5 and getattr(
+            link.client.broker_limits, "SubscriptionIdentifierAvailable", 1
+        )
+        self._ids = subscription_ids(filters) if has_ids else {}
+        self._replaying = self._missed_nothing = False
+        self._received = 0
+        self.crowded = False
+        self._newer: set[bytes] | None = None
+
+    async def receive(self) -> None:
+        """Wait for data from the broker, and pass on its messages."""
+        if messages := await self._link.receive(HINT):
+            self._received += len(messages)
+            if self._newer is not None:
+                self._newer.update(each.topic for each in messages)
+            await self._put([self._marked(each) for each in messages])
+
+    def _marked(self, message: Message) -> Message:
+        return message._replace(
+            replayed=message.retained and (self._replaying or not self._shows_retain),
+            shows_retain=self._shows_retain and self._link.is_version_5,
+            # A message of QoS 1 was queued for the session when it was published.
+            delivered_before=self._replaying and self._missed_nothing and bool(message.packet_id),
+        )
+
+    async def subscribe(self, filters: Sequence[str], *, replay: bool = False) -> dict[str, str]:
+        """Subscribe at QoS 1, and return the denied filters. MQTT 3.1.1 always replays the retained messages."""
+        self._replaying = bool(filters) and (replay or not self._link.is_version_5)
+        handling = (
+            SubscribeOptions.RETAIN_SEND_ON_SUBSCRIBE if replay else SubscribeOptions.RETAIN_DO_NOT_SEND
+        )
+        options = SubscribeOptions(1, retainAsPublished=self._shows_retain, retainHandling=handling)
+        return await subscribe(self._link, filters, self.receive, options, self._ids)
+
+    async def catch_up(self) -> None:
+        """Receive the messages that wait at the broker.
+
+        MQTT does not mark their end. But while messages wait, a broker responds to acknowledgements with as many new
+        messages as it may send. So they have ended when a round trip brings none, or fewer than the previous one.
+        """
+        previous = 0
+        while True:
+            await self._drained()
+            before = self._received
+            self._link.ping()
+            while self._link.awaits_pong:
+                await self.receive()
+            count = self._received - before
+            if count == 0 or count < previous:
+                break
+            previous = count
+        self._replaying = False
+
+    async def fetch_retained(
+        self,
+        filters: Sequence[str],
+        connect: Callable[[], Coroutine[Any, Any, Link]] | None,
+        done: Callable[[], None],
+        *,
+        continued: bool,
+    ) -> None:
+        """Pass on the retained messages, after `catch_up`. Without `connect`, use the input's own connection.
+
+        `continued` says that the broker has kept all these subscriptions since the last connection. `done` is called
+        when the messages are stored, although this method then waits a little for further ones.
+        """
+        self._missed_nothing = continued and self._received < _SHORT_BACKLOG
+        self._newer, shared = set(), True
+        try:
+            if connect is not None:
+                with closing(await self._meanwhile(connect())) as other:
+                    filters = await self._fetch(other, filters, done)
+                shared = False
+        except _ReplayFailed:
+            pass  # The broker may allow only one connection, so use that one.
+        finally:
+            self._newer = None
+        if filters:
+            before = self._received
+            await self.subscribe(filters, replay=True)
+            await self.catch_up()
+            self.crowded = shared and self._received - before > FEW_RETAINED
+        self._missed_nothing = False
+        done()
+
+    async def _fetch(self, other: Link, filters: Sequence[str], done: Callable[[], None]) -> Sequence[str]:
+        """Pass on the retained messages from `other`. Return the filters to subscribe to again on the own link."""
+        found: list[Message] = []
+
+        async def receive() -> None:
+            found.extend(each for each in await other.receive(HINT) if each.retained)
+            if sum(len(each.payload) + len(each.topic) for each in found) > _HELD_BYTES:
+                raise ExchangeFailed("too many retained messages arrived at once")
+
+        async def read(after_s: float = 0) -> None:
+            await asyncio.sleep(after_s)
+            if not other.awaits_pong:
+                other.ping()
+            while other.awaits_pong and len(found) <= FEW_RETAINED:
+                await receive()
+
+        await self._meanwhile(subscribe(other, filters, receive, SubscribeOptions(0)))
+        await self._meanwhile(read())
+        if len(found) <= FEW_RETAINED and not self._shows_retain:
+            # The session's own connection shows the QoS of each message, which can prove that the message is old.
+            return filters
+        # With MQTT 3.1.1, repeat the subscriptions that cost nothing, in case the broker has lost them in a crash.
+        unused = {} if self._link.is_version_5 else {text: pattern_of([text]) for text in filters}
+        for after_s in (0, LINGER_S):
+            await self._meanwhile(read(after_s))
+            while found:
+                topics = [each.topic.decode(errors="replace") for each in found]
+                unused = {text: each for text, each in unused.items() if not any(map(each.fullmatch, topics))}
+                await self._pass_on(found)
+                found.clear()
+                await self._meanwhile(read())
+            await self.catch_up()  # This also shows whether the input's own connection has survived.
+            done()
+        return [*unused]
+
+    async def _pass_on(self, retained: list[Message]) -> None:
+        # A message that has arrived on the input's own connection meanwhile is the same one, or a newer one.
+        await self.catch_up()
+        by_topic = {each.topic: each for each in retained if each.topic not in (self._newer or ())}
+        await self._put([self._marked(each)._replace(replayed=True) for each in by_topic.values()])
+        await self._drained()
+
+    async def _meanwhile(self, work: Coroutine[Any, Any, T]) -> T:
+        """Do work on the temporary connection, while receiving on the input's own. Raises _ReplayFailed too."""
+        task = asyncio.create_task(work)
+        try:
+            while not (await asyncio.wait([task], timeout=_POLL_S))[0]:
+                await self.catch_up()
+        except BaseException:
+            if not task.done():
+                await cancel_and_wait(task)
+            elif task.exception() is None and isinstance(unused := task.result(), Link):
+                unused.close()
+            raise
+        try:
+            return task.result()
+        except (ExchangeFailed, OSError) as error:
+            raise _ReplayFailed from error
