@@ -121,7 +121,7 @@ async def test_a_lost_session_is_reported_with_its_times_also_by_the_next_leader
 
 @both_versions
 async def test_the_session_of_a_release_continues(site, monkeypatch):
-    monkeypatch.setattr("shoal.features.connectors.mqtt.recorder._SHOWS_RETAIN", 99)
+    monkeypatch.setattr("shoal.features.connectors.mqtt.recorder.RETAIN_SHOWN", 99)
     options = {"stream_template": "{name}/{1}"}
     async with site.running("s/#", **options):
         await site.publish("s/door", "shut", retain=True)
@@ -159,6 +159,7 @@ async def test_retained_messages_arrive_with_a_warning_if_a_second_connection_fa
     await asyncio.to_thread(site.broker.publish_all, [(f"r/{n}", "1") for n in range(60)], retain=True)
     async with site.running("r/#") as connector:
         assert await site.values() == [1] * 60
+        await until(lambda: connector._crowded)
         assert "second connection" in (await problems(connector))["retained messages"]
 
 

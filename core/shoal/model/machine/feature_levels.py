@@ -104,6 +104,9 @@ CONNECTORS: Final = 3
 DASHBOARDS: Final = 3
 """From this level on, a store can have a dashboard."""
 
+RETAIN_SHOWN: Final = 4
+"""From this level on, an MQTT input asks for the RETAIN flag of new messages, which older releases take for replays."""
+
 PLACEHOLDERS: Final = 4
 """From this level on, a store can hold placeholders for lost events (shoal.model.lost)."""
 

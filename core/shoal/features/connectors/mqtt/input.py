@@ -58,7 +58,7 @@ class MqttInput:
         self._recorder = Recorder(self._mapping, context)
         self._filters = without_covered(definition.topics)
         self._denied: dict[str, str] = {}
-        self._short_connections = self._interrupted_fetches = 0
+        self._short_connections = self._interrupted_fetches = self._uncounted = 0
         self._one_connection = self._crowded = False
 
     async def run(self) -> None:
@@ -155,9 +155,10 @@ class MqttInput:
             self._context.activity.failed(_describe(self._denied))
         if former := [each for each in session.filters if each not in self._filters]:
             link.client.unsubscribe(former)
-        await receiver.catch_up()
         await self._save_granted()
-        await self._fetch_retained(receiver, self._filters, continued=not new)
+        await receiver.catch_up()
+        missed_nothing = session.fetched and not new and receiver.had_short_backlog
+        await self._fetch_retained(receiver, self._filters, missed_nothing=missed_nothing)
 
     async def _retry_denied(self, receiver: Receiver) -> None:
         asked = [*self._denied]
@@ -165,24 +166,28 @@ class MqttInput:
         await receiver.catch_up()
         if granted := [each for each in asked if each not in self._denied]:
             await self._save_granted()
-            await self._fetch_retained(receiver, granted, continued=False)
+            await self._fetch_retained(receiver, granted, missed_nothing=False)
 
     async def _save_granted(self) -> None:
         await self._recorder.change_session(
             subscribed=[each for each in self._filters if each not in self._denied]
         )
 
-    async def _fetch_retained(self, receiver: Receiver, filters: list[str], *, continued: bool) -> None:
+    async def _fetch_retained(self, receiver: Receiver, filters: list[str], *, missed_nothing: bool) -> None:
         connect = partial(open_link, self._server, None, self._mapping.max_bytes)
         separately = not self._one_connection and self._interrupted_fetches < _INTERRUPTED_FETCHES
 
-        def done() -> None:
+        async def done() -> None:
+            await self._recorder.change_session(fetched=True)
             self._interrupted_fetches, self._crowded = 0, receiver.crowded
             if not self._denied and self._short_connections < _TAKEOVER_CONNECTIONS:
-                self._context.activity.succeeded()
+                self._succeeded()
 
+        await self._recorder.change_session(fetched=missed_nothing)
         self._interrupted_fetches += separately
-        await receiver.fetch_retained(filters, connect if separately else None, done, continued=continued)
+        await receiver.fetch_retained(
+            filters, connect if separately else None, done, missed_nothing=missed_nothing
+        )
 
     async def _store(self, link: Link, queue: asyncio.Queue[list[Message] | None]) -> None:
         """Store the queued messages in batches and acknowledge them in order, until the queue yields None.
@@ -199,12 +204,18 @@ class MqttInput:
                 for message in batch:
                     link.client.ack(message.packet_id, 1 if message.packet_id else 0)
                 link.flush()
-                if stored or (not self._denied and self._context.activity.state != "starting"):
-                    self._context.activity.succeeded(stored)
+                self._uncounted += stored
+                # A new input counts as running once it has the retained messages.
+                if self._context.activity.state != "starting" and (stored or not self._denied):
+                    self._succeeded()
             if parts[-1] is None:
                 return
             for _ in parts:
                 queue.task_done()
+
+    def _succeeded(self) -> None:
+        self._context.activity.succeeded(self._uncounted)
+        self._uncounted = 0
 
     async def test(self) -> None:
         """Test connecting and subscribing.

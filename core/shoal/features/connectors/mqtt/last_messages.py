@@ -50,10 +50,10 @@ def _decode(content: bytes | None, _secrets: bytes | None) -> Topics:
 
 def is_known(message: Message, content: str, last: Last, *, resumed: bool) -> bool:
     """Return whether a replayed message is its topic's last stored one, or an old one that others have superseded."""
-    if content == last.stored:
+    if content == last.stored or (message.outdated and last.stored):
         return True
     # If the session was lost, the broker has probably restarted, and the value was published again.
-    return resumed and bool(last.stored) and (content == last.retained or message.delivered_before)
+    return resumed and bool(last.stored) and content == last.retained
 
 
 async def without_known(

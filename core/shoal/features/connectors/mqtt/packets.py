@@ -25,7 +25,7 @@ class Message(NamedTuple):
     """A received message. `packet_id` is 0 at QoS 0. `payload` is incomplete if it is shorter than `size`.
 
     The receiver sets the last three fields. `replayed` marks a retained message that was sent because of a
-    subscription, and `delivered_before` one that the session also got when it was published. If `shows_retain` is
+    subscription, and `outdated` one that the session has got before, or has got a newer one for. If `shows_retain` is
     true, new messages have the flag `retained` as their publisher set it.
     """
 
@@ -37,7 +37,7 @@ class Message(NamedTuple):
     retained: bool = False
     subscription_ids: tuple[int, ...] = ()
     replayed: bool = False
-    delivered_before: bool = False
+    outdated: bool = False
     shows_retain: bool = False
 
 

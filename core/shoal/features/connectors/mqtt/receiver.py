@@ -98,22 +98,34 @@ class Receiver:
         self._replaying = self._missed_nothing = False
         self._received = 0
         self.crowded = False
-        self._newer: set[bytes] | None = None
+        # The topics that have had a new message, which is at least as new as the retained one. Until `catch_up` has
+        # ended, a message of a resumed session may be an old one from the queue.
+        self._newer: set[bytes] | None = None if link.client.session_present else set()
+
+    @property
+    def had_short_backlog(self) -> bool:
+        """Whether so few messages have arrived on this connection that the broker's queue cannot have been full."""
+        return self._received < _SHORT_BACKLOG
 
     async def receive(self) -> None:
         """Wait for data from the broker, and pass on its messages."""
         if messages := await self._link.receive(HINT):
             self._received += len(messages)
-            if self._newer is not None:
-                self._newer.update(each.topic for each in messages)
-            await self._put([self._marked(each) for each in messages])
+            marked = []
+            for message in map(self._marked, messages):
+                if self._newer is not None and not message.replayed:
+                    self._newer.add(message.topic)
+                marked.append(message)
+            await self._put(marked)
 
     def _marked(self, message: Message) -> Message:
+        # A message of QoS 1 was queued for the session when it was published.
+        old = (self._missed_nothing and bool(message.packet_id)) or message.topic in (self._newer or ())
         return message._replace(
             replayed=message.retained and (self._replaying or not self._shows_retain),
             shows_retain=self._shows_retain and self._link.is_version_5,
-            # A message of QoS 1 was queued for the session when it was published.
-            delivered_before=self._replaying and self._missed_nothing and bool(message.packet_id),
+            # With `shows_retain`, a new message that arrives during a replay cannot be told from a replayed one.
+            outdated=old and self._replaying and not self._shows_retain,
         )
 
     async def subscribe(self, filters: Sequence[str], *, replay: bool = False) -> dict[str, str]:
@@ -148,17 +160,17 @@ class Receiver:
         self,
         filters: Sequence[str],
         connect: Callable[[], Coroutine[Any, Any, Link]] | None,
-        done: Callable[[], None],
+        done: Callable[[], Awaitable[None]],
         *,
-        continued: bool,
+        missed_nothing: bool,
     ) -> None:
         """Pass on the retained messages, after `catch_up`. Without `connect`, use the input's own connection.
 
-        `continued` says that the broker has kept all these subscriptions since the last connection. `done` is called
+        `missed_nothing` says that the session has got every message of QoS 1 since the last fetch. `done` is called
         when the messages are stored, although this method then waits a little for further ones.
         """
-        self._missed_nothing = continued and self._received < _SHORT_BACKLOG
-        self._newer, shared = set(), True
+        self._missed_nothing = missed_nothing
+        self._newer, shared = self._newer or set(), True
         try:
             if connect is not None:
                 with closing(await self._meanwhile(connect())) as other:
@@ -166,17 +178,17 @@ class Receiver:
                 shared = False
         except _ReplayFailed:
             pass  # The broker may allow only one connection, so use that one.
-        finally:
-            self._newer = None
         if filters:
             before = self._received
             await self.subscribe(filters, replay=True)
             await self.catch_up()
             self.crowded = shared and self._received - before > FEW_RETAINED
-        self._missed_nothing = False
-        done()
+        self._missed_nothing, self._newer = False, None
+        await done()
 
-    async def _fetch(self, other: Link, filters: Sequence[str], done: Callable[[], None]) -> Sequence[str]:
+    async def _fetch(
+        self, other: Link, filters: Sequence[str], done: Callable[[], Awaitable[None]]
+    ) -> Sequence[str]:
         """Pass on the retained messages from `other`. Return the filters to subscribe to again on the own link."""
         found: list[Message] = []
 
@@ -208,7 +220,7 @@ class Receiver:
                 found.clear()
                 await self._meanwhile(read())
             await self.catch_up()  # This also shows whether the input's own connection has survived.
-            done()
+            await done()
         return [*unused]
 
     async def _pass_on(self, retained: list[Message]) -> None:

@@ -21,14 +21,13 @@ from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.problems import Problems
 from shoal.features.connectors.mqtt.redeliveries import Redeliveries, digest
 from shoal.model.machine.commands import TimedWrite
+from shoal.model.machine.feature_levels import RETAIN_SHOWN
 from shoal.outbound.mqtt import new_client_id
 from shoal.store.documents import Revision
 from shoal.types import ANY_VERSION, timestamp
 
 _FILTERS: Final = 256
 _TIMED_TOPICS: Final = 10_000
-_SHOWS_RETAIN: Final = 4
-"""The feature level from which new messages keep their RETAIN flag. Earlier releases would take them for replays."""
 
 
 class SavedSession(msgspec.Struct):
@@ -37,7 +36,8 @@ class SavedSession(msgspec.Struct):
     `subscribed` lists the filters that the broker has granted, and is None if an earlier release saved the state.
     `began_ms` is None until the first connection, and 0 if it is unknown. `shows_retain` is fixed when a session
     begins, because Mosquitto 2.0 does not change that option of an existing subscription. `one_connection` is true
-    if a second connection of the same user ends the session.
+    if a second connection of the same user ends the session. `fetched` is false from the moment when messages may
+    have been missed, until the retained ones have been fetched.
 
     `client_id` is left out of backups, so that a restored store cannot take over the MQTT session of the store that was
     backed up.
@@ -50,6 +50,7 @@ class SavedSession(msgspec.Struct):
     began_ms: int | None = 0
     shows_retain: bool = False
     one_connection: bool = False
+    fetched: bool = False
 
 
 class _LastBatch(msgspec.Struct):
@@ -115,6 +116,7 @@ class Recorder:
             filters=known,
             client_id=old.client_id or new_client_id(),
             subscribed=[each for each in subscribed if each in filters],
+            fetched=old.fetched and {*filters} <= {*subscribed},
         )
         await self._save_session(base, session)
         return session
@@ -138,8 +140,10 @@ class Recorder:
             since_ms = max(session.began_ms, self.heard_ms, int.from_bytes(batch.value.id[:6]))
             self.problems.lose_session(_describe_gap(since_ms, now_ms))
         if not resumed or session.began_ms is None:
-            shows_retain = not resumed and is_version_5 and self._store.feature_level >= _SHOWS_RETAIN
-            session = replace(session, subscribed=[], began_ms=now_ms, shows_retain=shows_retain)
+            shows_retain = not resumed and is_version_5 and self._store.feature_level >= RETAIN_SHOWN
+            session = replace(
+                session, subscribed=[], fetched=False, began_ms=now_ms, shows_retain=shows_retain
+            )
         await self._save_session(base, session)
         if batch.value.recent and not resumed:
             await self._store.documents.save(batch, msgspec.json.encode(replace(batch.value, recent={})))
