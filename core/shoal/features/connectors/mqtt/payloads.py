@@ -14,7 +14,7 @@ import msgspec
 
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.strict_json import check_json
-from shoal.model.time.timestamps import parse_timestamp
+from shoal.model.time.timestamps import parse_timestamp, read_time_text
 from shoal.types import BINARY, Limits
 
 _STRING_OR_NAN: Final = re.compile(rb'("(?:[^"\\]|\\.)*+"?)|[-+]?\b(?:nan|inf|infinity)\b', re.IGNORECASE)
@@ -108,7 +108,7 @@ def time_of(value: Any, zone: tzinfo | None, now_us: int) -> int:
                 )
     elif isinstance(value, str):
         try:
-            parsed = datetime.fromisoformat(value)
+            parsed = read_time_text(value) or datetime.fromisoformat(value)
         except ValueError:
             raise ValueError(f"{value!r:.60} is not an ISO 8601 time") from None
         if parsed.tzinfo is None and zone is None:

@@ -92,7 +92,7 @@ class Receiver:
     ) -> None:
         self._link, self._put, self._drained, self._shows_retain = link, put, drained, shows_retain
         has_ids = link.is_version_5 and getattr(
-            link.client.broker_limits, "SubscriptionIdentifierAvailable", 1
+            link.client.broker_limits, "SubscriptionIdentifierAvailable", True
         )
         self._ids = subscription_ids(filters) if has_ids else {}
         self._replaying = self._missed_nothing = False
