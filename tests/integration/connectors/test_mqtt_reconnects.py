@@ -13,7 +13,10 @@ from shoal.features.connectors.mqtt import input as mqtt_input
 from shoal.features.connectors.mqtt.link import open_link
 from shoal.features.connectors.mqtt.recorder import Recorder
 from shoal.types import ANY_VERSION, NewEvent, timestamp
+from shoal_host.local.cluster_layout import free_ports
+from tests.integration.connectors.test_board_broker import poll
 from tests.integration.connectors.test_mqtt import both_versions, broker, site, until  # noqa: F401 - fixtures
+from tests.support.fixtures.http_node import running_node
 
 # ruff: noqa: F811 - the fixtures
 
@@ -24,9 +27,9 @@ async def problems(connector):
     return {each.subject: each.reason for each in (await connector.status()).refusals}
 
 
-async def forget_what_releases_do_not_save(site):
+async def forget_what_releases_do_not_save(site, input_name):
     for name, fields in (("session", ("input_id", "filters")), ("batch", ("id", "recent"))):
-        base = await site.store.documents.load(f"inputs/home/{name}", None)
+        base = await site.store.documents.load(f"inputs/{input_name}/{name}", None)
         saved = json.loads(msgspec.json.encode(base.value))
         secret = json.dumps(saved["client_id"]).encode() if name == "session" else None
         await site.store.documents.save(
@@ -131,7 +134,7 @@ async def test_the_session_of_a_release_continues(site, monkeypatch):
         await site.store.streams.append(
             "home/s", ANY_VERSION, [NewEvent("e", {"value": 0}) for _ in range(500)]
         )
-    await forget_what_releases_do_not_save(site)
+    await forget_what_releases_do_not_save(site, "home")
     await site.publish("s/meter", "1")
     await asyncio.to_thread(site.broker.publish, "s/leak", "ON", 0, retain=True)
     async with site.running("s/#", **options) as connector:
@@ -172,3 +175,15 @@ async def test_a_time_field_is_reported_for_the_topics_that_never_have_it(site):
     shown = await problems(site.input("a"))
     assert "a" not in shown
     assert "no message had the field t" in shown["b"]
+
+
+async def test_messages_wait_at_the_broker_while_the_address_is_wrong(broker, tmp_path):
+    path = "/v1/inputs/home"
+    async with running_node(tmp_path) as node:
+        for url, state in ((broker.url, "running"), (f"mqtt://127.0.0.1:{free_ports(1)[0]}", "failing")):
+            await node.call("PUT", path, {"url": url, "topics": ["a"]})
+            await poll(node, path, lambda found, state=state: found["status"]["state"] == state)
+        await asyncio.to_thread(broker.publish, "a", "1")
+        await node.call("PUT", path, {"url": broker.url, "topics": ["a"]})
+        found = await poll(node, path, lambda found: found["status"]["transferred"])
+    assert found["status"]["refusals"] == []
