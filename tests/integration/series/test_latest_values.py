@@ -94,6 +94,17 @@ async def test_large_and_odd_events_and_changed_kinds_give_their_latest_values(t
     assert values(in_memory) == {"lux": 3, "state": "ON", "huge": 1e30, "deep" + ".a" * 60: 1}
 
 
+async def test_a_late_value_becomes_the_latest_when_the_newer_ones_are_removed(tmp_path: Path) -> None:
+    async with opened(small(tmp_path)) as node:
+        await record(node, *[{"rare": 1}] * 5)
+        await record(node, {"rare": 2}, at=PAST_US)
+        await record(node, *[{"n": 0}] * 40)
+        await commit(node)
+        assert values(await newest(node))["rare"] == 1
+        await node.store("main").streams.scavenge("s", keep_versions=41, require_snapshot=False)
+        assert values(await newest(node)) == {"rare": 2, "n": 0}
+
+
 async def test_an_erasure_removes_the_cached_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(erasure, "GATHER_S", 0.01)
     async with opened(small(tmp_path)) as node:
