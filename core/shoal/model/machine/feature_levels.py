@@ -54,7 +54,10 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "Inputs store MQTT messages, and outputs send events to other systems (`shoal input`, `shoal output`).",
         "The dashboard of the web page is kept in the store, so that every browser shows it.",
     ),
-    4: ("A store can hold placeholders for events that damage has destroyed (`shoal salvage`).",),
+    4: (
+        "A store can hold placeholders for events that damage has destroyed (`shoal salvage`).",
+        "An input that begins a new MQTT 5 session knows which messages were retained, and skips their late replays.",
+    ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
 
