@@ -70,6 +70,7 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (7002, 7266),
         (7002, 7918),
         (107002, 107010),
+        (401001, 401381),
         (230000, 230648),
         (231001, 231233),
         (20002, 20442),

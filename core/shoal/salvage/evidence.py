@@ -241,11 +241,13 @@ class Evidence:
             self.gaps[tree].append(Gap(tree, item.page, None, None, "a row is altered", item.values))
 
     def add(self, tree: str, source: Source, values: Sequence[Any], page: int = 0) -> bool:
-        """Add a row of a table or index. Returns False, and leaves it out, if it does not match its digest."""
+        """Add a row of a table or index. Returns False, and leaves it out, if it is visibly altered."""
         if tree == "event":
             padded = (source, *values, *[None] * (_EVENT_COLUMNS - len(values)))
             self.execute("INSERT INTO candidate VALUES (NULL,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)", padded)
         elif tree in _PLAIN:
+            if not _is_possible(tree, values):
+                return False
             self.execute(_PLAIN[tree], values)
         elif tree in _NAME_INDEXES:
             self.claim(_NAME_INDEXES[tree], values[1], values[0], "index")
@@ -282,3 +284,10 @@ class Evidence:
             values = (*fields, row_digest(fields))
         self.execute("INSERT INTO other VALUES (?,?,?)", (tree, source, msgspec.msgpack.encode(values)))
         return True
+
+
+def _is_possible(tree: str, values: Sequence[Any]) -> bool:
+    """Whether an entry can belong to its index. Two indexes have the same shape, so a misplaced page fits both."""
+    if tree == "event_by_stream":
+        return bool(values[1] < values[2])  # a version is always below its position
+    return tree != "event_by_type" or bool(values[1] == values[2])  # the position is also the row's id
