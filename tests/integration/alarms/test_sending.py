@@ -12,7 +12,7 @@ import shutil
 import socket
 import ssl
 import subprocess
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from urllib.parse import quote
 
 import msgspec
@@ -350,7 +350,8 @@ async def test_the_reason_code_of_a_broker_determines_the_outcome(response, stat
         writer.write(b"\x20\x03\0\0\0")
         await mqtt_packet(reader)
         writer.write(response)
-        writer.write_eof()
+        with suppress(OSError):  # the client may already have hung up on a broken packet
+            writer.write_eof()
         await reader.read()
 
     async with tcp_server(serve) as port:
