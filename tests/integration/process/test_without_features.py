@@ -77,7 +77,8 @@ async def test_shoald_passes_a_sample_of_the_contract_and_loads_no_feature(tmp_p
 def test_the_whole_contract_holds_without_features(tmp_path: Path) -> None:
     # The other implementations of a store use no server, or the same one with other limits.
     others = "[embedded or embedded] or [memory or memory] or small_pages or test_consensus.py"
-    selection = ("-m", "not soak", "-k", f"not ({others})")
+    of_features = "[alarms. or [connectors. or [host.request"
+    selection = ("-m", "not soak", "-k", f"not ({others} or {of_features})")
     options = ("-q", "-p", WITHOUT_FEATURES, "-p", "no:cacheprovider", f"--basetemp={tmp_path}")
     ran = subprocess.run(
         [sys.executable, "-m", "pytest", *options, *selection, "tests/contract"],

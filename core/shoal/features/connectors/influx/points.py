@@ -77,15 +77,15 @@ class Points:
 
     def parts(self) -> Iterator[dict[str, Lines]]:
         """Yield the valid points in batches, grouped by stream id. Each batch fits the limits of one append."""
-        return self._parts(line_protocol.parse(self._text, self._unit_ns))
+        return self._batched(line_protocol.parse(self._text, self._unit_ns))
 
     def again(self, offsets: Iterable[int]) -> Iterator[dict[str, Lines]]:
         """Like `parts`, for the lines at these offsets, which are not counted a second time."""
         text, unit_ns = self._text, self._unit_ns
         parsed = (next(line_protocol.parse(text, unit_ns, offset)) for offset in offsets)
-        return Points(text, unit_ns, self._limits, self._access, self._ids)._parts(parsed)  # noqa: SLF001 - same class
+        return Points(text, unit_ns, self._limits, self._access, self._ids)._batched(parsed)  # noqa: SLF001 - same class
 
-    def _parts(self, parsed: Iterable[tuple[int, line_protocol.Point | str]]) -> Iterator[dict[str, Lines]]:
+    def _batched(self, parsed: Iterable[tuple[int, line_protocol.Point | str]]) -> Iterator[dict[str, Lines]]:
         limits, most_bytes = self._limits, min(_PART_BYTES, self._limits.body_bytes)
         part: dict[str, Lines] = {}
         known: dict[str, _Series] = {}
