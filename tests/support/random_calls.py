@@ -25,6 +25,7 @@ from shoal.types import (
     Condition,
     Event,
     EventFilter,
+    EventsPage,
     NewEvent,
     Query,
     QueryItem,
@@ -305,7 +306,19 @@ class Caller:
                 more = await self._store.subscriptions.pull(**named | {"count": count - len(result)})
                 result = result + more
             self._leases[:0] = [event.lease for event in result]
+        if isinstance(result, EventsPage) and not call.args:
+            result = await self._filled(result, call)
         return comparable(result)
+
+    async def _filled(self, page: EventsPage, call: Call) -> EventsPage:
+        """Follow `next`, because a page ends early at deleted events until the database has their delete."""
+        read, count = reduce(getattr, call.method.split("."), self._store), call.named.get("count", 100)
+        while len(page.events) < count and page.next:
+            more = await read(**call.named | {"after": page.next, "count": count - len(page.events)})
+            if more.next == page.next:
+                break
+            page = msgspec.structs.replace(more, events=[*page.events, *more.events])
+        return page
 
     def _lease(self, given: Any) -> Any:
         if not isinstance(given, Lease):
