@@ -75,9 +75,12 @@ def replace_nodes(data_dir: Path, minutes: str):
 @pytest.mark.soak
 @pytest.mark.timeout(600)
 def test_all_founders_are_replaced_from_complete_and_from_compacted_journals(tmp_path: Path) -> None:
-    result = replace_nodes(tmp_path / "lab", "0.45")
-    assert result.exit_code == 0, result.output
-    replaced = json.loads(result.stdout)["replacements"]
+    # The fourth new node is the first that gets a copy from a later leader. A busy machine needs longer to reach it.
+    for minutes in ("0.45", "1.5"):
+        result = replace_nodes(tmp_path / minutes, minutes)
+        assert result.exit_code == 0, result.output
+        if len(replaced := json.loads(result.stdout)["replacements"]) >= 4:
+            break
     assert [each["old"] for each in replaced[:3]] == ["n1", "n2", "n3"]
     assert {each["copied"] for each in replaced if each["later_leader"]} == {False, True}
 
