@@ -146,6 +146,7 @@ async def test_a_restored_log_survives_the_kill_of_all_three_servers(tmp_path: P
                 "--json",
             )
             result = await asyncio.to_thread(run, *command)
+            assert result.exit_code == 0, result.output
             assert json.loads(result.stdout)["cluster_id"] == log.cluster_id
             servers.kill()
             servers.start()
