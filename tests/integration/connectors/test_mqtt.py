@@ -92,13 +92,14 @@ class Site:
         await asyncio.to_thread(self.broker.publish_all, [(topic, each) for each in payloads], **options)
 
     async def cut_after_first_packet_id(self):
-        """Use up MQTT packet id 1, then drop all further bytes from the input to the broker.
-
-        Packet id 1 is avoided because the input would store a redelivery of that packet again.
-        """
-        await self.values()
-        await self.values()
+        """Use up MQTT packet id 1, then drop all further bytes from the input to the broker."""
+        await self.use_up_first_packet_id()
         self.cut = True
+
+    async def use_up_first_packet_id(self):
+        """Get packet id 1 acknowledged, because the input would store a redelivery of that packet again."""
+        await self.values()
+        await self.values()
 
     async def values(self):
         """Publish an end marker, wait until it is stored, and return the values of all other messages."""
@@ -129,6 +130,7 @@ both_versions = pytest.mark.parametrize("site", [5, 4], indirect=True)
 async def test_the_next_leader_gets_what_arrived_meanwhile_once_even_if_filters_overlap(site):
     async with site.running("a/+", "+/b") as connector:
         await connector.test()
+        await site.use_up_first_packet_id()
         await site.publish("a/b", "1", "1")
         await site.publish("x/y", "unwanted")
         assert await site.values() == [1, 1]
@@ -142,6 +144,7 @@ async def test_the_next_leader_gets_what_arrived_meanwhile_once_even_if_filters_
 async def test_a_retained_message_is_stored_once(site):
     await site.publish("a", "ON", retain=True)
     async with site.running("a", "b"):
+        await site.use_up_first_packet_id()
         await site.publish("b", "old", retain=True)
         await site.publish("b", "passing")
         assert await site.values() == ["ON", "old", "passing"]
