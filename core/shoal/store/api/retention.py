@@ -1,0 +1,50 @@
+"""The interface of `store.retention`."""
+
+from __future__ import annotations
+
+import builtins
+from typing import Protocol
+
+from shoal.types import (
+    RetentionPlan,
+    RetentionPolicy,
+)
+
+
+class Retention(Protocol):
+    """Policies that automatically remove the oldest events of each stream that a pattern matches."""
+
+    async def set(
+        self,
+        pattern: str,
+        *,
+        name: str | None = None,
+        max_age_ms: int | None = None,
+        max_count: int | None = None,
+        max_bytes: int | None = None,
+        archive: str | None = None,
+    ) -> RetentionPlan:
+        """Limit the age, number and total size of the events in each stream that matches `pattern`.
+
+        The result reports what the policy removes now, and the removal begins within seconds. A policy with the same
+        `name` (default: the pattern) is replaced. Raises InvalidRequest.
+
+        - All policies that match a stream apply, so the strictest wins. The result lists conflicting policies in its
+          `overrules` and `overruled_by` fields.
+        - Age is counted from `Event.clock_time`, or from the event's arrival if a trusted clock shows that it arrived
+          earlier.
+        - The age and number limits keep the events after a stream's latest snapshot, so that the stream can still be
+          aggregated. This protection ends if there are more than 10,000 such events.
+        - The size limit applies regardless of snapshots.
+        - `archive` names an archive directory in the configuration of every node. Events of the matching streams are
+          then removed only after they are stored there, whichever policy or call removes them.
+        """
+
+    async def get(self, name: str) -> RetentionPlan:
+        """Return a policy and what it would remove now. Raises NotFound."""
+
+    async def list(self) -> builtins.list[RetentionPolicy]:
+        """Return all policies, sorted by name."""
+
+    async def remove(self, name: str) -> None:
+        """Remove a policy. Raises NotFound."""

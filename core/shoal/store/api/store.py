@@ -1,0 +1,92 @@
+"""The interface of a whole store, which leads to the interfaces of its parts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Literal, Protocol, Self, TypeVar
+
+from shoal.store.api.retention import Retention
+from shoal.store.api.snapshots import Snapshots
+from shoal.store.api.streams import Streams
+from shoal.store.api.subscriptions import Subscriptions
+from shoal.store.common.causation_api import Causation
+from shoal.types import (
+    AggregateResult,
+    Consistency,
+    Moment,
+)
+
+_Class = TypeVar("_Class", bound=type)
+
+
+class Store(Protocol):
+    """An event store, to be used with `async with`. Closing refuses new calls and loses no acknowledged event."""
+
+    @property
+    def name(self) -> str:
+        """The store's name."""
+
+    @property
+    def history(self) -> str:
+        """The id of the store's event history. A saved position is valid only under the same id, so save both.
+
+        A new history begins whenever the store may have lost acknowledged events: when it is restored from a backup,
+        recovered on a single node, or dropped and created again. A remote store returns "" until its first response.
+        """
+
+    @property
+    def streams(self) -> Streams:
+        """The operations on streams: append, read, tail, delete and scavenge."""
+
+    @property
+    def snapshots(self) -> Snapshots:
+        """The operations on snapshots, which are saved states of aggregates."""
+
+    @property
+    def subscriptions(self) -> Subscriptions:
+        """The operations on persistent subscriptions."""
+
+    @property
+    def retention(self) -> Retention:
+        """The policies that remove old events automatically."""
+
+    @property
+    def causation(self) -> Causation:
+        """The causes, effects and correlations of events."""
+
+    async def aggregate(
+        self,
+        stream_id: str,
+        *,
+        finalize: bool = True,
+        fold: Literal["left", "right"] = "left",
+        at: int | None = None,
+        until: Moment | None = None,
+        consistency: Consistency | None = None,
+        exact: bool = False,
+    ) -> AggregateResult:
+        """Fold the events of a stream up to version `at` into one state, starting from the latest usable snapshot.
+
+        The rules are those of `shoal.aggregator`. `finalize=False` keeps the `Sum` and `Overwrite` tags in the state,
+        and `fold="right"` folds from the last event to the first. With `until`, only the events that had happened by
+        then are folded, and NotFound is raised if there are none. With `exact`, numbers are added as decimals, so that
+        0.1 + 0.2 is 0.3, and numbers that a float would round are returned as `Decimal`.
+
+        Raises StreamNotFound, StreamTombstoned, and BeginningRemoved or EventsLost if required events are missing.
+        """
+
+    async def __aenter__(self) -> Self: ...
+
+    async def __aexit__(self, *exc: object) -> None: ...
+
+
+def documented_by(interface: type) -> Callable[[_Class], _Class]:
+    """Return a decorator that copies missing docstrings from `interface` to a class that cannot inherit from it."""
+
+    def decorate(cls: _Class) -> _Class:
+        for name, member in vars(cls).items():
+            if not name.startswith("_") and member.__doc__ is None:
+                member.__doc__ = getattr(interface, name).__doc__
+        return cls
+
+    return decorate
