@@ -50,22 +50,25 @@ class Run(NamedTuple):
             second = later.first
         if later.is_single and _is_near_zero(later.last, self.last):
             before_last = self.last
-        return Run(self.first, later.last, self.extra + self._joint(later) + later.extra, second, before_last)
+        return Run(
+            self.first, later.last, self.extra + _joint(self, later) + later.extra, second, before_last
+        )
 
     def increase(self, earlier: Run | None) -> float:
         """Return what these readings add, given those before them. Two earlier readings are enough."""
         if earlier is None:
             return self.last - self.first + self.extra
-        return self.last - earlier.last + (earlier._joint(self) + self.extra)
+        return self.last - earlier.last + (_joint(earlier, self) + self.extra)
 
-    def _joint(self, later: Run) -> float:
-        """Return what the first two readings of `later` add beyond their differences, because they follow this run."""
-        extra = self.last - min(later.first, 0.0) if _is_reset(self.last, later.first) else 0.0
-        if self.before_last is not None:
-            extra += _taken_back(self.before_last, self.last, later.first)
-        if later.second is not None:
-            extra += _taken_back(self.last, later.first, later.second)
-        return extra
+
+def _joint(earlier: Run, later: Run) -> float:
+    """Return what the first two readings of `later` add beyond their differences, because they follow `earlier`."""
+    extra = earlier.last - min(later.first, 0.0) if _is_reset(earlier.last, later.first) else 0.0
+    if earlier.before_last is not None:
+        extra += _taken_back(earlier.before_last, earlier.last, later.first)
+    if later.second is not None:
+        extra += _taken_back(earlier.last, later.first, later.second)
+    return extra
 
 
 def _is_reset(before: float, value: float) -> bool:
