@@ -16,6 +16,7 @@ from shoal.storage.tables import verify_store
 from shoal.storage.tables.database import Database, open_connection
 from shoal.storage.tables.schema import STORE_MIGRATIONS
 from shoal.storage.tables.verify_indexes import EVENT_INDEXES, OTHER_INDEXES
+from shoal.storage.tables.verify_roll_ups import BY_TIME
 from shoal.storage.tables.verify_store import Bookmark, Effect, Findings, StoreVerifier
 from shoal.storage.verify import GradualCheck
 from shoal.types import ANY_VERSION, NewEvent, StreamWrite
@@ -101,7 +102,7 @@ def test_more_streams_than_are_followed_are_verified_as_well(path, monkeypatch):
 def test_every_tree_of_the_schema_is_checked(path):
     """A new table or index needs a check, too. Zeroing its root shows whether anything reads it."""
     trees = execute(path, "SELECT name, rootpage FROM sqlite_schema")
-    indexes = {each.tree.by for each in EVENT_INDEXES} | {each.name for each in OTHER_INDEXES}
+    indexes = {each.tree.by for each in EVENT_INDEXES} | {each.name for each in OTHER_INDEXES} | {BY_TIME.by}
     assert {
         name for (name,) in execute(path, "SELECT name FROM sqlite_schema WHERE type = 'index'")
     } <= indexes

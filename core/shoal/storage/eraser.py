@@ -107,6 +107,8 @@ class Eraser:
             if database.connection.execute(rows_remain).get:
                 store.reclaiming = True
                 return "working"  # each commit removes some of them
+            if store.deleted_roll_ups:
+                return "working"
             if database.shrinking and not store.reclaiming:
                 return "working"  # pages that are about to be released need no zeros
             # A sweep checks each page against the pointer map, which a file that cannot shrink lacks.

@@ -315,6 +315,56 @@ class CutStream(_Logged, frozen=True, tag=16):
     removed: Removed
 
 
+RollUpKey = tuple[int, int]
+"""The `start_us` and `interval_us` that identify a row among the roll-ups of a stream."""
+
+
+class RollUpRow(_Logged, frozen=True):
+    """The roll-ups of a run of intervals, from `start_us` up to but excluding `end_us`."""
+
+    start_us: int
+    interval_us: int
+    end_us: int
+    data: bytes
+
+    @property
+    def key(self) -> RollUpKey:
+        """What identifies the row in its stream."""
+        return self.start_us, self.interval_us
+
+
+class RollUpAndCut(CutStream, frozen=True, tag=25):
+    """Cut a stream, delete its roll-ups in `dropped` and store `rows`, all or nothing. Requires feature level 4.
+
+    `first_version`, `removals` and `roll_up_ms` are the stream's first readable version, `StoreState.roll_up_removals`
+    and the stream's interval, from before the sender read the events and rows. If one differs, the command is refused.
+    """
+
+    first_version: int
+    removals: int
+    roll_up_ms: int
+    rows: list[RollUpRow]
+    dropped: list[RollUpKey] = []
+
+
+class CutSkippingRollUps(CutStream, frozen=True, tag=26):
+    """Cut a stream without rolling it up, even if a policy demands that. Requires feature level 4."""
+
+
+class RemoveRollUps(_Logged, frozen=True, tag=27):
+    """Delete a stream's roll-ups in `dropped`, and store `rows`, which are what remains of partly removed ones.
+
+    `first_version` and `removals` are as in `RollUpAndCut`. Requires feature level 4.
+    """
+
+    store: str
+    stream_id: str
+    first_version: int
+    removals: int
+    dropped: list[RollUpKey]
+    rows: list[RollUpRow] = []
+
+
 class CorrectTimes(_Logged, frozen=True, tag=17):
     """Add or remove a correction of event times. Requires feature level 2.
 
@@ -339,8 +389,20 @@ class SetArchivingRetention(SetRetention, frozen=True, tag=24):
     policy: ArchivingPolicy
 
 
-def retention_command(store: str, policy: RetentionPolicy) -> SetRetention:
-    """Return the command that sets the policy: `SetArchivingRetention` if it archives, else `SetRetention`."""
+class SetRollingRetention(SetArchivingRetention, frozen=True, tag=28):
+    """A `SetRetention` that also sets the interval of the policy's roll-ups, or ends them with 0. Requires level 4.
+
+    The other commands that set a policy leave its roll-ups as they are.
+    """
+
+    roll_up_ms: int
+
+
+def retention_command(store: str, policy: RetentionPolicy, roll_up_ms: int | None = None) -> SetRetention:
+    """Return the simplest command that sets the policy. A `roll_up_ms` of None keeps its roll-ups, and 0 ends them."""
+    if roll_up_ms is not None:
+        fields = (getattr(policy, name) for name in ArchivingPolicy.__struct_fields__)
+        return SetRollingRetention(store, ArchivingPolicy(*fields), roll_up_ms)
     if isinstance(policy, ArchivingPolicy):
         return SetArchivingRetention(store, policy)
     return SetRetention(store, policy)
@@ -381,9 +443,13 @@ Command = (
     | ChangeTokens
     | ExtendLeases
     | CutStream
+    | RollUpAndCut
+    | CutSkippingRollUps
+    | RemoveRollUps
     | CorrectTimes
     | SetRetention
     | SetArchivingRetention
+    | SetRollingRetention
     | RemoveRetention
 )
 

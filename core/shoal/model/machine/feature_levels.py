@@ -57,6 +57,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     4: (
         "A store can hold placeholders for events that damage has destroyed (`shoal salvage`).",
         "An input that begins a new MQTT 5 session knows which messages were retained, and skips their late replays.",
+        "Retention can keep roll-ups of the events that it removes, so that charts reach further back (`--roll-up`).",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -112,6 +113,9 @@ RETAIN_SHOWN: Final = 4
 
 PLACEHOLDERS: Final = 4
 """From this level on, a store can hold placeholders for lost events (shoal.model.lost)."""
+
+ROLL_UPS: Final = 4
+"""From this level on, a retention policy can keep roll-ups of what it removes."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

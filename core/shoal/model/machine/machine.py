@@ -6,7 +6,7 @@ Nothing here uses a clock, a file or randomness. The caller fetches the stored s
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 import msgspec
@@ -26,22 +26,27 @@ from shoal.model.machine.commands import (
     AppendExtended,
     AppendSkipping,
     CorrectTimes,
+    CutSkippingRollUps,
     CutStream,
     DeleteSnapshots,
     DeleteStream,
     RemoveRetention,
+    RemoveRollUps,
+    RollUpAndCut,
     SaveSnapshot,
     SetRetention,
+    SetRollingRetention,
     SubscriptionCommand,
     Write,
 )
 from shoal.model.machine.deleted_ids import cut, delete
 from shoal.model.machine.duplicates import all_skipped, duplicate_of, with_skipped, without_known
 from shoal.model.machine.expected_version import actual_version, check_expected_version
-from shoal.model.machine.feature_levels import DELETED_IDS_REFUSED, LATEST_LEVEL
+from shoal.model.machine.feature_levels import DELETED_IDS_REFUSED, LATEST_LEVEL, ROLL_UPS, require_level
 from shoal.model.machine.head import Head, require_live, successive_heads
 from shoal.model.machine.removed_positions import Removed
-from shoal.model.machine.retention_policies import with_policy, without_policy
+from shoal.model.machine.retention_policies import with_archive, with_policy, without_policy
+from shoal.model.machine.roll_ups import RollUpsChanged, RollUpsOutdated, change_of, roll_up_ms_of
 from shoal.model.machine.stored_ids import StoredId, StoredIds, encode_tags, removed_duplicate
 from shoal.model.machine.subscriptions import (
     SubscriptionChange,
@@ -95,7 +100,8 @@ class StoreState(msgspec.Struct):
     """The replicated state that belongs to a store as a whole, rather than to one of its streams.
 
     `position` and `epoch_us` are the latest position and timestamp. `deleted_ids` is a running count of the ids of
-    removed events.
+    removed events. `roll_up_ms` has the interval of each policy that keeps roll-ups, by the policy's name, and
+    `roll_up_removals` counts the `RemoveRollUps` commands.
     """
 
     position: int = 0
@@ -103,6 +109,8 @@ class StoreState(msgspec.Struct):
     deleted_ids: int = 0
     corrections: Corrections = ()
     policies: tuple[RetentionPolicy, ...] = ()
+    roll_up_ms: Mapping[str, int] = {}
+    roll_up_removals: int = 0
 
 
 class RowsAppended(msgspec.Struct, frozen=True, gc=False):
@@ -130,12 +138,13 @@ class StreamCut(msgspec.Struct, frozen=True, gc=False):
     """The effect of removing a stream's oldest events.
 
     `head` is the stream's new state. `removed` summarises the removed events, so that append conditions can still be
-    checked.
+    checked. `roll_ups` must be stored in the same transaction.
     """
 
     stream_id: str
     head: Head
     removed: Removed
+    roll_ups: RollUpsChanged | None = None
 
 
 class PoliciesChanged(msgspec.Struct, frozen=True, gc=False):
@@ -178,6 +187,7 @@ Change = (
     RowsAppended
     | StreamDeleted
     | StreamCut
+    | RollUpsChanged
     | PoliciesChanged
     | SnapshotSaved
     | DocumentSaved
@@ -191,6 +201,7 @@ StoreCommand = (
     | AppendExtended
     | DeleteStream
     | CutStream
+    | RemoveRollUps
     | SaveSnapshot
     | DeleteSnapshots
     | CorrectTimes
@@ -235,8 +246,8 @@ def decide(
         return _append_and_save(state, view, command, clock_us, reading_us)
     if isinstance(command, Append):
         return _append(state, view, command, clock_us, reading_us, level)
-    if isinstance(command, CutStream | PolicyCommand):
-        return _retain(state, view, command, clock_us)
+    if isinstance(command, CutStream | RemoveRollUps | PolicyCommand):
+        return _retain(state, view, command, clock_us, level)
     match command:
         case DeleteStream():
             decision = _delete(state, view, command, clock_us, level)
@@ -457,14 +468,31 @@ def _delete(state: StoreState, view: View, command: DeleteStream, clock_us: int,
     return Decision(StreamDeleted(command.stream_id, after), None)
 
 
-def _retain(state: StoreState, view: View, command: CutStream | PolicyCommand, clock_us: int) -> Decision:
-    """Compute the effect of a command that removes old events or changes the retention policies."""
+def _retain(
+    state: StoreState,
+    view: View,
+    command: CutStream | RemoveRollUps | PolicyCommand,
+    clock_us: int,
+    level: int,
+) -> Decision:
+    """Compute the effect of a command that removes old events or roll-ups, or changes the retention policies."""
+    if isinstance(command, RollUpAndCut | RemoveRollUps | SetRollingRetention):
+        require_level(level, ROLL_UPS, "a roll-up")
     if isinstance(command, CutStream):
         return _cut(state, view, command, clock_us)
+    if isinstance(command, RemoveRollUps):
+        head = require_live(command.stream_id, view.head(command.stream_id))
+        change = change_of(command, head, state.roll_up_removals)
+        state.roll_up_removals += 1
+        return Decision(change, None)
+    intervals = {**state.roll_up_ms}
     if isinstance(command, SetRetention):
-        state.policies = with_policy(state.policies, command.policy)
+        state.policies = with_policy(state.policies, with_archive(command.policy, command.policy.archive))
+        if isinstance(command, SetRollingRetention):
+            intervals[command.policy.name] = command.roll_up_ms
     else:
         state.policies = without_policy(state.policies, command.name)
+    state.roll_up_ms = {each.name: ms for each in state.policies if (ms := intervals.get(each.name, 0)) > 0}
     return Decision(PoliciesChanged(state.policies), None)
 
 
@@ -474,11 +502,21 @@ def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> De
     before = command.before_version
     if not head.visible_from < before <= head.version:
         return _NOTHING
+    roll_ups = _rolled_up(state, command, head)
     epoch_us = max(state.epoch_us, clock_us)
     removal = cut(head.deletion, head.visible_from, head.recreated_from, before, epoch_us, state.deleted_ids)
     state.deleted_ids = removal.total
     after = Head(head.version, before, deletion=removal)
-    return Decision(StreamCut(command.stream_id, after, command.removed), None)
+    return Decision(StreamCut(command.stream_id, after, command.removed, roll_ups), None)
+
+
+def _rolled_up(state: StoreState, command: CutStream, head: Head) -> RollUpsChanged | None:
+    """Return the roll-ups that a cut stores. Raises RollUpsOutdated unless they are those that the policies demand."""
+    demanded_ms = roll_up_ms_of(state.policies, state.roll_up_ms, command.stream_id)
+    given_ms = command.roll_up_ms if isinstance(command, RollUpAndCut) else None
+    if given_ms != demanded_ms and not isinstance(command, CutSkippingRollUps):
+        raise RollUpsOutdated(command.stream_id)
+    return change_of(command, head, state.roll_up_removals) if isinstance(command, RollUpAndCut) else None
 
 
 def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_us: int) -> Decision:

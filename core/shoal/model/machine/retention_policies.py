@@ -67,13 +67,13 @@ def with_archive(policy: RetentionPolicy, archive: str | None) -> RetentionPolic
 
 def archives_of(policies: Sequence[RetentionPolicy], stream_id: str) -> set[str]:
     """Return the archives that must hold a stream's events before they are removed."""
-    return {
-        each.archive
-        for each in policies
-        if each.archive is not None
-        and each.pattern.startswith(SYSTEM_PREFIX) == stream_id.startswith(SYSTEM_PREFIX)
-        and compile_wildcard(each.pattern)(stream_id)
-    }
+    return {each.archive for each in policies if each.archive is not None and governs(each, stream_id)}
+
+
+def governs(policy: RetentionPolicy, stream_id: str) -> bool:
+    """Return whether a policy applies to a stream. Wildcards never match a leading `$`."""
+    same_kind = policy.pattern.startswith(SYSTEM_PREFIX) == stream_id.startswith(SYSTEM_PREFIX)
+    return same_kind and bool(compile_wildcard(policy.pattern)(stream_id))
 
 
 def _check_limit(name: str, limit: Any) -> None:

@@ -449,6 +449,9 @@ class Engine:
         self._index_older()
         for name, store in self.stores.items():
             self._in_use = name
+            if store.deleted_roll_ups and not store.damaged:
+                store.db.begin()
+                store.deleted_roll_ups.reclaim()
             if store.reclaiming and not store.damaged:
                 store.reclaim()
             if not store.reclaiming and not store.damaged:

@@ -30,12 +30,14 @@ from shoal.model.machine.machine import (
     simple_changes,
 )
 from shoal.model.machine.retention_policies import with_archive
+from shoal.model.machine.roll_ups import RollUpsChanged
 from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
 from shoal.model.rows import CLOCK_US, EPOCH_US, OCCURRED_US, POSITION, STREAM_ID, TAGS, VERSION, Row
 from shoal.model.time.corrections import decode_corrections, encode_corrections
 from shoal.storage.queries import queries
+from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.database import Database
 from shoal.storage.tables.deletions_db import (
     forget_deletion,
@@ -58,9 +60,10 @@ _BATCHES = (128, 64, 32, 16, 8, 4, 2, 1)
 """The row counts of the prepared INSERT statements. Powers of two cover any count with few statements."""
 _STATEMENT_BYTES = 256 * 1024
 """The limit on the payloads in one cached statement. SQLite copies them, and keeps the copies until the next use."""
-_STATE = ("position", "epoch_us", "deleted_ids", "policies")
+_STATE = ("position", "epoch_us", "deleted_ids", "policies", "roll_up_ms", "roll_up_removals")
 _encode_policies = msgspec.msgpack.encode
 _decode_policies = msgspec.msgpack.Decoder(tuple[ArchivingPolicy, ...]).decode
+_decode_intervals = msgspec.msgpack.Decoder(dict[str, int]).decode
 _CACHED_NAMES = 20_000
 RECLAIM_ROWS = 2_000
 
@@ -110,6 +113,7 @@ class StoreDb:
             self.reclaiming = self._scalar("SELECT count(*) FROM reclaim") > 0
             self.lacks_blocks = lacks_blocks(self.db.connection, self.state.position)
             """Whether older events are still missing from the time index (shoal.storage.tables.time_index)."""
+            self.deleted_roll_ups = roll_ups_db.DeletedRollUps(self.db.connection)
             self._subscriptions = SubscriptionsDb(self.db)
         except BaseException:
             self.db.close()
@@ -127,6 +131,8 @@ class StoreDb:
             tuple(with_archive(each, each.archive) for each in _decode_policies(meta["policies"]))
             if "policies" in meta
             else (),
+            _decode_intervals(meta["roll_up_ms"]) if "roll_up_ms" in meta else {},
+            int(meta.get("roll_up_removals", 0)),
         )
 
     @property
@@ -177,8 +183,13 @@ class StoreDb:
                     self._delete(change)
                 case PoliciesChanged():
                     self.db.meta["policies"] = _encode_policies(change.policies)
+                    if state.roll_up_ms or "roll_up_ms" in self.db.meta:
+                        self.db.meta["roll_up_ms"] = _encode_policies(state.roll_up_ms)
                 case StreamCut():
                     self._cut(change)
+                case RollUpsChanged():
+                    self._save_roll_ups(change)
+                    self.db.meta["roll_up_removals"] = state.roll_up_removals
                 case SnapshotSaved():
                     self._save_snapshot(change)
                 case SnapshotsDeleted():
@@ -244,6 +255,7 @@ class StoreDb:
         ):
             kept.clear()
         self._subscriptions.load()
+        self.deleted_roll_ups.load()
 
     def _append(self, changes: list[RowsAppended]) -> None:
         if not changes:
@@ -346,6 +358,7 @@ class StoreDb:
         number, chain = self._put_head(change.stream_id, head)
         self.db.connection.execute("DELETE FROM snapshot WHERE stream=?", (change.stream_id,))
         self._subscriptions.forget_stream(change.stream_id)
+        self.deleted_roll_ups.add(number)
         if head.deletion is not None:
             save_deletion(self.db.connection, number, head.version, chain, head.deletion)
             self.reclaiming |= not self.damaged and forget_oldest(self.db.connection, self.state)
@@ -372,6 +385,8 @@ class StoreDb:
     def _cut(self, change: StreamCut) -> None:
         head = change.head
         number, _ = self._put_head(change.stream_id, head)
+        if change.roll_ups is not None:
+            self._save_roll_ups(change.roll_ups)
         execute = self.db.connection.execute
         last: list[Any] = execute(
             "SELECT position, chain FROM event WHERE stream=? AND version=?", (number, head.visible_from - 1)
@@ -445,6 +460,10 @@ class StoreDb:
                 self._tag_counts[tag] = self._tag_counts.get(tag, 0) - 1
         unindex(self.db.connection, condition, values)
         execute(f"DELETE {events}", values)
+
+    def _save_roll_ups(self, change: RollUpsChanged) -> None:
+        number = self._scalar("SELECT id FROM stream WHERE name=?", change.stream_id)
+        roll_ups_db.save(self.db.connection, number, change)
 
     def _save_snapshot(self, change: SnapshotSaved) -> None:
         command = change.command

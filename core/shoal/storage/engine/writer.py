@@ -20,6 +20,7 @@ import apsw
 from shoal import telemetry
 from shoal.errors import DatabaseCorrupt, DiskFull, StorageError
 from shoal.model.machine.machine import StreamCut, StreamDeleted
+from shoal.model.machine.roll_ups import RollUpsChanged
 from shoal.raft.log import level_at
 from shoal.storage.disk.free_space import is_disk_full
 from shoal.storage.disk.workers import Worker, run_job
@@ -321,7 +322,9 @@ class Writer:
 
 def _deletes(entry: ApplyEntry) -> bool:
     return any(
-        isinstance(change, StreamDeleted | StreamCut) for part in entry.stores for change in part.changes
+        isinstance(change, StreamDeleted | StreamCut | RollUpsChanged)
+        for part in entry.stores
+        for change in part.changes
     )
 
 
@@ -340,7 +343,8 @@ IDLE_WAL_BYTES = 2 * 1024 * 1024
 def needs_more_commits(engine: Engine) -> bool:
     """Whether further commits are needed to remove deleted rows, release free pages or extend an index."""
     return engine.indexing or any(
-        store.reclaiming or store.db.shrinking or store.lacks_blocks for store in engine.sound_stores
+        store.reclaiming or store.deleted_roll_ups or store.db.shrinking or store.lacks_blocks
+        for store in engine.sound_stores
     )
 
 
@@ -351,7 +355,9 @@ def vacuum_lags(engine: Engine) -> bool:
 
 def can_release_space(engine: Engine) -> bool:
     """Whether a commit would now start or continue releasing disk space."""
-    return any(store.reclaiming or store.db.has_much_free for store in engine.sound_stores)
+    return any(
+        store.reclaiming or store.deleted_roll_ups or store.db.has_much_free for store in engine.sound_stores
+    )
 
 
 def truncation_frees_space(engine: Engine) -> bool:

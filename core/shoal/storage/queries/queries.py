@@ -50,6 +50,7 @@ from shoal.storage.queries.placeholders import count_placeholders as count_place
 from shoal.storage.queries.placeholders import has_placeholders, merged, placeholders
 from shoal.storage.queries.placeholders import is_placeholder as is_placeholder  # noqa: PLC0414 - for replays
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - re-exported for Queries
+from shoal.storage.queries.roll_ups import roll_up_page as roll_up_page  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries
 from shoal.storage.tables.deletions_db import deletion_of, has_deletions, last_removed, removed_event
 from shoal.storage.tables.sizes_db import surplus as surplus  # noqa: PLC0414 - re-exported for the Queries protocol

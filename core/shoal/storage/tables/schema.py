@@ -134,6 +134,25 @@ STORE_MIGRATIONS: tuple[str, ...] = (
     CREATE TABLE related_backlog (position INTEGER PRIMARY KEY);
     INSERT INTO related_backlog SELECT position FROM event ORDER BY position DESC LIMIT 1
     """,
+    """
+    CREATE TABLE roll_up (
+        stream INTEGER NOT NULL,
+        life INTEGER NOT NULL,
+        start_us INTEGER NOT NULL,
+        interval_us INTEGER NOT NULL,
+        end_us INTEGER NOT NULL,
+        data BLOB NOT NULL,
+        digest BLOB NOT NULL
+    );
+    CREATE UNIQUE INDEX roll_up_by_time ON roll_up (stream, life, start_us, interval_us);
+    CREATE TABLE rolled_up (
+        stream INTEGER NOT NULL,
+        life INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        checksum BLOB NOT NULL,
+        PRIMARY KEY (stream, life)
+    ) WITHOUT ROWID
+    """,
 )
 """The migrations of a store's file.
 
@@ -148,6 +167,8 @@ STORE_MIGRATIONS: tuple[str, ...] = (
 - `clock_block` has the time range of each block of positions (shoal.storage.tables.time_index).
 - `event.occurred_us` is the time that the sender gave to the event.
 - `related` and `related_backlog` are the index of causation and correlation ids (shoal.storage.tables.related_index).
+- `roll_up` and `rolled_up` hold roll-ups (shoal.storage.tables.roll_ups_db). `roll_up` has row ids, because a table
+  without them gives every row of over 1,000 bytes an overflow page.
 """
 
 SUBSCRIPTIONS_SINCE = 2
@@ -163,7 +184,7 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     "",
     # Feature level 3 changes no catalogue table. The empty migration makes older releases refuse the file.
     "",
-    # Feature level 4 changes no table either. Older releases would take its placeholders for ordinary events.
+    # Feature level 4 changes no catalogue table either. Older releases would take its placeholders for ordinary events.
     "",
 )
 
@@ -188,7 +209,7 @@ SCHEMAS: Final[Mapping[int, Schemas]] = {
     1: Schemas(1, 2),
     2: Schemas(2, 4),
     3: Schemas(3, 5),
-    4: Schemas(4, 5),
+    4: Schemas(4, 6),
 }
 """The schema versions of the catalogue and of a store's database at each feature level.
 

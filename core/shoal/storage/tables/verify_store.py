@@ -33,6 +33,7 @@ from shoal.storage.tables.verify_indexes import (
     Checksums,
     IndexScans,
 )
+from shoal.storage.tables.verify_roll_ups import RollUpScans
 from shoal.types import MAX_VERSION
 
 MAX_PROBLEMS = 1_000
@@ -172,7 +173,7 @@ class StoreVerifier:
         self._finish(self.steps(structure=structure))
 
     def verify_all_but_events(self) -> None:
-        """Check streams, snapshots and subscriptions. The event table needs only the last event of each stream."""
+        """Check all tables that have digests. The event table needs only the last event of each stream."""
         self._finish(self._run(self._parts_with_digests()))
 
     def steps(self, *, structure: bool) -> Iterator[None]:
@@ -199,6 +200,8 @@ class StoreVerifier:
         return self._run(parts)
 
     def _parts_with_digests(self) -> dict[str, _Part]:
+        # No decision depends on roll-ups, and a read checks their digests, so the node can keep working.
+        roll_ups = RollUpScans(self._connection, self._look_up, partial(self._report, effect=FAILS))
         scans = {
             "streams": self._streams,
             "deletions": self._deletions,
@@ -206,6 +209,9 @@ class StoreVerifier:
             "snapshots": self._snapshots,
             "subscriptions": self._subscriptions,
             "parked": self._parked,
+            "roll-ups": roll_ups.rows,
+            "sums of roll-ups": roll_ups.sums,
+            "lives of roll-ups": roll_ups.lives,
         }
         return {name: partial(self._scan, make) for name, make in scans.items()}
 

@@ -21,6 +21,7 @@ from shoal.raft.log import Configuration
 from shoal.storage.engine.damage import Damage, is_corrupt
 from shoal.storage.engine.damaged_reads import unreadable_positions
 from shoal.storage.engine.engine import Engine
+from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.database import file_bytes, open_connection, read_meta, wal_bytes
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import RECHAINED, SCHEMAS
@@ -240,7 +241,9 @@ class Exporter:
         for table in other_tables(connection):
             digest = sha256()
             found = rows_of(connection, table, left_out)
-            if self._anonymous and table == "snapshot":
+            if table in roll_ups_db.TABLES:
+                found = roll_ups_db.living_rows(connection, table)
+            elif self._anonymous and table == "snapshot":
                 found = map(_without_secrets, found)
             while True:
                 _, rows = _packed(found)

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, TypeVar, TypeVarTuple
 
 import msgspec
 
 from shoal.model.delivery.selectors import Selector
-from shoal.model.machine.commands import CatalogCommand
+from shoal.model.machine.commands import CatalogCommand, RollUpRow
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import Change, StoreState
 from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed
+from shoal.model.machine.roll_ups import PendingRollUps
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.reads.field_index import Indexed
 from shoal.model.reads.latest import LatestStream, StreamSearch
@@ -282,13 +284,14 @@ class ScanView(NamedTuple):
     """The data that a scan reads: SQLite up to position `base`, followed by the in-memory rows in `tail`.
 
     `hidden` covers deletes not yet committed to SQLite: it maps each affected stream to its first readable version.
-    Reader threads may use this view.
+    `roll_ups` has the changes to roll-ups from the same moment. Reader threads may use this view.
     """
 
     scope: Scope
     base: int
     hidden: dict[str, int]
     tail: list[Row]
+    roll_ups: PendingRollUps = MappingProxyType({})
 
 
 class Relation(NamedTuple):
@@ -378,6 +381,14 @@ class Queries(Protocol):
 
         `before_us` and `before_version` select the events before that time or version. `max_count` and `max_bytes`
         limit how much of the stream is kept.
+        """
+
+    def roll_up_page(
+        self, connection: Any, stream_id: str, since_us: int | None, until_us: int | None, max_bytes: int
+    ) -> tuple[list[RollUpRow], bool]:
+        """Return about `max_bytes` of a stream's roll-ups that overlap a time, and whether more follow.
+
+        `until_us` is exclusive, and None sets no limit. Use the writer's connection.
         """
 
     def version_after(self, connection: Any, stream_id: str, position: int) -> int | None:

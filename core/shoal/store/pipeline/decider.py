@@ -28,6 +28,7 @@ from shoal.model.machine.commands import (
     DropStore,
     Origin,
     Proposal,
+    RemoveRollUps,
     SaveSnapshot,
     decode,
 )
@@ -380,5 +381,8 @@ def _add_needs(need: Need, memory: StoreMemory, commands: Iterable[Command], *, 
                 for event in write.events:
                     if event.own_id and memory.may_have_committed(stream_id, event.event_id):
                         need.ids.setdefault(stream_id, []).append(event.event_id)
-        elif isinstance(command, DeleteStream | CutStream | SaveSnapshot) and command.stream_id not in heads:
+        elif (
+            isinstance(command, DeleteStream | CutStream | RemoveRollUps | SaveSnapshot)
+            and command.stream_id not in heads
+        ):
             need.heads.add(command.stream_id)

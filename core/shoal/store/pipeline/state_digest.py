@@ -19,7 +19,8 @@ _encode = msgspec.msgpack.Encoder().encode
 def digest_of(stores: Mapping[str, StoreMemory]) -> int:
     """Return a digest of each store's position, latest timestamp, subscriptions and count of deleted event ids.
 
-    That count is omitted when it is zero, so that the digest matches on older releases, which have no such count.
+    That count and the state of roll-ups are omitted while they are unused, so that the digest matches on older
+    releases, which have neither.
     """
     whole = [
         (
@@ -28,6 +29,8 @@ def digest_of(stores: Mapping[str, StoreMemory]) -> int:
             memory.state.epoch_us,
             [state for _, state in sorted(memory.subscriptions.items())],
             *([memory.state.deleted_ids] if memory.state.deleted_ids else ()),
+            *sorted(memory.state.roll_up_ms.items()),
+            *([{"removals": memory.state.roll_up_removals}] if memory.state.roll_up_removals else ()),
         )
         for name, memory in sorted(stores.items())
     ]

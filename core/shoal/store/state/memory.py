@@ -22,6 +22,7 @@ from shoal.model.machine.machine import (
     TimesCorrected,
 )
 from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last_match, merge_removed
+from shoal.model.machine.roll_ups import PendingRollUps, RollUpsChanged
 from shoal.model.machine.stored_ids import StoredId, decode_tags, stored_id_of
 from shoal.model.machine.subscriptions import (
     SubscriptionChange,
@@ -89,6 +90,7 @@ class StoreMemory:
         self._cuts: list[tuple[int, Removed]] = []
         self.removed = NOTHING_REMOVED
         """The types and tags of events whose removal is not yet committed to SQLite. Append conditions need them."""
+        self._roll_ups: dict[str, list[tuple[int, RollUpsChanged | None]]] = {}
         self.revisions: dict[str, int] = {}
         """Maps each document that was saved since the node started to its latest revision (shoal.store.documents)."""
 
@@ -131,11 +133,18 @@ class StoreMemory:
             if isinstance(change, StreamCut):
                 self._cuts.append((index, change.removed))
                 self.removed = merge_removed((self.removed, change.removed))
+                if change.roll_ups is not None:
+                    self.apply(index, change.roll_ups)
+            else:
+                self._roll_ups[change.stream_id] = [(index, None)]
             self.heads[change.stream_id] = change.head
             self._deleted[change.stream_id] = index
             self._hidden[change.stream_id] = _NEVER if change.head.tombstoned else change.head.visible_from
             if self.feed is not None:
                 self.feed.deleted(change.stream_id)
+        elif isinstance(change, RollUpsChanged):
+            # The list is replaced rather than modified, because reads in progress still use the previous one.
+            self._roll_ups[change.stream_id] = [*self._roll_ups.get(change.stream_id, ()), (index, change)]
         elif isinstance(change, DocumentSaved):
             self.revisions[change.saved.command.stream_id] = change.saved.command.version
             if change.appended is not None:
@@ -187,6 +196,11 @@ class StoreMemory:
         if self._cuts:
             self._cuts = [(at, removed) for at, removed in self._cuts if at > index]
             self.removed = merge_removed(removed for _, removed in self._cuts)
+        self._roll_ups = {
+            stream_id: later
+            for stream_id, changes in self._roll_ups.items()
+            if (later := [each for each in changes if each[0] > index])
+        }
         self.base = max(self.base, position)
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
@@ -232,6 +246,10 @@ class StoreMemory:
         The result is not a copy, so later deletions may add to it.
         """
         return self._hidden
+
+    def pending_roll_ups(self) -> PendingRollUps:
+        """Return a copy of the changes to roll-ups that are not yet committed to SQLite."""
+        return dict(self._roll_ups)
 
     def is_readable(self, stream_id: str, version: int, deletes: int) -> bool:
         """Return true if an event is certainly still readable, and false if it may have been deleted.

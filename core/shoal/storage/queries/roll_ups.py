@@ -1,0 +1,120 @@
+"""Reads roll-ups, together with the changes to them that are still in memory (`pending`).
+
+The rows of a stream hold exactly its versions below the first readable one. That is the higher of `visible_from` in the
+same transaction, and the version in the `StoreMemory.hidden()` that was taken together with `pending`.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Generator, Iterator
+from contextlib import closing
+from operator import attrgetter
+
+import apsw
+
+from shoal.errors import DatabaseCorrupt
+from shoal.model.machine.commands import RollUpKey, RollUpRow
+from shoal.model.machine.roll_ups import FARTHEST_US, ROW_SPAN_US, PendingRollUps
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.roll_ups_db import LIFE, has_roll_ups
+
+
+def rows(
+    connection: apsw.Connection,
+    pending: PendingRollUps,
+    stream_id: str,
+    since_us: int | None = None,
+    until_us: int | None = None,
+    *,
+    backward: bool = False,
+) -> Generator[RollUpRow]:
+    """Yield a stream's rows that overlap the time from `since_us` up to `until_us`, in the order of their keys.
+
+    `until_us` is exclusive, and None sets no limit. Raises DatabaseCorrupt at a row that was altered.
+    """
+    since = -FARTHEST_US if since_us is None else max(-FARTHEST_US, since_us)
+    until = FARTHEST_US if until_us is None else until_us
+    is_deleted, changed = _changes(connection, pending, stream_id)
+    new = [row for row in changed.values() if row and row.end_us > since and row.start_us < until]
+    key = attrgetter("key")
+    new.sort(key=key, reverse=backward)
+    if is_deleted:
+        yield from new
+        return
+    with closing(_stored(connection, stream_id, since, until, backward=backward)) as stored:
+        kept: Iterator[RollUpRow] = (row for row in stored if row.key not in changed)
+        yield from heapq.merge(kept, new, key=key, reverse=backward) if changed else stored
+
+
+def streams(connection: apsw.Connection, pending: PendingRollUps, prefix: str = "") -> list[str]:
+    """Return the sorted ids of the streams that have roll-ups and begin with `prefix`."""
+    found = {name for name in pending if name.startswith(prefix) and any(rows(connection, pending, name))}
+    if has_roll_ups(connection):
+        sql = (
+            "SELECT s.name FROM rolled_up e CROSS JOIN stream s ON s.id = e.stream "  # noqa: S608 - a constant
+            f"WHERE substr(s.name, 1, length(?1)) = ?1 AND e.life = {LIFE}"
+        )
+        found.update(name for (name,) in connection.execute(sql, (prefix,)) if name not in pending)
+    return sorted(found)
+
+
+def roll_up_page(
+    connection: apsw.Connection, stream_id: str, since_us: int | None, until_us: int | None, max_bytes: int
+) -> tuple[list[RollUpRow], bool]:
+    """Return the first of `rows` on the writer's connection, about `max_bytes` of them, and whether more follow.
+
+    This also reads the other pages that a change of the rows writes to. If one is damaged, the removal then fails
+    before it is proposed, whereas an entry that cannot be applied would stop the node.
+    """
+    if has_roll_ups(connection):
+        connection.execute(
+            "SELECT (SELECT max(rowid) FROM roll_up), "
+            "(SELECT count(*) FROM rolled_up WHERE stream = (SELECT id FROM stream WHERE name = ?))",
+            (stream_id,),
+        ).fetchall()
+    page: list[RollUpRow] = []
+    with closing(rows(connection, {}, stream_id, since_us, until_us)) as found:
+        for row in found:
+            max_bytes -= len(row.data)
+            if page and max_bytes < 0:
+                return page, True
+            page.append(row)
+    return page, False
+
+
+def _changes(
+    connection: apsw.Connection, pending: PendingRollUps, stream_id: str
+) -> tuple[bool, dict[RollUpKey, RollUpRow | None]]:
+    """Return whether the stream was deleted after what the connection sees, and the rows that changed since then."""
+    is_deleted = False
+    changed: dict[RollUpKey, RollUpRow | None] = {}
+    if stream_id in pending:
+        applied = connection.execute("SELECT value FROM meta WHERE key = 'applied_index'").get or 0
+        for change in (change for index, change in pending[stream_id] if index > applied):
+            if change is None:
+                is_deleted, changed = True, {}
+            else:
+                changed |= dict.fromkeys(change.dropped)
+                changed |= {row.key: row for row in change.rows}
+    return is_deleted, changed
+
+
+def _stored(
+    connection: apsw.Connection, stream_id: str, since_us: int, until_us: int, *, backward: bool
+) -> Generator[RollUpRow]:
+    if not has_roll_ups(connection):
+        return
+    life = connection.execute(f"SELECT id, {LIFE} FROM stream s WHERE name = ?", (stream_id,)).fetchone()  # noqa: S608 - a constant
+    if life is None:
+        return
+    order = "DESC" if backward else "ASC"
+    sql = (
+        "SELECT start_us, interval_us, end_us, data, digest FROM roll_up WHERE stream = ? AND life = ? "  # noqa: S608 - constants
+        f"AND start_us > ? AND start_us < ? AND end_us > ? ORDER BY start_us {order}, interval_us {order}"
+    )
+    with closing(connection.execute(sql, (*life, since_us - ROW_SPAN_US, until_us, since_us))) as found:
+        for *fields, digest in found:
+            if row_digest((*life, *fields)) != digest:
+                raise DatabaseCorrupt("a roll-up is not what was stored")
+            yield RollUpRow(*fields)

@@ -1,0 +1,152 @@
+"""Writes the tables of roll-ups.
+
+A row of `roll_up` belongs to one *life* of a stream, which is named by its first version (`Head.recreated_from`). A
+delete ends the life, and so hides the rows without writing here. Later commits remove them in steps.
+
+For each life, `rolled_up` has the number of rows and a checksum of their digests, which show a missing or stale row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+import apsw
+
+from shoal.model.machine.roll_ups import RollUpsChanged
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.schema import schema_of
+
+SINCE: Final = 6
+"""The number of the migration that created the tables."""
+TABLES: Final = ("roll_up", "rolled_up")
+NO_CHECKSUM: Final = bytes(16)
+RECLAIM_ROWS: Final = 500
+"""How many rows of deleted streams one commit removes."""
+LIFE: Final = (
+    "coalesce((SELECT life_from FROM deletion WHERE stream = s.id AND NOT s.tombstoned), s.visible_from)"
+)
+"""SQL for the present life of the stream `s`. After a delete, it lies behind all earlier lives."""
+_HAS_ENDED: Final = f"e.life < (SELECT {LIFE} FROM stream s WHERE s.id = e.stream)"  # noqa: S608 - a constant
+
+
+def has_roll_ups(connection: apsw.Connection) -> bool:
+    """Whether the database's schema is new enough to have the tables."""
+    return schema_of(connection) >= SINCE
+
+
+def toggled(checksum: bytes, digests: Iterable[bytes]) -> bytes:
+    """Add the digests of rows to a checksum, or take them out of it."""
+    value = int.from_bytes(checksum[: len(NO_CHECKSUM)])
+    for digest in digests:
+        value ^= int.from_bytes(digest[: len(NO_CHECKSUM)])
+    return value.to_bytes(len(NO_CHECKSUM))
+
+
+def living_rows(connection: apsw.Connection, table: str) -> Iterator[tuple[Any, ...]]:
+    """Yield the rows of one of `TABLES` in key order, except those of deleted streams.
+
+    Raises apsw.CorruptError if a roll-up is altered or missing, because a copy with such rows could not be restored.
+    """
+    if table == "rolled_up":
+        yield from _living(connection, table)
+        return
+    sums: dict[tuple[Any, ...], tuple[int, bytes]] = {}
+    for row in _living(connection, table):
+        if row_digest(row[:-1]) != row[-1]:
+            raise apsw.CorruptError("a roll-up is not what was stored")
+        count, checksum = sums.get(row[:2], (0, NO_CHECKSUM))
+        sums[row[:2]] = count + 1, toggled(checksum, row[-1:])
+        yield row
+    if sums != {row[:2]: row[2:] for row in _living(connection, "rolled_up")}:
+        raise apsw.CorruptError("the roll-ups are not those that were stored")
+
+
+def _living(connection: apsw.Connection, table: str) -> Iterator[tuple[Any, ...]]:
+    order = "rowid" if table == "roll_up" else "stream, life"
+    yield from connection.execute(f"SELECT * FROM {table} e WHERE ({_HAS_ENDED}) IS NOT 1 ORDER BY {order}")  # noqa: S608 - constants
+
+
+def save(connection: apsw.Connection, stream: int, change: RollUpsChanged) -> None:
+    """Apply a change to the roll-ups of the stream with the row id `stream`.
+
+    A replaced row moves to the end of the table. If it grew in its place, it would split pages and leave them half
+    empty.
+    """
+    rows = {row.key: row for row in change.rows}
+    removed = connection.executemany(
+        "DELETE FROM roll_up WHERE stream = ? AND life = ? AND start_us = ? AND interval_us = ? "
+        "RETURNING CAST(digest AS BLOB)",
+        [(stream, change.life, *key) for key in (*change.dropped, *rows)],
+    ).fetchall()
+    fields = [(stream, change.life, *row.key, row.end_us, row.data) for row in rows.values()]
+    added = [row_digest(each) for each in fields]
+    connection.executemany(
+        "INSERT INTO roll_up VALUES (?,?,?,?,?,?,?)",
+        [(*each, digest) for each, digest in zip(fields, added, strict=True)],
+        can_cache=False,  # a cached statement would keep a copy of the last row
+    )
+    _count(connection, (stream, change.life), added, removed)
+
+
+def _count(
+    connection: apsw.Connection, life: tuple[int, int], added: list[bytes], removed: list[Any]
+) -> None:
+    """Record in `rolled_up` the digests of added rows, and those that a DELETE has returned."""
+    sql = (
+        "DELETE FROM rolled_up WHERE stream = ? AND life = ? "
+        "RETURNING CAST(count AS INTEGER), CAST(checksum AS BLOB)"
+    )
+    count, checksum = connection.execute(sql, life).get or (0, NO_CHECKSUM)
+    count += len(added) - len(removed)
+    checksum = toggled(checksum, [*added, *(digest for (digest,) in removed)])
+    if (count, checksum) != (0, NO_CHECKSUM):
+        connection.execute("INSERT INTO rolled_up VALUES (?,?,?,?)", (*life, count, checksum))
+
+
+class DeletedRollUps:
+    """Removes the roll-ups of deleted streams from a store's file. It is true while some may remain."""
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._connection = connection
+        self._streams: set[int] = set()
+        self.load()
+
+    def __bool__(self) -> bool:
+        return bool(self._streams)
+
+    def load(self) -> None:
+        """Find the streams that have such rows, at the start and after a rollback."""
+        self._streams.clear()
+        if has_roll_ups(self._connection):
+            sql = f"SELECT stream FROM rolled_up e WHERE {_HAS_ENDED}"  # noqa: S608 - a constant
+            try:
+                self._streams.update(stream for (stream,) in self._connection.execute(sql))
+            except (
+                apsw.CorruptError
+            ):  # verification and reads report it, and a damaged file keeps its rows anyway
+                return
+
+    def add(self, stream: int) -> None:
+        """Note that the stream with this row id was deleted."""
+        if has_roll_ups(self._connection):
+            self._streams.add(stream)
+
+    def reclaim(self) -> None:
+        """Remove up to RECLAIM_ROWS rows in the open transaction."""
+        execute, left = self._connection.execute, RECLAIM_ROWS
+        for stream in sorted(self._streams):
+            sql = f"SELECT stream, life FROM rolled_up e WHERE stream = ? AND {_HAS_ENDED}"  # noqa: S608 - a constant
+            lives: list[Any] = execute(sql, (stream,)).fetchall()
+            for life in lives:
+                removed = execute(
+                    "DELETE FROM roll_up WHERE rowid IN (SELECT rowid FROM roll_up WHERE stream = ? AND life = ? "
+                    "LIMIT ?) RETURNING CAST(digest AS BLOB)",
+                    (*life, left),
+                ).fetchall()
+                left -= len(removed)
+                if not left:
+                    _count(self._connection, life, [], removed)
+                    return
+                execute("DELETE FROM rolled_up WHERE stream = ? AND life = ?", life)
+            self._streams.remove(stream)
