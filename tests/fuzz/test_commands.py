@@ -23,6 +23,7 @@ from shoal.model.machine.commands import (
     CorrectTimes,
     CreateStore,
     CreateSubscription,
+    CutSkippingRollUps,
     CutStream,
     Definition,
     DeleteSnapshots,
@@ -34,10 +35,14 @@ from shoal.model.machine.commands import (
     Proposal,
     ProposedEvent,
     RemoveRetention,
+    RemoveRollUps,
     ReplayParked,
     ResetSubscription,
+    RollUpAndCut,
+    RollUpRow,
     SaveSnapshot,
     SetRetention,
+    SetRollingRetention,
     Settle,
     TimedEvent,
     TimedWrite,
@@ -48,7 +53,15 @@ from shoal.model.machine.commands import (
 from shoal.model.machine.removed_positions import Removed
 from shoal.model.time.corrections import Correction
 from shoal.security.tokens import ROLES, Token
-from shoal.types import Condition, Query, QueryItem, RetentionPolicy, SubscriptionOptions, SubscriptionType
+from shoal.types import (
+    ArchivingPolicy,
+    Condition,
+    Query,
+    QueryItem,
+    RetentionPolicy,
+    SubscriptionOptions,
+    SubscriptionType,
+)
 
 texts = st.text(max_size=12)
 optional = st.none() | texts
@@ -107,6 +120,7 @@ timed_writes = st.lists(
     st.builds(TimedWrite, texts, st.integers(-4, 2**53), st.lists(own_times, max_size=3)), max_size=3
 )
 conditions = st.none() | st.builds(Condition, queries, u53)
+roll_ups = st.lists(st.builds(RollUpRow, u53, u53, u53, blobs), max_size=3)
 marks = st.dictionaries(texts, u53, max_size=3)
 policies = st.builds(RetentionPolicy, texts, texts, st.none() | u53, st.none() | u53, st.none() | u53)
 commands = on_subscriptions | st.one_of(
@@ -116,6 +130,10 @@ commands = on_subscriptions | st.one_of(
     st.builds(AppendAndSave, texts, timed_writes, document=st.builds(SaveSnapshot, texts, texts, u53, blobs)),
     st.builds(DeleteStream, texts, texts, st.integers(-4, 2**53), st.booleans()),
     st.builds(SetRetention, texts, policies),
+    st.builds(RollUpAndCut, texts, texts, u53, st.just(Removed()), u53, u53, u53, roll_ups, pairs),
+    st.builds(CutSkippingRollUps, texts, texts, u53, st.just(Removed())),
+    st.builds(RemoveRollUps, texts, texts, u53, u53, pairs, roll_ups),
+    st.builds(SetRollingRetention, texts, st.builds(ArchivingPolicy, texts, texts), u53),
     st.builds(RemoveRetention, texts, texts),
     st.builds(CutStream, texts, texts, u53, st.builds(Removed, u53, marks, marks)),
     st.builds(

@@ -324,7 +324,9 @@ class JetStreamDriver:
         size = len(payload) + MESSAGE_BYTES * (1 + len(payload) // self._log.part_bytes)
         if not self.serves:
             self._loop.call_soon(done, Superseded(0))
-        elif self._room.fits(size) or (use_reserve and self._room.fits_barrier) or self.make_room is None:
+        elif (
+            self._room.fits(size) or (use_reserve and self._room.fits_reserve(size)) or self.make_room is None
+        ):
             self._step(self._log.propose, RecordKind.ENTRY, payload, done)
         else:
             self._tasks.start(self._propose_after_compaction(payload, size, done, self.make_room))

@@ -41,5 +41,9 @@ class Room:
 
     @property
     def fits_barrier(self) -> bool:
-        """Whether a barrier, or an entry that deletes events, fits now."""
-        return self.fits(MESSAGE_BYTES - self._reserve // 2)
+        """Whether a barrier fits now."""
+        return self.fits_reserve(MESSAGE_BYTES)
+
+    def fits_reserve(self, size: int) -> bool:
+        """Whether an entry that frees space fits now. With roll-ups it can be large, and must leave room for a copy."""
+        return self.fits(size - self._reserve // 2)

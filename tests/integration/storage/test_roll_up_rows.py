@@ -8,16 +8,21 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from shoal.errors import InvalidRequest
-from shoal.model.machine.commands import CutSkippingRollUps, CutStream, retention_command
+from shoal.errors import DiskFull, InvalidRequest
+from shoal.model.machine.commands import CorrectTimes, CutSkippingRollUps, CutStream, retention_command
+from shoal.model.machine.feature_levels import ROLL_UPS
+from shoal.model.machine.machine import StoreState, decide
 from shoal.model.machine.roll_ups import ROWS_BYTES, RollUpsOutdated
+from shoal.model.time.corrections import Correction
 from shoal.node import erasure
 from shoal.node.node import Node
 from shoal.storage.queries import roll_ups
 from shoal.storage.tables import roll_ups_db
-from shoal.types import RetentionPolicy
+from shoal.store.pipeline.state_digest import digest_of
+from shoal.store.state.memory import StoreMemory
+from shoal.types import ANY_VERSION, RetentionPolicy
 from tests.support.erasure import SECRET, erased, holders
-from tests.support.fixtures.nodes import commit, image, opened, small
+from tests.support.fixtures.nodes import commit, events, image, opened, small
 from tests.support.roll_up_rows import (
     HOUR_MS,
     HOUR_US,
@@ -227,3 +232,36 @@ async def test_a_hard_delete_erases_the_rows_from_every_file(
         assert holders(tmp_path) == []
         assert before == "drop" or await stored(store) == kept
         assert (await node.verify()).problems == []
+
+
+async def test_rows_are_stored_and_removed_on_a_full_disk(tmp_path: Path) -> None:
+    async with opened(small(tmp_path)) as node:
+        await keep_roll_ups(store := node.store("main"))
+        command = await prepare(store, "a", [hour(1), hour(2)])
+        node.sequencer.disk_full = DiskFull("the disk is full")
+        with pytest.raises(DiskFull):
+            await prepare(store, "a", [])
+        await submit(store, command)
+        await remove(store, "a", [hour(1).key])
+        assert await stored(store) == {"a": [hour(2)]}
+
+
+async def test_rows_have_no_size_in_their_stream_and_stay_when_times_are_corrected(tmp_path: Path) -> None:
+    async with opened(small(tmp_path)) as node:
+        await keep_roll_ups(store := node.store("main"))
+        await roll_up(store, "a", rows := [hour(1, bytes(50_000))])
+        await submit(store, CorrectTimes("main", Correction("late", 1, 2, HOUR_US)))
+        assert await stored(store) == {"a": rows}
+        await store.streams.append("a", ANY_VERSION, events(5))
+        assert (await store.retention.set("a", max_bytes=10_000)).events == 0
+
+
+@pytest.mark.parametrize("state", [{"roll_up_ms": {"a": 1}}, {"roll_up_removals": 1}])
+def test_the_digest_of_the_state_covers_roll_ups(state: dict) -> None:
+    assert digest_of({"a": StoreMemory(StoreState(**state))}) != digest_of({"a": StoreMemory(StoreState())})
+
+
+def test_roll_ups_are_refused_at_a_level_that_has_no_table_for_them() -> None:
+    command = retention_command("main", RetentionPolicy("a", "a", max_count=1), HOUR_MS)
+    with pytest.raises(InvalidRequest, match="shoal cluster confirm"):
+        decide(StoreState(), None, command, 0, 0, level=ROLL_UPS - 1)

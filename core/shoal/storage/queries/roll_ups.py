@@ -10,6 +10,7 @@ import heapq
 from collections.abc import Generator, Iterator
 from contextlib import closing
 from operator import attrgetter
+from typing import Any, Final
 
 import apsw
 
@@ -18,6 +19,9 @@ from shoal.model.machine.commands import RollUpKey, RollUpRow
 from shoal.model.machine.roll_ups import FARTHEST_US, ROW_SPAN_US, PendingRollUps
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.roll_ups_db import LIFE, has_roll_ups
+
+COUNTED_ROWS: Final = 20_000
+"""A read counts a stream's rows if it has fewer than this. Otherwise only verification notices that one is missing."""
 
 
 def rows(
@@ -31,7 +35,7 @@ def rows(
 ) -> Generator[RollUpRow]:
     """Yield a stream's rows that overlap the time from `since_us` up to `until_us`, in the order of their keys.
 
-    `until_us` is exclusive, and None sets no limit. Raises DatabaseCorrupt at a row that was altered.
+    `until_us` is exclusive, and None sets no limit. Raises DatabaseCorrupt if a row is altered or missing.
     """
     since = -FARTHEST_US if since_us is None else max(-FARTHEST_US, since_us)
     until = FARTHEST_US if until_us is None else until_us
@@ -64,15 +68,11 @@ def roll_up_page(
 ) -> tuple[list[RollUpRow], bool]:
     """Return the first of `rows` on the writer's connection, about `max_bytes` of them, and whether more follow.
 
-    This also reads the other pages that a change of the rows writes to. If one is damaged, the removal then fails
+    This also reads the last page of the table, to which new rows are written. If it is damaged, the removal then fails
     before it is proposed, whereas an entry that cannot be applied would stop the node.
     """
     if has_roll_ups(connection):
-        connection.execute(
-            "SELECT (SELECT max(rowid) FROM roll_up), "
-            "(SELECT count(*) FROM rolled_up WHERE stream = (SELECT id FROM stream WHERE name = ?))",
-            (stream_id,),
-        ).fetchall()
+        connection.execute("SELECT max(rowid) FROM roll_up").fetchall()
     page: list[RollUpRow] = []
     with closing(rows(connection, {}, stream_id, since_us, until_us)) as found:
         for row in found:
@@ -108,6 +108,7 @@ def _stored(
     life = connection.execute(f"SELECT id, {LIFE} FROM stream s WHERE name = ?", (stream_id,)).fetchone()  # noqa: S608 - a constant
     if life is None:
         return
+    _require_all(connection, life)
     order = "DESC" if backward else "ASC"
     sql = (
         "SELECT start_us, interval_us, end_us, data, digest FROM roll_up WHERE stream = ? AND life = ? "  # noqa: S608 - constants
@@ -118,3 +119,12 @@ def _stored(
             if row_digest((*life, *fields)) != digest:
                 raise DatabaseCorrupt("a roll-up is not what was stored")
             yield RollUpRow(*fields)
+
+
+def _require_all(connection: apsw.Connection, life: tuple[Any, ...]) -> None:
+    """Raise DatabaseCorrupt if the index lacks a row, which would look like a time without events."""
+    sql = "SELECT CAST(count AS INTEGER) FROM rolled_up WHERE stream = ? AND life = ?"
+    recorded = connection.execute(sql, life).get or 0
+    sql = "SELECT count(*) FROM roll_up WHERE stream = ? AND life = ?"
+    if recorded < COUNTED_ROWS and connection.execute(sql, life).get != recorded:
+        raise DatabaseCorrupt("the roll-ups are not those that were stored")

@@ -144,7 +144,7 @@ STORE_MIGRATIONS: tuple[str, ...] = (
         data BLOB NOT NULL,
         digest BLOB NOT NULL
     );
-    CREATE UNIQUE INDEX roll_up_by_time ON roll_up (stream, life, start_us, interval_us);
+    CREATE INDEX roll_up_by_time ON roll_up (stream, life, start_us, interval_us, end_us);
     CREATE TABLE rolled_up (
         stream INTEGER NOT NULL,
         life INTEGER NOT NULL,
@@ -168,7 +168,8 @@ STORE_MIGRATIONS: tuple[str, ...] = (
 - `event.occurred_us` is the time that the sender gave to the event.
 - `related` and `related_backlog` are the index of causation and correlation ids (shoal.storage.tables.related_index).
 - `roll_up` and `rolled_up` hold roll-ups (shoal.storage.tables.roll_ups_db). `roll_up` has row ids, because a table
-  without them gives every row of over 1,000 bytes an overflow page.
+  without them gives every row of over 1,000 bytes an overflow page. Its index has `end_us`, so that a read by time
+  fetches only the rows that it returns.
 """
 
 SUBSCRIPTIONS_SINCE = 2

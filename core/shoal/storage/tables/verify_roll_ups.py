@@ -38,10 +38,10 @@ class RollUpScans:
 
         def check(row: Sequence[Any]) -> int:
             rowid, *fields, digest = row
-            sql = f"SELECT rowid {_ENTRIES} AND start_us = ?3 AND interval_us = ?4"
+            sql = f"SELECT rowid {_ENTRIES} AND start_us = ?3 AND interval_us = ?4 AND end_us = ?5"
             if row_digest(fields) != digest:
                 self._problem(fields[0], f"a roll-up{_of_time(fields[2])} is not what was stored")
-            elif self._look_up(sql, fields[:4]) not in (None, [(rowid,)]):
+            elif self._look_up(sql, fields[:5]) not in (None, [(rowid,)]):
                 self._problem(fields[0], f"the roll-up{_of_time(fields[2])} is missing from the index")
             return len(fields[-1]) // _ROW_BYTES
 
