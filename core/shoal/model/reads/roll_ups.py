@@ -44,7 +44,7 @@ class Column(NamedTuple):
     maxima: Sequence[Any]
     totals: Sequence[float]
     lasts: Sequence[Any]
-    run_arrays: Sequence[Sequence[float]]
+    run_arrays: Sequence[Sequence[Any]]
 
     def summaries(self) -> Iterator[Summary]:
         """Yield the summary of each interval."""

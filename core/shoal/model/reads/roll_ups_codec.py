@@ -12,8 +12,9 @@ A column refers to three parts, which have an item for each interval in which th
 
 - Timing is five arrays of i64: the interval's number, the count, the time from the interval's start to the first
   value, the time from the last value to its end, and the last value's position minus that of the item before.
-- Values of numbers are eight arrays of doubles: minimum, maximum, sum, last, and `first`, `extra`, `second` and
-  `before_last` of the `Run`, with NaN for None. Values of states are MessagePack arrays of minimum, maximum and last.
+- Values of numbers are a byte for each `second` and then each `before_last` of the `Run`s, which is 0 for None, and
+  arrays of doubles: minimum, maximum, sum, last, `first`, `extra`, and those of the former two that are not None.
+  Values of states are MessagePack arrays of minimum, maximum and last.
   The part is empty if the column is an opening, and each of its items is the single number `first` of the whole.
 - Extremes are MessagePack. For the minimum and for the maximum, an item has the shapes of the `Extremes`, and their
   values after the first.
@@ -23,7 +24,6 @@ Arrays are stored with the first bytes of all numbers, then the second bytes, an
 
 from __future__ import annotations
 
-import math
 import struct
 import zlib
 from collections.abc import Sequence
@@ -170,23 +170,14 @@ def _timing(numbers: Sequence[int], cells: Sequence[Cell], interval_us: int) -> 
 
 
 def _numbers(cells: Sequence[Cell]) -> bytes:
+    runs = [cell.run for cell in cells if cell.run is not None]
     items = (
-        (
-            cell.lows[0][0],
-            cell.highs[0][0],
-            cell.total,
-            run.last,
-            run.first,
-            run.extra,
-            run.second,
-            run.before_last,
-        )
-        for cell in cells
-        if (run := cell.run) is not None
+        (cell.lows[0][0], cell.highs[0][0], cell.total, run.last, run.first, run.extra)
+        for cell, run in zip(cells, runs, strict=True)
     )
-    return _planes(
-        "d", *([math.nan if each is None else each for each in array] for array in zip(*items, strict=True))
-    )
+    optional = [run.second for run in runs] + [run.before_last for run in runs]
+    present = bytes(each is not None for each in optional)
+    return present + _planes("d", *zip(*items, strict=True), [each for each in optional if each is not None])
 
 
 def _states(cells: Sequence[Cell]) -> bytes:
@@ -207,12 +198,29 @@ def _planes(code: str, *arrays: Sequence[float]) -> bytes:
     return b"".join(plain[byte::8] for byte in range(8))
 
 
+def _unpacked(code: str, planes: bytes) -> tuple[Any, ...]:
+    count, plain = len(planes) // 8, bytearray(len(planes))
+    for byte in range(8):
+        plain[byte::8] = planes[byte * count : (byte + 1) * count]
+    return struct.unpack(f"<{count}{code}", plain)
+
+
 def _deflated(plain: bytes) -> bytes:
-    return zlib.compress(plain, wbits=_RAW_DEFLATE)
+    """Compress a part. The last quarter of an array has the exponents, which often gain from a block of their own."""
+    deflater, cut = zlib.compressobj(wbits=_RAW_DEFLATE), len(plain) * 3 // 4
+    head = deflater.compress(plain[:cut]) + deflater.flush(zlib.Z_BLOCK)
+    in_two = head + deflater.compress(plain[cut:]) + deflater.flush()
+    return min(zlib.compress(plain, wbits=_RAW_DEFLATE), in_two, key=len)
 
 
 def _checksum(start_us: int, interval_us: int, checked: bytes) -> int:
     return zlib.crc32(checked, zlib.crc32(struct.pack("<qq", start_us, interval_us)))
+
+
+def runs_of(counts: Sequence[int], lasts: Sequence[float], rest: Sequence[Sequence[Any]]) -> list[Run]:
+    """Return the `Run` of each interval. `rest` has the arrays that follow the last values."""
+    firsts, extras, seconds, before_lasts = rest
+    return [*map(Run, firsts, lasts, extras, seconds, before_lasts, [count == 1 for count in counts])]
 
 
 class Reader:
@@ -248,7 +256,13 @@ class Reader:
 
     def timing(self, key: Key) -> Timing:
         """Return when the column had values."""
-        numbers, counts, heads_us, tails_us, steps = self._arrays("q", 5, self._part(self._parts[key][0]))
+        part = self._part(self._parts[key][0])
+        count, left = divmod(len(part), 5 * 8)
+        self._require(0 < count <= RUN and not left, "a field has the wrong length")
+        plain = _unpacked("q", part)
+        numbers, counts, heads_us, tails_us, steps = (
+            plain[at : at + count] for at in range(0, 5 * count, count)
+        )
         start_us, interval_us = self._row[:2]
         self._require(
             0 <= numbers[0] <= numbers[-1] < RUN and [*numbers] == sorted({*numbers}) and min(counts) > 0,
@@ -273,9 +287,9 @@ class Reader:
             all_starts_us = self.timing(whole).starts_us
             firsts = dict(zip(all_starts_us, self.values(whole, all_starts_us)[4], strict=True))
             numbers = [firsts[each] for each in starts_us if each in firsts]
-            arrays = [*[numbers] * 5, [0.0] * count, *[[math.nan] * count] * 2]
+            arrays = [*[numbers] * 5, [0.0] * count, *[[None] * count] * 2]
         else:
-            arrays = self._arrays("d", 8, part)
+            arrays = self._numbers(part, count)
         self._require({*map(len, arrays)} == {count}, "a field has the wrong number of values")
         return arrays
 
@@ -320,14 +334,15 @@ class Reader:
         self._require(len(values) == len(numbers) and max(numbers) < len(self._shapes), "a shape is missing")
         return tuple(zip(values, map(self._shapes.__getitem__, numbers), strict=True))
 
-    def _arrays(self, code: str, arrays: int, planes: bytes) -> list[Sequence[Any]]:
-        length, left = divmod(len(planes), 8 * arrays)
-        self._require(0 < length <= RUN and not left, "a field has the wrong length")
-        count, plain = length * arrays, bytearray(len(planes))
-        for byte in range(8):
-            plain[byte::8] = planes[byte * count : (byte + 1) * count]
-        numbers = struct.unpack(f"<{count}{code}", plain)
-        return [numbers[start : start + length] for start in range(0, count, length)]
+    def _numbers(self, part: bytes, count: int) -> list[Sequence[Any]]:
+        present = part[: 2 * count]
+        length = 6 * count + len(present) - present.count(0)
+        self._require(len(part) == 2 * count + 8 * length, "a field has the wrong length")
+        numbers = _unpacked("d", part[2 * count :])
+        further = iter(numbers[6 * count :])
+        optional = [next(further) if each else None for each in present]
+        arrays = [numbers[start : start + count] for start in range(0, 6 * count, count)]
+        return [*arrays, optional[:count], optional[count:]]
 
     def _part(self, number: int) -> bytes:
         self._require(number + 1 < len(self._offsets), "a part is missing")
@@ -357,18 +372,3 @@ class Reader:
             f"The roll-ups that begin at {self._row.start_us} (microseconds since 1970) cannot be read: {reason}. "
             "Run `shoal verify`, and restore a backup if it finds damage."
         )
-
-
-def runs_of(counts: Sequence[int], lasts: Sequence[float], rest: Sequence[Sequence[float]]) -> list[Run]:
-    """Return the `Run` of each interval. `rest` has the arrays that follow the last values."""
-    return [
-        Run(
-            first,
-            last,
-            extra,
-            None if math.isnan(second) else second,
-            None if math.isnan(before_last) else before_last,
-            count == 1,
-        )
-        for count, last, first, extra, second, before_last in zip(counts, lasts, *rest, strict=True)
-    ]

@@ -201,4 +201,4 @@ def test_a_day_of_four_fields_of_pure_noise_leaves_room_for_the_database_within_
         for at in range(24 * 12)
     ]
     [row], _ = rolled_up(*(events[start : start + 100] for start in range(0, len(events), 100)))
-    assert len(row.data) / 24 < 235
+    assert len(row.data) / 24 < 222
