@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress
 from typing import Any, NamedTuple
 
+from shoal.model.reads.increase import Run
 from shoal.model.reads.series import Intervals, Summary, Value, number_in, state_in
 
 
@@ -26,6 +27,17 @@ class Values(NamedTuple):
     values: Sequence[Any]
     minima: Sequence[Any]
     maxima: Sequence[Any]
+
+    @classmethod
+    def of(cls, events: Iterable[Summary]) -> Values:
+        """Collect the summaries of single events."""
+        rows = sorted((*each.last, each.minimum, each.maximum) for each in events)
+        return cls(*zip(*rows, strict=True)) if rows else cls((), (), (), (), ())
+
+    def from_position(self, position: int) -> Values:
+        """Return the values of the events at `position` and after it."""
+        kept = [each >= position for each in self.positions]
+        return Values(*([*compress(column, kept)] for column in self))
 
     def split(self, size: int) -> list[Values]:
         """Split the values into blocks of at most `size` values."""
@@ -48,7 +60,7 @@ class Values(NamedTuple):
         times_us, (since_us, until_us) = self.times_us, intervals.span
         start = bisect_left(times_us, since_us)
         while start < len(times_us) and times_us[start] <= until_us:
-            stop = bisect_right(times_us, _end_of_interval(intervals, times_us[start]), start)
+            stop = bisect_right(times_us, intervals.around(times_us[start]).until_us, start)
             yield self.summary(start, stop)
             start = stop
 
@@ -56,7 +68,7 @@ class Values(NamedTuple):
 class Blocks(NamedTuple):
     """Summaries of blocks of values, stored by column: item i of each field describes block i.
 
-    The blocks are sorted by time and do not overlap.
+    The blocks are sorted by time and do not overlap. `runs` has the fields of a `Run`, and none for states.
     """
 
     first_us: Sequence[int] = ()
@@ -67,13 +79,15 @@ class Blocks(NamedTuple):
     last_values: Sequence[Any] = ()
     events: Sequence[int] = ()
     totals: Sequence[float] = ()
+    runs: Sequence[Sequence[Any]] = ()
 
     @classmethod
     def of(cls, blocks: Sequence[Values]) -> Blocks:
         """Summarise each of `blocks`."""
         summaries = ((block.times_us[0], block.summary(0, len(block.values))) for block in blocks)
         rows = [(first_us, s.minimum, s.maximum, *s.last, s.events, s.total) for first_us, s in summaries]
-        return cls(*zip(*rows, strict=True))
+        runs = [() if isinstance(block.values[0], str) else Run.of(block.values) for block in blocks]
+        return cls(*zip(*rows, strict=True))._replace(runs=runs)
 
     def summaries(self, intervals: Intervals, load: Callable[[int], Values]) -> Iterator[Summary]:
         """Yield summaries of the series' values, such that each summary lies within one of `intervals`.
@@ -83,7 +97,7 @@ class Blocks(NamedTuple):
         since_us, until_us = intervals.span
         start = bisect_left(self.last_us, since_us)
         while start < len(self.first_us) and (first_us := self.first_us[start]) <= until_us:
-            stop = bisect_right(self.last_us, _end_of_interval(intervals, first_us), start)
+            stop = bisect_right(self.last_us, intervals.around(max(first_us, since_us)).until_us, start)
             if first_us < since_us or stop == start:
                 yield from load(start).summaries(intervals)
                 start += 1
@@ -96,13 +110,6 @@ class Blocks(NamedTuple):
                 sum(self.totals[start:stop]),
             )
             start = stop
-
-
-def _end_of_interval(intervals: Intervals, time_us: int) -> int:
-    """Return the last microsecond of the interval that contains `time_us`."""
-    (since_us, until_us), length_us = intervals.span, intervals.length_us
-    following = (time_us - since_us) // length_us + 1
-    return until_us if following >= intervals.points else min(until_us, since_us + following * length_us - 1)
 
 
 def sorted_values(found: Values, *, states: bool) -> Values:

@@ -12,8 +12,8 @@ changes an earlier interval:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import reduce
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 RESET_BELOW: Final = 0.9
@@ -38,10 +38,19 @@ class Run(NamedTuple):
     @classmethod
     def of(cls, values: Sequence[float]) -> Run:
         """Reduce one or more readings, which are in time order."""
-        low, high = min(values), max(values)
-        if len(values) > 1 and low > 0 and low >= RESET_BELOW * high:
-            return cls(values[0], values[-1])
-        return reduce(cls.then, (cls(value, value, is_single=True) for value in values))
+        first, last = values[0], values[-1]
+        if len(values) == 1:
+            return cls(first, last, is_single=True)
+        extra = 0.0
+        # Most fields never come near a reset, and this test is far quicker than the loop.
+        if min(values) < RESET_BELOW * max(values):
+            for index, (before, value) in enumerate(pairwise(values), 2):
+                if _is_reset(before, value):
+                    extra += before - min(value, 0.0)
+                    if index < len(values):
+                        extra += _taken_back(before, value, values[index])
+        second = values[1] if _is_near_zero(first, values[1]) else None
+        return cls(first, last, extra, second, values[-2] if _is_near_zero(last, values[-2]) else None)
 
     def then(self, later: Run) -> Run:
         """Return the run of these readings, followed by those of `later`."""
@@ -59,6 +68,15 @@ class Run(NamedTuple):
         if earlier is None:
             return self.last - self.first + self.extra
         return self.last - earlier.last + (_joint(earlier, self) + self.extra)
+
+
+def increases(runs: Mapping[int, Run], earlier: Run | None) -> dict[int, float]:
+    """Return what each of `runs` adds. They are in time order, and follow the readings `earlier`."""
+    found = {}
+    for start_us, run in runs.items():
+        found[start_us] = run.increase(earlier)
+        earlier = run if earlier is None else earlier.then(run)
+    return found
 
 
 def _joint(earlier: Run, later: Run) -> float:

@@ -5,14 +5,17 @@ from __future__ import annotations
 import math
 import re
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from shoal.base.tagged import Sum, is_number, read_tag
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import check_text
 from shoal.model.encoding.values import escape_key
+from shoal.model.reads.calendar import Every
+from shoal.model.reads.increase import Run
 from shoal.model.time.timestamps import Span
 
 FIELD_BYTES: Final = 1_024
@@ -53,7 +56,11 @@ class Fields(NamedTuple):
 
 
 class SeriesQuery(NamedTuple):
-    """A request for a series of at most `points` intervals. At least one of `event_type` and `stream_id` is given."""
+    """A request for a series of at most `points` intervals. At least one of `event_type` and `stream_id` is given.
+
+    `every` replaces `points` by intervals of the calendar. `looks_back` marks a search for the last values before
+    another range, in which a roll-up also counts if it began before `since_us`.
+    """
 
     event_type: str | None
     stream_id: str | None
@@ -62,6 +69,9 @@ class SeriesQuery(NamedTuple):
     until_us: int | None
     points: int
     only_sample: bool = False
+    every: Every | None = None
+    increase: bool = False
+    looks_back: bool = False
 
     def span(self, default: Span) -> Span:
         """Return the requested time span, taking any missing bound from `default`."""
@@ -115,13 +125,17 @@ class Summary(NamedTuple):
 
 
 class Series(NamedTuple):
-    """A time series, summarised in intervals of equal length.
+    """A time series, summarised in intervals.
 
     `points` maps the start of each non-empty interval to the statistics of its values, in time order. `sampled` means
     that only some of the events were read.
 
     Two fields help to explain an empty series: `events_without_value` counts the events read, and `numeric_fields`
     lists the numeric fields of the last event.
+
+    If an increase was requested and the series is exact, `runs` has the readings of each interval, and `increases` has
+    what they add. `rolled_up_until_us` and `roll_up_us` are set if roll-ups did not fit into the intervals. `lost`
+    counts the lost events whose placeholders were rolled up within the range.
     """
 
     points: dict[int, Summary]
@@ -129,27 +143,39 @@ class Series(NamedTuple):
     sampled: bool
     events_without_value: int = 0
     numeric_fields: tuple[str, ...] = ()
+    span: Span | None = None
+    runs: Mapping[int, Run] = MappingProxyType({})
+    increases: Mapping[int, float] = MappingProxyType({})
+    rolled_up_until_us: int | None = None
+    roll_up_us: int | None = None
+    lost: int = 0
 
 
 class Intervals(NamedTuple):
-    """Divides a time span into `points` equal intervals. The last interval includes the end of the span."""
+    """Divides a time span into `points` equal intervals, or by the calendar. The span includes its end."""
 
     span: Span
     points: int
+    every: Every | None = None
 
     @property
     def length_us(self) -> int:
-        """The length of each interval."""
+        """The length of each interval, or with `every` the usual length."""
+        if self.every is not None:
+            return self.every.length_us
         return max(1, -((self.span.since_us - self.span.until_us) // self.points))
 
-    def group(self, summaries: Iterable[Summary]) -> dict[int, Summary]:
-        """Merge the summaries that fall in the same time interval. The result is keyed by each interval's start."""
-        since_us, length_us = self.span.since_us, self.length_us
-        found: dict[int, Summary] = {}
-        for summary in summaries:
-            index = min((summary.last.clock_us - since_us) // length_us, self.points - 1)
-            found[index] = found[index].merged(summary) if index in found else summary
-        return {since_us + index * length_us: found[index] for index in sorted(found)}
+    def around(self, time_us: int) -> Span:
+        """Return the interval that contains `time_us`. The last one ends with the span."""
+        since_us, until_us = self.span
+        if self.every is not None:
+            start_us, last_us = self.every.around(time_us)
+        else:
+            length_us = self.length_us
+            index = min((time_us - since_us) // length_us, self.points - 1)
+            start_us = since_us + index * length_us
+            last_us = until_us if index == self.points - 1 else start_us + length_us - 1
+        return Span(start_us, min(last_us, until_us))
 
 
 def field_path(text: str, name: str) -> FieldPath:

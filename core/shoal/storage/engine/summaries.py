@@ -11,7 +11,7 @@ import asyncio
 import json
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from hashlib import sha256
 from itertools import chain
@@ -22,17 +22,26 @@ import apsw
 from shoal.errors import ShoalError, Timeout
 from shoal.model.reads.blocks import Values
 from shoal.model.reads.field_index import Indexed
-from shoal.model.reads.series import Intervals, Series, SeriesQuery, Summary, interpretations, summary_of
-from shoal.model.rows import CONTENT_TYPE, DATA, POSITION
+from shoal.model.reads.series import Series, SeriesQuery, interpretations
+from shoal.model.reads.timeline import Cached, Timeline
 from shoal.model.time.corrections import decode_corrections
 from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.storage.disk.workers import Worker
 from shoal.storage.engine.readers import StoreReaders
 from shoal.storage.queries import field_index
-from shoal.storage.queries.series_chunks import Read, chain_at, changes, is_large, positions_of, read_chunk
+from shoal.storage.queries.series import tail_values
+from shoal.storage.queries.series_chunks import (
+    Read,
+    chain_at,
+    changes,
+    is_large,
+    position_from,
+    positions_of,
+    read_chunk,
+)
+from shoal.storage.queries.series_roll_ups import RollUpReader, without_removed
 from shoal.storage.tables.summaries_db import Changes, Chunk, SummariesDb, SummariesLostError
 from shoal.store.common.ports import ScanView, Scope
-from shoal.types import decode_payload
 
 STORED_EVENTS: Final = 256
 """The newest events of a time series are saved as a summary only once there are this many.
@@ -119,7 +128,7 @@ class StoreSummaries:
             view, query = self._waiting.pop(key)
             try:
                 began, head = time.monotonic(), self._head()
-                if await self._step(view(), query._replace(points=1)) is None:
+                if await self._step(view(), query._replace(points=1, every=None, increase=False)) is None:
                     self._waiting.setdefault(key, (view, query))
                 if self._head() != head:
                     await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
@@ -246,6 +255,8 @@ def _step(
     if now.removed < known.removed or _is_other_timeline(connection, chunks):
         obsolete.update(chunks)
     else:
+        if now.removed != known.removed and query.stream_id is not None:
+            _trim(connection, db, chunks, query.stream_id, readable_from)
         obsolete |= _obsolete(db, chunks, known, now, readable_from)
     if obsolete or known != now:
         db.remove(series, obsolete, now)
@@ -265,7 +276,27 @@ def _step(
             raise _SummariesFullError
         if len(gaps) > 1 or read.chunk.stop < gaps[0].stop:
             return None
-    return _computed(db, chunks, newest, view, query, deadline)
+    view = without_removed(connection, view)
+    return _computed(db, chunks, newest, view, query, RollUpReader(connection, view, query), deadline)
+
+
+def _trim(
+    connection: apsw.Connection, db: SummariesDb, chunks: dict[int, Chunk], stream_id: str, readable_from: str
+) -> None:
+    """Take the values of a stream's removed events out of the chunk in which its remaining events begin.
+
+    Retention removes a few events at a time, and rebuilding that chunk each time would read thousands of pages. A chunk
+    with events that lack a value must be rebuilt, because their times are not cached.
+    """
+    version = json.loads(readable_from).get(stream_id, 0)
+    position = position_from(connection, stream_id, version) or 0
+    for number, chunk in chunks.items():
+        if (
+            chunk.has_only_values
+            and chunk.start < position < chunk.stop
+            and db.versions(number).get(stream_id, version) < version
+        ):
+            db.trim(number, position, {stream_id: version})
 
 
 def _is_other_timeline(connection: apsw.Connection, chunks: dict[int, Chunk]) -> bool:
@@ -317,32 +348,24 @@ def _computed(
     newest: Read | None,
     view: ScanView,
     query: SeriesQuery,
+    roll_ups: RollUpReader,
     deadline: float,
 ) -> Series:
-    """Compute a series from the stored summary chunks and the events not yet summarised. Raises Timeout."""
+    """Compute a series from the stored summary chunks, the events not yet summarised, and roll-ups. Raises Timeout."""
     asked = query.span(ALWAYS)
     ends = [(each.first_us, each.last_us) for each in (*chunks.values(), *([newest.chunk] if newest else []))]
     times = [
         each
-        for each in chain((query.since_us, query.until_us), *ends, map(happened, view.tail))
+        for each in chain((query.since_us, query.until_us), *ends, map(happened, view.tail), roll_ups.ends())
         if each is not None and asked.has(each)
     ]
-    intervals = Intervals(query.span(Span(min(times, default=0), max(times, default=0))), query.points)
+    timeline = Timeline(query, query.span(Span(min(times, default=0), max(times, default=0))))
 
     def load(chunk: int, block: int) -> Values:
         if time.monotonic() > deadline:
             raise Timeout("the series took longer than the store's timeout; ask for a shorter range")
         return db.values(chunk, block)
 
-    def summaries() -> Iterator[Summary]:
-        for number, chunk in chunks.items():
-            if chunk.overlaps(asked):
-                yield from db.blocks(number).summaries(intervals, partial(load, number))
-        if newest is not None:
-            yield from newest.values.summaries(intervals)
-        for row in view.tail:
-            data = decode_payload(row[DATA], row[CONTENT_TYPE])
-            if (summary := summary_of(data, query.fields, happened(row), row[POSITION])) is not None:
-                yield summary
-
-    return Series(intervals.group(summaries()), intervals.length_us, sampled=False)
+    cached = [Cached(db.blocks(n), partial(load, n)) for n, chunk in chunks.items() if chunk.overlaps(asked)]
+    loose = [tail_values(view, query.fields), *([newest.values] if newest else [])]
+    return roll_ups.completed(timeline.series(roll_ups.parts(), cached, loose, sampled=False))

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
+from shoal.model.reads.blocks import Values, sorted_values
 from shoal.model.reads.series import (
     FIELD_BYTES,
     NUMBER_CHARACTERS,
@@ -29,11 +30,14 @@ from shoal.model.reads.series import (
     is_index,
     numeric_fields,
     summary_of,
+    value_at,
 )
+from shoal.model.reads.timeline import Timeline
 from shoal.model.rows import CONTENT_TYPE, DATA, POSITION
 from shoal.model.time.timestamps import Span, happened
 from shoal.storage.queries.filters import happened_at
-from shoal.storage.queries.series_candidates import LISTED, candidates, matching
+from shoal.storage.queries.series_candidates import LISTED, candidates, cost_of, matching
+from shoal.storage.queries.series_roll_ups import RollUpReader, without_removed
 from shoal.store.common.ports import ScanView
 from shoal.types import CBOR, decode_payload
 
@@ -43,6 +47,12 @@ SUGGESTING_BYTES: Final = 64 * 1024
 """The largest payload that is searched for field names to suggest when a series is empty.
 
 A larger payload would take too long to search.
+"""
+BATCH_BYTES: Final = 4 * 1024 * 1024
+_NESTED_CHARACTERS: Final = 512
+"""The length limit for JSON arrays and objects that the series query returns.
+
+Such values matter only as counter increments, such as `{"$sum": 1}`, which are always shorter.
 """
 
 
@@ -59,17 +69,44 @@ class _Events(NamedTuple):
 
 def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> Series:
     """Compute the time series of a field. If the events exceed the row or byte limit, use a sample."""
+    view = without_removed(connection, view)
     positions, sampled = candidates(connection, view, query)
     condition, arguments = matching(connection, view, query)
     arguments["positions"] = json.dumps(positions)
     events = _Events(f"{LISTED} {condition}", arguments, happened_at(connection))
-    intervals = Intervals(_span(connection, events, view, query), query.points)
-    summaries = chain(
-        _grouped_json(connection, events, query.fields, intervals),
-        _decoded(connection, events, view, query.fields),
+    roll_ups = RollUpReader(connection, view, query)
+    timeline = Timeline(query, _span(connection, events, view, query, roll_ups))
+    loose = [tail_values(view, query.fields)]
+    if query.every is None and not query.increase:
+        timeline.add(_grouped_json(connection, events, query.fields, timeline.intervals))
+        timeline.add(_decoded(connection, events, query.fields))
+    else:
+        # SQL knows neither the calendar nor the rule of a counter.
+        for batch in _batches(connection, sorted(positions)):
+            read, _ = read_fields(
+                connection, condition, arguments | {"positions": json.dumps(batch)}, query.fields
+            )
+            loose.append(sorted_values(read, states=query.fields.states))
+    found = roll_ups.completed(timeline.series(roll_ups.parts(), (), loose, sampled=sampled))
+    return found if found.points or found.roll_up_us else _explained(connection, events, view, found)
+
+
+def _batches(connection: apsw.Connection, positions: list[int]) -> Iterator[list[int]]:
+    """Divide events into batches whose fields are small enough to hold in memory."""
+    if len(positions) > 1 and cost_of(connection, positions) > BATCH_BYTES:
+        yield from _batches(connection, positions[: len(positions) // 2])
+        yield from _batches(connection, positions[len(positions) // 2 :])
+    else:
+        yield positions
+
+
+def tail_values(view: ScanView, fields: Fields) -> Values:
+    """Return the values of the recent events that are only in memory."""
+    found = (
+        summary_of(decode_payload(row[DATA], row[CONTENT_TYPE]), fields, happened(row), row[POSITION])
+        for row in view.tail
     )
-    found = Series(intervals.group(summaries), intervals.length_us, sampled)
-    return found if found.points else _explained(connection, events, view, found)
+    return Values.of(filter(None, found))
 
 
 def _explained(connection: apsw.Connection, events: _Events, view: ScanView, empty: Series) -> Series:
@@ -87,30 +124,27 @@ def _explained(connection: apsw.Connection, events: _Events, view: ScanView, emp
     return empty._replace(events_without_value=count + len(view.tail), numeric_fields=tuple(names))
 
 
-def _span(connection: apsw.Connection, events: _Events, view: ScanView, query: SeriesQuery) -> Span:
+def _span(
+    connection: apsw.Connection, events: _Events, view: ScanView, query: SeriesQuery, roll_ups: RollUpReader
+) -> Span:
     """Return the requested time range. A missing bound defaults to the time of the first or the last event."""
     times = [time for time in (query.since_us, query.until_us) if time is not None]
     if len(times) < 2:
         sql = f"SELECT min({events.time}), max({events.time}) FROM {events.source}"  # noqa: S608 - constants
         times += (time for time in connection.execute(sql, events.arguments).get if time is not None)
         times += map(happened, view.tail)
+        times += roll_ups.ends()
     return Span(min(times, default=0), max(times, default=0))
 
 
-def _decoded(
-    connection: apsw.Connection, events: _Events, view: ScanView, fields: Fields
-) -> Iterator[Summary]:
-    """Decode in Python the events that SQL cannot aggregate, and yield a one-event summary for each.
-
-    These are the events in CBOR, and the recent events that are only in memory.
-    """
+def _decoded(connection: apsw.Connection, events: _Events, fields: Fields) -> Iterator[Summary]:
+    """Decode the events in CBOR, which SQL cannot aggregate, and yield a one-event summary for each."""
     stored = connection.execute(
         f"SELECT e.data, e.content_type, {events.time}, e.position FROM {events.source} "  # noqa: S608 - constants
         f"AND e.content_type = '{CBOR}'",
         events.arguments,
     )
-    in_tail = ((row[DATA], row[CONTENT_TYPE], happened(row), row[POSITION]) for row in view.tail)
-    for data, content_type, clock_us, position in chain(stored, in_tail):
+    for data, content_type, clock_us, position in stored:
         summary = summary_of(decode_payload(data, content_type), fields, clock_us, position)
         if summary is not None:
             yield summary
@@ -151,6 +185,52 @@ def _grouped_json(
         yield Summary(
             minimum, maximum, value, count, 0.0 if fields.states else math.nan if total is None else total
         )
+
+
+def read_fields(
+    connection: apsw.Connection, condition: str, arguments: dict[str, Any], fields: Fields
+) -> tuple[Values, dict[str, int]]:
+    """Read the raw values of `fields` from the selected events, in no particular order.
+
+    Also return the lowest selected version of each stream.
+    """
+    named = {"value": fields.value, "minimum": fields.minimum, "maximum": fields.maximum}
+    paths = {name: json_paths(name, path) for name, path in named.items() if path is not None}
+    texts = ", ".join(
+        f"iif(e.content_type IS NULL, {text_at(each)}, NULL) AS {name}" for name, each in paths.items()
+    )
+    lists = ", ".join(
+        f"'[' || ifnull(group_concat(iif({name} IS NULL OR ({name} GLOB '[[{{]*' "
+        f"AND length({name}) > {_NESTED_CHARACTERS}), 'null', {name})), '') || ']'"
+        for name in paths
+    )
+    # Fetch each column as one JSON array, because fetching row by row would reacquire the GIL for every row.
+    sql = f"""
+        WITH found AS MATERIALIZED (
+            SELECT e.stream, e.version, e.position, e.content_type, {happened_at(connection)} AS time_us, {texts}
+            FROM {LISTED} {condition}
+        ), firsts AS (SELECT stream, min(version) AS first FROM found GROUP BY stream)
+        SELECT (SELECT json_group_object(s.name, first) FROM firsts JOIN stream s ON s.id = stream),
+            json_group_array(time_us), json_group_array(position),
+            json_group_array(position) FILTER (WHERE content_type = '{CBOR}'), {lists}
+        FROM found
+    """  # noqa: S608 - constants
+    row = connection.execute(sql, arguments | dict(chain.from_iterable(map(dict.items, paths.values())))).get
+    versions, times_us, positions, in_cbor = map(json.loads, row[:4])
+    columns = dict(zip(paths, map(_parsed, row[4:]), strict=True))
+    indexes = {position: index for index, position in enumerate(positions)} if in_cbor else {}
+    sql = f"SELECT e.position, e.data FROM {LISTED}"  # noqa: S608 - constants
+    for position, raw in connection.execute(sql, {"positions": json.dumps(in_cbor)}):
+        data = decode_payload(raw, CBOR)
+        for name, column in columns.items():
+            column[indexes[position]] = value_at(data, named[name] or ())
+    return Values(times_us, positions, *(columns.get(name, ()) for name in named)), versions
+
+
+def _parsed(text: str) -> list[Any]:
+    """Decode a JSON array of field values, replacing each `{"$sum": n}` with n."""
+    items: list[Any] = json.loads(text, parse_int=float)
+    return [value_at(item, ()) for item in items] if "{" in text else items
 
 
 def json_paths(name: str, path: FieldPath | None) -> dict[str, str]:

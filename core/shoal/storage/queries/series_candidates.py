@@ -113,13 +113,16 @@ def _index_parts(
     """
     parts = []
     if query.stream_id is not None:
-        number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
+        # The rows of removed events, below `visible_from`, stay in the table until their space is reclaimed.
+        sql = "SELECT id, visible_from FROM stream WHERE name = :name"
+        number, visible_from = scalar(connection, sql, name=query.stream_id) or (None, 0)
         # Find the stream's first and last position, and skip the position ranges outside them. Converting a range to
         # stream versions costs two binary searches.
         end = "ifnull((SELECT position FROM event WHERE stream = :number ORDER BY version {} LIMIT 1), 0)"
         first, last = scalar(connection, f"SELECT {end.format('ASC')}, {end.format('DESC')}", number=number)
         near = [positions for positions in ranges if positions.start <= last and positions.stop > first]
         versions = [_versions(connection, query.stream_id, positions) for positions in near]
+        versions = [range(max(each.start, visible_from), each.stop) for each in versions]
         parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
         # Skip the event type index if only a sample is wanted and the access token is limited to some streams (`only`).
         # That index also lists the events of all other streams.

@@ -3,32 +3,25 @@
 from __future__ import annotations
 
 import json
-from itertools import chain
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import apsw
 
 from shoal.model.reads.blocks import Values, sorted_values
-from shoal.model.reads.series import Fields, SeriesQuery, value_at
+from shoal.model.reads.series import SeriesQuery
 from shoal.model.time.timestamps import ALWAYS
-from shoal.storage.queries.filters import happened_at, scalar, version_after
-from shoal.storage.queries.series import json_paths, text_at
-from shoal.storage.queries.series_candidates import LISTED, cost_of, matching
+from shoal.storage.queries.filters import scalar, version_after
+from shoal.storage.queries.series import read_fields
+from shoal.storage.queries.series_candidates import cost_of, matching
 from shoal.storage.tables.schema import CORRECTIONS
 from shoal.storage.tables.summaries_db import Changes, Chunk
 from shoal.storage.tables.time_index import candidate_ranges
 from shoal.store.common.ports import ScanView
-from shoal.types import CBOR, decode_payload
 
 DIRECT_EVENTS: Final = 1_024
 """A time series with at most this many events is computed directly, without precomputed summaries."""
 CHUNK_EVENTS: Final = 16_384
 CHUNK_BYTES: Final = 4 * 1024 * 1024
-_NESTED_CHARACTERS: Final = 512
-"""The length limit for JSON arrays and objects that the series query returns.
-
-Such values matter only as counter increments, such as `{"$sum": 1}`, which are always shorter.
-"""
 
 
 class Read(NamedTuple):
@@ -72,6 +65,10 @@ def _listed(connection: apsw.Connection, query: SeriesQuery, positions: range, c
         start, stop = (
             version_after(connection, name, end - 1) or 0 for end in (positions.start, positions.stop)
         )
+        # The rows of removed events stay in the table until their space is reclaimed.
+        start = max(
+            start, scalar(connection, "SELECT visible_from FROM stream WHERE name = :name", name=name) or 0
+        )
     sql = (
         f"SELECT json_group_array(position) FROM (SELECT position FROM event INDEXED BY event_by_{table} "  # noqa: S608 - constants
         f"WHERE {table} = (SELECT id FROM {table} WHERE name = :name) AND {key} >= :start AND {key} < :stop "
@@ -90,9 +87,10 @@ def read_chunk(connection: apsw.Connection, view: ScanView, query: SeriesQuery, 
     while len(positions) > 1 and (cost := cost_of(connection, positions)) > CHUNK_BYTES:
         positions, is_cut = positions[: max(1, int(0.9 * len(positions) * CHUNK_BYTES / cost))], True
     condition, arguments = matching(connection, view, query._replace(since_us=None, until_us=None))
-    found, versions = _fields(
+    found, versions = read_fields(
         connection, condition, arguments | {"positions": json.dumps(positions)}, query.fields
     )
+    values = sorted_values(found, states=query.fields.states)
     anchor = max(positions, default=0)
     chunk = Chunk(
         gap.start,
@@ -101,54 +99,19 @@ def read_chunk(connection: apsw.Connection, view: ScanView, query: SeriesQuery, 
         chain_at(connection, anchor),
         min(found.times_us, default=None),
         max(found.times_us, default=None),
+        has_only_values=len(values.values) == len(found.values),
     )
-    return Read(chunk, sorted_values(found, states=query.fields.states), len(positions), versions)
+    return Read(chunk, values, len(positions), versions)
 
 
-def _fields(
-    connection: apsw.Connection, condition: str, arguments: dict[str, Any], fields: Fields
-) -> tuple[Values, dict[str, int]]:
-    """Read the raw values of `fields` from the selected events, in no particular order.
-
-    Also return the lowest selected version of each stream.
-    """
-    named = {"value": fields.value, "minimum": fields.minimum, "maximum": fields.maximum}
-    paths = {name: json_paths(name, path) for name, path in named.items() if path is not None}
-    texts = ", ".join(
-        f"iif(e.content_type IS NULL, {text_at(each)}, NULL) AS {name}" for name, each in paths.items()
+def position_from(connection: apsw.Connection, stream_id: str, version: int) -> int | None:
+    """Return the position of the stream's first stored event that has at least this version, if there is one."""
+    sql = (
+        "SELECT position FROM event WHERE stream = (SELECT id FROM stream WHERE name = :name) "
+        "AND version >= :version ORDER BY version LIMIT 1"
     )
-    lists = ", ".join(
-        f"'[' || ifnull(group_concat(iif({name} IS NULL OR ({name} GLOB '[[{{]*' "
-        f"AND length({name}) > {_NESTED_CHARACTERS}), 'null', {name})), '') || ']'"
-        for name in paths
-    )
-    # Fetch each column as one JSON array, because fetching row by row would reacquire the GIL for every row.
-    sql = f"""
-        WITH found AS MATERIALIZED (
-            SELECT e.stream, e.version, e.position, e.content_type, {happened_at(connection)} AS time_us, {texts}
-            FROM {LISTED} {condition}
-        ), firsts AS (SELECT stream, min(version) AS first FROM found GROUP BY stream)
-        SELECT (SELECT json_group_object(s.name, first) FROM firsts JOIN stream s ON s.id = stream),
-            json_group_array(time_us), json_group_array(position),
-            json_group_array(position) FILTER (WHERE content_type = '{CBOR}'), {lists}
-        FROM found
-    """  # noqa: S608 - constants
-    row = connection.execute(sql, arguments | dict(chain.from_iterable(map(dict.items, paths.values())))).get
-    versions, times_us, positions, in_cbor = map(json.loads, row[:4])
-    columns = dict(zip(paths, map(_decoded, row[4:]), strict=True))
-    indexes = {position: index for index, position in enumerate(positions)} if in_cbor else {}
-    sql = f"SELECT e.position, e.data FROM {LISTED}"  # noqa: S608 - constants
-    for position, raw in connection.execute(sql, {"positions": json.dumps(in_cbor)}):
-        data = decode_payload(raw, CBOR)
-        for name, column in columns.items():
-            column[indexes[position]] = value_at(data, named[name] or ())
-    return Values(times_us, positions, *(columns.get(name, ()) for name in named)), versions
-
-
-def _decoded(text: str) -> list[Any]:
-    """Decode a JSON array of field values, replacing each `{"$sum": n}` with n."""
-    items: list[Any] = json.loads(text, parse_int=float)
-    return [value_at(item, ()) for item in items] if "{" in text else items
+    found: int | None = scalar(connection, sql, name=stream_id, version=version)
+    return found
 
 
 def chain_at(connection: apsw.Connection, position: int) -> bytes | None:

@@ -35,7 +35,7 @@ RETRY_MS: Final = 600_000
 """After a disk error, how long to wait before using the summaries file again."""
 BLOCK_VALUES: Final = 256
 
-_NAME: Final = "series-1.db"
+_NAME: Final = "series-2.db"
 """The name of the cache file. Increase its number whenever the stored format or its meaning changes.
 
 Cache files with any other name are deleted.
@@ -47,7 +47,7 @@ _SCHEMA: Final = """
     CREATE TABLE IF NOT EXISTS series (id INTEGER PRIMARY KEY, key BLOB NOT NULL UNIQUE, removed, corrections);
     CREATE TABLE IF NOT EXISTS chunk (
         id INTEGER PRIMARY KEY, series INTEGER NOT NULL REFERENCES series ON DELETE CASCADE,
-        start, stop, anchor, chain, first_us, last_us, is_partial, blocks, versions
+        start, stop, anchor, chain, first_us, last_us, is_partial, has_only_values, blocks, versions
     );
     CREATE INDEX IF NOT EXISTS chunk_by_series ON chunk (series, start);
     CREATE TABLE IF NOT EXISTS block (
@@ -83,6 +83,7 @@ class Chunk(NamedTuple):
     - `first_us` and `last_us` are the earliest and latest event times, or None if the chunk is empty. Events that lack
       a value count too.
     - `is_partial` means that the chunk ended early because no more events were needed or stored.
+    - `has_only_values` means that each of its events has a value.
     """
 
     start: int
@@ -92,6 +93,7 @@ class Chunk(NamedTuple):
     first_us: int | None
     last_us: int | None
     is_partial: bool = False
+    has_only_values: bool = False
 
     def overlaps(self, span: Span) -> bool:
         """Whether the chunk may have events in `span`."""
@@ -264,7 +266,12 @@ class SummariesDb:
 
     def values(self, chunk: int, block: int) -> Values:
         """Return the values of one block of a chunk."""
-        return Values(*self._unpacked("SELECT data FROM block WHERE chunk = ? AND number = ?", chunk, block))
+        # The rows keep their numbers when `trim` deletes others.
+        sql = (
+            "SELECT data FROM block WHERE chunk = ?1 AND number = "
+            "(SELECT number FROM block WHERE chunk = ?1 ORDER BY number LIMIT 1 OFFSET ?2)"
+        )
+        return Values(*self._unpacked(sql, chunk, block))
 
     def versions(self, chunk: int) -> dict[str, int]:
         """Map each stream that a summary chunk covers to the version of its first event in that chunk."""
@@ -281,6 +288,25 @@ class SummariesDb:
             self._rows("INSERT INTO block VALUES (?, ?, ?)", number, index, data)
         self._rows("COMMIT")
         return int(number)
+
+    def trim(self, chunk: int, position: int, versions: dict[str, int]) -> None:
+        """Delete a chunk's values before `position`, unless none would stay. Only changed blocks are written."""
+        numbers = self._rows("SELECT number FROM block WHERE chunk = ? ORDER BY number", chunk)
+        old = [self.values(chunk, index) for index in range(len(numbers))]
+        new = [block.from_position(position) for block in old]
+        blocks = Blocks.of([block for block in new if block.values])
+        if not blocks.events:
+            return
+        self._rows(
+            "BEGIN; UPDATE chunk SET first_us = ?, last_us = ?, blocks = ?, versions = ? WHERE id = ?",
+            *(blocks.first_us[0], blocks.last_us[-1], _packed(blocks), _packed(versions), chunk),
+        )
+        for (number,), before, after in zip(numbers, old, new, strict=True):
+            if not after.values:
+                self._rows("DELETE FROM block WHERE chunk = ? AND number = ?", chunk, number)
+            elif len(after.values) < len(before.values):
+                self._rows("REPLACE INTO block VALUES (?, ?, ?)", chunk, number, _packed(after))
+        self._rows("COMMIT")
 
     def remove(self, series: int, chunks: Iterable[int], now: Changes) -> None:
         """Delete chunks of a series, and record that its remaining chunks reflect the changes in `now`."""

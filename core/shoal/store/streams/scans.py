@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
-from functools import partial
+from datetime import UTC
+from functools import partial, reduce
 from typing import Final, Protocol
 
 from shoal.accel.filter import filter_by_wildcard
-from shoal.errors import Timeout
+from shoal.errors import InvalidRequest, Timeout
+from shoal.model.reads.calendar import Every, parse_every
 from shoal.model.reads.field_index import Indexed
+from shoal.model.reads.increase import Run, increases
 from shoal.model.reads.latest import LatestStream, StreamSearch
 from shoal.model.reads.series import Series, SeriesQuery
 from shoal.model.rows import STREAM_ID
-from shoal.model.time.timestamps import EARLIEST_US
+from shoal.model.time.timestamps import ALWAYS, EARLIEST_US
 from shoal.store.common.ports import Bounds, Relation, ScanView, Scope
 from shoal.store.common.read_limiter import ReadLimiter
+from shoal.store.common.zones import parse_zone
 from shoal.store.pipeline.context import StoreContext
 from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
 
@@ -24,6 +29,8 @@ CONCURRENT_SCANS: Final = 2
 Further scans wait without occupying a thread, so that a dashboard with many charts cannot block other requests.
 """
 WAITING_SCANS: Final = 64
+COUNTED_STREAMS: Final = 1_000
+"""The maximum number of streams in which an increase by event type looks for counters."""
 _LOOK_BACK_US: Final = (60 * 10**6, 3_600 * 10**6, 3 * 86_400 * 10**6, 200 * 86_400 * 10**6, 2**62)
 """The successively longer periods in which to look for the last value before a queried time range.
 
@@ -62,17 +69,54 @@ class LocalScans:
         )
 
     async def series(self, query: SeriesQuery, scope: Scope) -> Series:
-        """Return a numeric field's values over time. Raises Timeout, TooBusy.
+        """Return a numeric field's values over time, also from roll-ups. Raises InvalidRequest, Timeout, TooBusy.
 
-        The result may be only a sample while the cached summaries of the series are still being built.
+        The result may be only a sample while the cached summaries of the series are still being built. It then has no
+        increases, because a sample may miss a reset.
         """
+        check_series(query)
+        if not query.increase:
+            return await self._series(query, scope)
+        if query.stream_id is None:
+            return await self._series_of_counters(query, scope)
+        found = await self._series(query, scope)
+        if found.sampled or not found.points:
+            return found
+        before = await self._look_back(query, scope)
+        if before.sampled:
+            return found._replace(sampled=True)
+        earlier = reduce(Run.then, before.runs.values()) if before.runs else None
+        return found._replace(increases=dict.fromkeys(found.points, 0.0) | increases(found.runs, earlier))
+
+    async def _series_of_counters(self, query: SeriesQuery, scope: Scope) -> Series:
+        """Return the series of an event type. Each stream is a counter of its own, and their increases are added."""
+        found = await self._series(query._replace(increase=False), scope)
+        if found.sampled or not found.points or found.span is None:
+            return found
+        names = await self.series_streams(StreamSearch(), scope, COUNTED_STREAMS + 1)
+        if len(names) > COUNTED_STREAMS:
+            raise InvalidRequest(
+                f"an increase is computed for each stream, and there are more than {COUNTED_STREAMS:,}: "
+                "name a stream, or a pattern of streams",
+                pointer="increase",
+            )
+        totals = dict.fromkeys(found.points, 0.0)
+        sampled = False
+        for name in names:
+            one = await self.series(query._replace(stream_id=name, **found.span._asdict()), scope)
+            sampled |= one.sampled
+            for start_us in one.increases.keys() & totals.keys():
+                totals[start_us] += one.increases[start_us]
+        return found._replace(sampled=True) if sampled else found._replace(increases=totals)
+
+    async def _series(self, query: SeriesQuery, scope: Scope) -> Series:
         context = self._context
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
         async with self._limiter.take():
             view = partial(scan_view, context, scope, selection, query.stream_id)
             exact = await self._summaries.series(view, query)
-            if exact is not None and exact.points:
+            if exact is not None and (exact.points or exact.roll_up_us):
                 return exact
             try:
                 found = await context.reader.run(context.queries.series, view(), query)
@@ -89,14 +133,22 @@ class LocalScans:
 
         Return a series with one point that holds the value. If no value is found, the series is empty.
         """
+        return await self._look_back(query._replace(increase=False), scope)
+
+    async def _look_back(self, query: SeriesQuery, scope: Scope) -> Series:
+        """Return one point with the last value before the query's range, or for an increase with the last two."""
         found = Series({}, 1, sampled=False)
-        end_us = start_us = EARLIEST_US if query.since_us is None else query.since_us
+        if query.since_us is None or query.since_us == EARLIEST_US:
+            return found
+        before = query._replace(until_us=query.since_us - 1, points=1, every=None, looks_back=True)
         for length_us in _LOOK_BACK_US:
-            if found.points or found.sampled or end_us == EARLIEST_US:
+            since_us = max(EARLIEST_US, query.since_us - length_us)
+            found = await self._series(before._replace(since_us=since_us), scope)
+            is_enough = (
+                any(not run.is_single for run in found.runs.values()) if query.increase else found.points
+            )
+            if is_enough or found.sampled or since_us == EARLIEST_US:
                 break
-            since_us = max(EARLIEST_US, start_us - length_us)
-            found = await self.series(query._replace(since_us=since_us, until_us=end_us - 1, points=1), scope)
-            end_us = since_us
         return found
 
     async def lost(self, scope: Scope, stream_id: str | None, pattern: str | None) -> int:
@@ -110,6 +162,16 @@ class LocalScans:
         context = self._context
         view = scan_view(context, scope, EventFilter(system=scope.system), search.stream_id)
         return await context.reader.run(context.queries.stream_ids, view, search, count)
+
+    async def series_streams(self, search: StreamSearch, scope: Scope, count: int) -> list[str]:
+        """Like `stream_ids` for a pattern, but also with the streams of which only roll-ups are left."""
+        context = self._context
+        # In this order, a stream whose last events are removed meanwhile is in one of the lists.
+        names = await self.stream_ids(search, scope, count)
+        rolled_up = await context.reader.run(
+            context.queries.rolled_up_ids, _stored_view(context, scope), search
+        )
+        return sorted({*names, *rolled_up})[:count]
 
     async def latest(self, stream_ids: Sequence[str], scope: Scope) -> list[LatestStream]:
         """Return the latest values of the given streams. Raises Timeout, TooBusy.
@@ -143,9 +205,30 @@ class LocalScans:
         return EventsPage([Event.of_row(row) for row in rows], head, reached)
 
 
+async def calendar(every: str | None, zone: str | None) -> Every | None:
+    """Return the intervals that the parameters `every` and `zone` of a series name. Raises InvalidRequest."""
+    if every is None:
+        if zone is not None:
+            raise InvalidRequest(
+                "a zone applies only to intervals of the calendar: add every, such as 1d", pointer="zone"
+            )
+        return None
+    return parse_every(every, UTC if zone is None else await asyncio.to_thread(parse_zone, zone, "zone"))
+
+
+def check_series(query: SeriesQuery) -> None:
+    """Raise InvalidRequest for a query that can be refused without reading anything."""
+    if query.increase and query.fields.states:
+        raise InvalidRequest("states do not grow: leave out `increase` or `states`", pointer="increase")
+    if query.every is not None and query.since_us is not None and query.until_us is not None:
+        query.every.check(query.span(ALWAYS))
+
+
 def _stored_view(context: StoreContext, scope: Scope) -> ScanView:
     """Return a view without the rows that are only in memory."""
-    return ScanView(scope, context.memory.base, dict(context.memory.hidden()), [])
+    return ScanView(
+        scope, context.memory.base, dict(context.memory.hidden()), [], context.memory.pending_roll_ups()
+    )
 
 
 def scan_view(
@@ -161,4 +244,4 @@ def scan_view(
         names = {row[STREAM_ID] for row in rows}
         allowed = {name for pattern in scope.patterns for name in filter_by_wildcard(names, pattern)}
         rows = [row for row in rows if row[STREAM_ID] in allowed]
-    return ScanView(scope, memory.base, dict(memory.hidden()), rows)
+    return ScanView(scope, memory.base, dict(memory.hidden()), rows, memory.pending_roll_ups())

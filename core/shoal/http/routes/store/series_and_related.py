@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from typing import Annotated, Final, Literal
 from urllib.parse import quote
@@ -32,8 +33,10 @@ from shoal.model.reads.latest import LatestStream, StreamSearch, shortened
 from shoal.model.reads.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
 from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.store.common.ports import Relation, Scope
+from shoal.store.streams.scans import calendar, check_series
 from shoal.types import MAX_VERSION, Direction, Limits, timestamp
 
+DEFAULT_POINTS: Final = 200
 MAX_POINTS: Final = 500
 RESPONSE_POINTS: Final = 50_000
 """The maximum number of time series points in one response, summed over all streams."""
@@ -41,6 +44,8 @@ SEARCHED_STREAMS: Final = 1_000
 """The maximum number of streams that one time series request examines."""
 MAX_LATEST: Final = 200
 LATEST_BATCH: Final = 25
+_TURN_POINTS: Final = 1_000
+"""After formatting this many points, a request lets others run."""
 
 Field = Annotated[
     Text,
@@ -48,7 +53,11 @@ Field = Annotated[
 ]
 PointLimit = Annotated[
     int,
-    Meta(ge=1, le=MAX_VERSION, description=f"The number of intervals, which is capped at {MAX_POINTS}."),
+    Meta(
+        ge=1,
+        le=MAX_VERSION,
+        description=f"The number of intervals, which is {DEFAULT_POINTS} by default and capped at {MAX_POINTS}.",
+    ),
 ]
 
 
@@ -60,6 +69,9 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
     and the last event. For events that summarise several values, `min_field` and `max_field` name the fields with the
     minimum and the maximum. `previous` asks for the last value before `from`.
 
+    `every`, such as `15m`, `1h`, `1d`, `1w` or `1mo`, replaces `points` by at most 50,000 intervals of the calendar in
+    `zone`, which is UTC by default. `increase` adds how much a counter grew in each interval.
+
     With `stream_pattern`, the response has a series for each of up to `limit` streams, beginning after the id `after`.
     `format=csv` is the same as `Accept: text/csv`. `bom` begins the table with the byte-order mark that Excel needs.
     """
@@ -70,7 +82,10 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
     stream_pattern: Pattern | None = None
     since: Since | None = msgspec.field(default=None, name="from")
     until: Until | None = None
-    points: PointLimit = 200
+    points: PointLimit | None = None
+    every: Text | None = None
+    zone: Text | None = None
+    increase: bool = False
     min_field: Field | None = None
     max_field: Field | None = None
     states: bool = False
@@ -86,6 +101,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
 
     `time` is the start of the interval, and `epoch_us` is the same time in microseconds since 1970. `last_epoch_us` is
     the time of the last value. In a series of text values, the values are compared as text, and there is no mean.
+    `increase` appears on request, unless the series is sampled.
     """
 
     time: str
@@ -96,6 +112,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     count: int
     last_epoch_us: int
     mean: float | UnsetType = UNSET
+    increase: float | UnsetType = UNSET
 
 
 class PreviousValue(msgspec.Struct, frozen=True):
@@ -111,6 +128,9 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
 
     If `sampled` is true, only a sample of the events was read. `lost` appears if damage has destroyed events that
     could have had values, and is their number.
+
+    `rolled_up_until` and `roll_up_us` appear if the intervals are finer than roll-ups, or not aligned with them. Before
+    that time, the values of each `roll_up_us` are in one point. With `every`, `interval_us` is the usual length.
 
     With `stream_pattern`, `series` replaces `points`. `series` has an item with `stream_id` and `points` for each
     stream that has values, and all items have the same intervals. To get the next page, pass `next` as `after`. On the
@@ -130,6 +150,8 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
     events_without_value: int | UnsetType = UNSET
     numeric_fields: tuple[str, ...] | UnsetType = UNSET
     lost: int | UnsetType = UNSET
+    rolled_up_until: str | UnsetType = UNSET
+    roll_up_us: int | UnsetType = UNSET
 
 
 class LatestRead(ReadQuery, frozen=True, kw_only=True):
@@ -183,34 +205,48 @@ ROUTES: Final = RouteTable()
 )
 async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     """Respond with a time series of one field's values."""
-    checked = _checked(query, call.context.limits)
+    checked = _checked(query, call.context.limits)._replace(every=await calendar(query.every, query.zone))
+    check_series(checked)
     call.check_stream(query.stream)
     scope = Scope(call.access.patterns, call.access.names_system(query.stream or query.stream_pattern))
     in_csv = call.media == CSV or query.format == "csv"
-    lost = await call.store.scans.lost(scope, query.stream, query.stream_pattern) or UNSET
+    lost = await call.store.scans.lost(scope, query.stream, query.stream_pattern)
     if query.stream_pattern is None:
-        one = msgspec.structs.replace(await _series(call, checked, scope, previous=query.previous), lost=lost)
-        return await _csv(call, [one], query, {}, lost or 0) if in_csv else call.respond_with_data(one)
-    page = msgspec.structs.replace(await _series_of_streams(call, query, checked, scope), lost=lost)
+        one = _with_lost(await _series(call, checked, scope, previous=query.previous), lost)
+        return await _csv(call, [one], query, {}, one.lost or 0) if in_csv else call.respond_with_data(one)
+    page = _with_lost(await _series_of_streams(call, query, checked, scope), lost)
     headers = {"Link": _next_link(call, page.next)} if page.next else {}
     if not in_csv:
         return call.respond_with_data(page, headers=headers)
     if page.next and query.limit is None:
         # Refuse instead of returning only the first page, because a CSV file cannot show that it is incomplete.
         raise InvalidRequest(
-            "the pattern matches too many streams for one file: narrow it, ask for fewer `points`, "
+            "the pattern matches too many streams for one file: narrow it, ask for fewer intervals, "
             "or set `limit` and follow the header `Link`",
             pointer="stream_pattern",
         )
-    return await _csv(call, page.series or [], query, headers, lost or 0)
+    return await _csv(call, page.series or [], query, headers, page.lost or 0)
+
+
+def _with_lost(found: SeriesPoints, lost: int) -> SeriesPoints:
+    return msgspec.structs.replace(found, lost=(found.lost or 0) + lost or UNSET)
 
 
 async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: bool) -> SeriesPoints:
     found = await call.store.scans.series(query, scope)
     before = await call.store.scans.preceding(query, scope) if previous else Series({}, 1, sampled=False)
     last = max((each.last for each in before.points.values()), default=None)
+    points = []
+    for start_us, each in found.points.items():
+        points.append(_point(start_us, each, found.increases.get(start_us)))
+        if len(points) % _TURN_POINTS == 0:
+            await asyncio.sleep(0)
+    coarse = found if found.roll_up_us else before
     return SeriesPoints(
-        points=[_point(start_us, each) for start_us, each in found.points.items()],
+        points=points,
+        rolled_up_until=UNSET if coarse.rolled_up_until_us is None else timestamp(coarse.rolled_up_until_us),
+        roll_up_us=coarse.roll_up_us or UNSET,
+        lost=found.lost or UNSET,
         interval_us=found.interval_us,
         sampled=found.sampled or before.sampled,
         previous=UNSET
@@ -221,7 +257,7 @@ async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: boo
     )
 
 
-def _point(start_us: int, summary: Summary) -> SeriesPoint:
+def _point(start_us: int, summary: Summary, increase: float | None) -> SeriesPoint:
     low, high, last, mean = summary.minimum, summary.maximum, summary.last, summary.mean
     return SeriesPoint(
         timestamp(start_us),
@@ -232,6 +268,7 @@ def _point(start_us: int, summary: Summary) -> SeriesPoint:
         summary.events,
         last.clock_us,
         UNSET if mean is None else mean,
+        UNSET if increase is None or not math.isfinite(increase) else increase,
     )
 
 
@@ -240,29 +277,39 @@ async def _series_of_streams(
 ) -> SeriesPoints:
     """Return a page with a series for each stream that matches the pattern and has values."""
     search = StreamSearch(pattern=requested.stream_pattern, after=requested.after)
-    names = await call.store.scans.stream_ids(search, scope, SEARCHED_STREAMS + 1)
+    names = await call.store.scans.series_streams(search, scope, SEARCHED_STREAMS + 1)
     following = names[SEARCHED_STREAMS - 1] if len(names) > SEARCHED_STREAMS else None
     queries = [query._replace(stream_id=name) for name in names[:SEARCHED_STREAMS]]
     limit = min(requested.limit or SEARCHED_STREAMS, RESPONSE_POINTS // query.points)
     # Make the time range cover `limit + 1` streams. The loop below learns that there is a next page only if the extra
     # stream has points in that range.
-    span = await _shared_span(call, query, queries, scope, limit + 1)
+    span = None if query.every else await _shared_span(call, query, queries, scope, limit + 1)
     previous = requested.previous and query.since_us is not None
     found: list[SeriesPoints] = []
-    sampled, without_value = False, 0
+    coarse: list[tuple[str, int]] = []
+    sampled, without_value, points, lost = False, 0, 0, 0
     suggested: tuple[str, ...] = ()
     for each in queries:
         one = await _series(call, each._replace(**span._asdict()) if span else each, scope, previous=previous)
         if one.points or one.previous:
-            if len(found) == limit:
+            points += len(one.points or ())
+            if len(found) == limit or (found and points > RESPONSE_POINTS):
                 following = found[-1].stream_id or None
                 break
-            found.append(msgspec.structs.replace(one, stream_id=each.stream_id))
+            found.append(msgspec.structs.replace(one, stream_id=each.stream_id, lost=UNSET))
+        if one.rolled_up_until and one.roll_up_us:
+            coarse.append((one.rolled_up_until, one.roll_up_us))
         sampled |= one.sampled
+        lost += one.lost or 0
         without_value += one.events_without_value or 0
         suggested = suggested or one.numeric_fields or ()
-    interval_us = Intervals(span, query.points).length_us if span else 1
-    page = SeriesPoints(series=found, interval_us=interval_us, sampled=sampled, next=following)
+    interval_us = Intervals(span or Span(0, 0), query.points, query.every).length_us
+    page = SeriesPoints(
+        series=found, interval_us=interval_us, sampled=sampled, next=following, lost=lost or UNSET
+    )
+    if coarse:
+        times, lengths = zip(*coarse, strict=True)
+        page = msgspec.structs.replace(page, rolled_up_until=max(times), roll_up_us=max(lengths))
     if found or not without_value:
         return page
     return msgspec.structs.replace(page, events_without_value=without_value, numeric_fields=suggested)
@@ -279,7 +326,7 @@ async def _shared_span(
     times = [time for time in (query.since_us, query.until_us) if time is not None]
     for each in queries if len(times) < 2 else ():
         for start_us, summary in (
-            await call.store.scans.series(each._replace(points=1), scope)
+            await call.store.scans.series(each._replace(points=1, increase=False), scope)
         ).points.items():
             times += (start_us, summary.last.clock_us)
             limit -= 1
@@ -302,20 +349,32 @@ async def _csv(
 ) -> web.StreamResponse:
     """Respond with one CSV row per stream and time interval.
 
-    The column `lost` is added only if events were lost, so that other tables keep their columns.
+    The column `lost` is added only if events were lost, `increase` only on request, and `roll_up_us` only if roll-ups
+    did not fit into the intervals. Other tables keep their columns.
     """
     gap = {"lost": lost} if lost else {}
+    is_coarse = any(one.roll_up_us for one in found)
+    added = [
+        name for name, is_wanted in (("increase", query.increase), ("roll_up_us", is_coarse)) if is_wanted
+    ]
     rows: dict[int, list[tuple[object, ...]]] = defaultdict(list)
     for one in found:
         name = one.stream_id or query.stream
-        for point in one.points or ():
+        for index, point in enumerate(one.points or ()):
             values = (point.min, point.max, None if point.mean is UNSET else point.mean, point.last)
-            rows[point.epoch_us].append((name, point.time, *values, point.count, one.sampled, *gap.values()))
-        await asyncio.sleep(0)  # a large table must not block other requests
-    columns = ("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *gap)
+            extra = {
+                "increase": None if point.increase is UNSET else point.increase,
+                "roll_up_us": one.roll_up_us if point.time < (one.rolled_up_until or "") else None,
+            }
+            rows[point.epoch_us].append(
+                (name, point.time, *values, point.count, one.sampled, *map(extra.get, added), *gap.values())
+            )
+            if index % _TURN_POINTS == 0:
+                await asyncio.sleep(0)  # a large table must not block other requests
+    columns = ("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *added, *gap)
     table = CsvWriter(columns, bom=query.bom)
     if lost and not rows:
-        table.add((query.stream, *[None] * 5, 0, False, lost))
+        table.add((query.stream, *[None] * 5, 0, False, *[None] * len(added), lost))
     # Grafana splits a table into one line for each stream only if the rows are sorted by time.
     for start_us in sorted(rows):
         for row in rows.pop(start_us):
@@ -348,6 +407,8 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
         raise InvalidRequest(
             "states are not summarised: leave out `min_field` and `max_field`", pointer="states"
         )
+    if query.every is not None and query.points is not None:
+        raise InvalidRequest("give either `every` or `points`", pointer="every")
     fields = Fields(
         field_path(query.field, "field"),
         None if query.min_field is None else field_path(query.min_field, "min_field"),
@@ -356,7 +417,8 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
     )
     since_us = None if query.since is None else parse_timestamp(query.since, "from")
     until_us = None if query.until is None else parse_timestamp(query.until, "until")
-    return SeriesQuery(query.type, query.stream, fields, since_us, until_us, min(query.points, MAX_POINTS))
+    points = 1 if query.every else min(query.points or DEFAULT_POINTS, MAX_POINTS)
+    return SeriesQuery(query.type, query.stream, fields, since_us, until_us, points, increase=query.increase)
 
 
 @ROUTES.add(

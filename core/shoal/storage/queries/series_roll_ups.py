@@ -1,0 +1,155 @@
+"""Reads the roll-ups of a series, in the same transaction as its events, so that each event counts once."""
+
+from __future__ import annotations
+
+import heapq
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from functools import partial
+from itertools import chain, count, repeat
+
+import apsw
+
+from shoal.accel.filter import filter_by_wildcard
+from shoal.model.machine.commands import RollUpRow
+from shoal.model.machine.roll_ups import ROW_SPAN_US
+from shoal.model.reads.latest import StreamSearch
+from shoal.model.reads.roll_ups import RollUp, column, intervals, lost_events
+from shoal.model.reads.series import Series, SeriesQuery
+from shoal.model.reads.timeline import RolledUp
+from shoal.model.rows import STREAM_ID, VERSION
+from shoal.model.time.timestamps import ALWAYS, LATEST_US
+from shoal.storage.queries import roll_ups
+from shoal.storage.queries.filters import scalar
+from shoal.store.common.ports import ScanView, Scope
+
+
+def without_removed(connection: apsw.Connection, view: ScanView) -> ScanView:
+    """Drop the rows from the view's tail that were removed after it was taken. They may be in roll-ups by now."""
+    if not view.tail:
+        return view
+    sql = (
+        "SELECT json_group_object(name, visible_from) FROM stream "
+        "WHERE name IN (SELECT value FROM json_each(:names))"
+    )
+    firsts = json.loads(scalar(connection, sql, names=json.dumps([*{row[STREAM_ID] for row in view.tail}])))
+    return view._replace(tail=[row for row in view.tail if row[VERSION] >= firsts.get(row[STREAM_ID], 0)])
+
+
+def rolled_up_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch) -> list[str]:
+    """Return the sorted ids of the readable streams with roll-ups that match the `pattern` and `after` of `search`."""
+    names = _readable(roll_ups.streams(connection, view.roll_ups), view.scope)
+    return [name for name in filter_by_wildcard(names, search.pattern or "*") if name > (search.after or "")]
+
+
+def _readable(names: Sequence[str], scope: Scope) -> list[str]:
+    allowed = {name for pattern in scope.patterns or ("*",) for name in filter_by_wildcard(names, pattern)}
+    return [name for name in names if name in allowed and (scope.system or not name.startswith("$"))]
+
+
+class RollUpReader:
+    """The roll-ups that one query reads. It holds one row at a time."""
+
+    def __init__(self, connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> None:
+        self._rows = partial(roll_ups.rows, connection, view.roll_ups)
+        self._query = query
+        self._span = query.span(ALWAYS)
+        self._names: list[str]
+        if self._span.since_us > self._span.until_us:
+            self._names = []
+        elif query.stream_id is None:
+            self._names = rolled_up_ids(connection, view, StreamSearch())
+        else:
+            self._names = _readable([query.stream_id], view.scope)
+        self._found_in: set[str] = set()
+        self._lost = 0
+
+    def ends(self) -> list[int]:
+        """Return times within the query's range, among which are those of its first and its last rolled-up value."""
+        found: list[int] = []
+        for name in self._names:
+            if self._query.since_us is None:
+                found += self._end(name, backward=False)
+            if self._query.until_us is None:
+                found += self._end(name, backward=True)
+        return found
+
+    def _end(self, name: str, *, backward: bool) -> list[int]:
+        since_us, until_us = self._span
+        ends: list[int] = []
+        with closing(self._rows(name, since_us, until_us + 1, backward=backward)) as rows:
+            # Rows of different interval lengths overlap, so the first row with a value may not have the outermost one.
+            for row in rows:
+                if ends and (row.start_us + ROW_SPAN_US < ends[1] if backward else row.start_us > ends[0]):
+                    break
+                if ends and backward and row.end_us <= ends[1]:
+                    continue
+                found = column(_decodable(row), self._query.fields, self._query.event_type)
+                for first_us, last_us in (
+                    zip(found.first_times_us, found.last_times_us, strict=True) if found else ()
+                ):
+                    if first_us <= until_us and last_us >= since_us:
+                        times = (*ends, max(first_us, since_us), min(last_us, until_us))
+                        ends = [min(times), max(times)]
+        return ends
+
+    def parts(self) -> Iterator[RolledUp]:
+        """Yield the intervals of the rows that overlap the query's range, for each stream sorted by `first_us`."""
+        return chain.from_iterable(map(self._parts_of, self._names))
+
+    def _parts_of(self, name: str) -> Iterator[RolledUp]:
+        waiting: list[tuple[int, int, RolledUp]] = []
+        numbers = count()
+        with closing(self._rows(name, self._span.since_us, self._span.until_us + 1)) as rows:
+            for row in rows:
+                while waiting and waiting[0][0] < row.start_us:
+                    yield heapq.heappop(waiting)[2]
+                decodable = _decodable(row)
+                self._lost += sum(
+                    n for start_us, n in lost_events(decodable).items() if self._touches(start_us, row)
+                )
+                for part in self._parts_in(decodable, opening=False):
+                    self._found_in.add(name)
+                    heapq.heappush(waiting, (part.first_us, next(numbers), part))
+        yield from (part for _, _, part in sorted(waiting))
+
+    def _touches(self, start_us: int, row: RollUpRow) -> bool:
+        return self._span.since_us < start_us + row.interval_us and start_us <= self._span.until_us
+
+    def _parts_in(self, row: RollUp, *, opening: bool) -> Iterator[RolledUp]:
+        found = column(row, self._query.fields, self._query.event_type, opening=opening)
+        if found is None:
+            return iter(())
+        wants_runs = (self._query.increase or self._query.looks_back) and not self._query.fields.states
+        return map(
+            RolledUp,
+            found.starts_us,
+            repeat(row.interval_us),
+            found.first_times_us,
+            found.summaries(),
+            found.runs() if wants_runs else repeat(None),
+            repeat(partial(self._parts_in, row, opening=True)),
+        )
+
+    def completed(self, series: Series) -> Series:
+        """Add to a series what `parts` has found out: how many events were lost, and where the roll-ups end."""
+        until_us = max(map(self._until_us, self._found_in)) if series.roll_up_us else None
+        return series._replace(rolled_up_until_us=until_us, lost=self._lost)
+
+    def _until_us(self, name: str) -> int:
+        """Return the end of the stream's last rolled-up interval."""
+        until_us = ALWAYS.since_us
+        with closing(self._rows(name, backward=True)) as rows:
+            for row in rows:
+                if row.start_us + ROW_SPAN_US < until_us:
+                    break
+                if row.end_us > until_us:
+                    until_us = max(
+                        [until_us, *(each + row.interval_us for each in intervals(_decodable(row)))]
+                    )
+        return min(until_us, LATEST_US)
+
+
+def _decodable(row: RollUpRow) -> RollUp:
+    return RollUp(row.start_us, row.interval_us, row.end_us, row.data)
