@@ -29,6 +29,7 @@ TINY = Sizes(
     wear_single=50,
     wear_batched=500,
     slow_s=60,
+    gathered_readings=10,
     quiet_s=0.1,
     latency_events=10,
     catch_up_events=1_000,
@@ -56,7 +57,10 @@ async def test_a_scenario_measures_all_its_rows(name: str, bench: Bench) -> None
     assert [one_line(row) for row in rows if row.problem or row.value is None] == []
 
 
-@pytest.mark.parametrize(("name", "finder"), [("mqtt-in", "_mosquitto"), ("output-postgresql", "_initdb")])
+@pytest.mark.parametrize(
+    ("name", "finder"),
+    [("mqtt-in", "_mosquitto"), ("mqtt-gather", "_mosquitto"), ("output-postgresql", "_initdb")],
+)
 async def test_a_row_without_its_server_says_what_to_install(
     name: str, finder: str, bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:

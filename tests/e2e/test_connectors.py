@@ -130,6 +130,15 @@ async def test_the_commands_report_a_broker_that_cannot_be_reached(tmp_path, mon
         assert json.loads(await shoal(node, "input list --json")) == {"inputs": []}
 
 
+async def test_the_time_to_gather_is_a_duration_with_a_limit(tmp_path):
+    async with running_node(tmp_path) as node:
+        command = f"input set home mqtt://127.0.0.1:{free_port()} --topic a --gather"
+        assert "at most 60s" in await shoal(node, f"{command} 2m", 2)
+        await shoal(node, f"{command} 0.5s")
+        assert "gathered for 0.5s" in await shoal(node, "input list")
+        assert "gathered" not in await shoal(node, f"{command} off")
+
+
 async def test_a_wildcard_of_the_wrong_kind_gets_a_warning(tmp_path):
     url = f"mqtt://127.0.0.1:{free_port()}"
     async with running_node(tmp_path) as node:

@@ -37,10 +37,18 @@ def stored(node):
 
 
 @pytest.mark.parametrize(
-    ("victim", "rounds"),
-    [("node", 1), *(pytest.param(each, 4, marks=pytest.mark.soak) for each in ("node", "leader", "broker"))],
+    ("victim", "rounds", "gather_ms"),
+    [
+        ("node", 1, 0),
+        ("node", 1, 1_000),
+        *(
+            pytest.param(each, 4, gather_ms, marks=pytest.mark.soak)
+            for each in ("node", "leader", "broker")
+            for gather_ms in (0, 1_000)
+        ),
+    ],
 )
-def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds):
+def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds, gather_ms):
     chance = random.Random(FIRST_SEED)
     names = ("a", "b", "c") if victim == "leader" else ("a",)
     with closing(Mosquitto()) as broker, running(tmp_path, *names) as nodes, ThreadPoolExecutor(1) as pool:
@@ -49,7 +57,8 @@ def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds):
         def status():
             return nodes[0].call("GET", "/v1/inputs")["inputs"][0]["status"]
 
-        eventually(lambda: nodes[0].call("PUT", "/v1/inputs/home", {"url": broker.url, "topics": ["t/+"]}))
+        definition = {"url": broker.url, "topics": ["t/+"], "gather_ms": gather_ms}
+        eventually(lambda: nodes[0].call("PUT", "/v1/inputs/home", definition))
         eventually(lambda: status()["state"] == "running")
         for first in range(0, rounds * PER_ROUND, PER_ROUND):
             leader = nodes[0]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 
 import aiohttp
 import msgspec
@@ -17,7 +19,7 @@ from tests.released.test_alarms_of_releases import level_2, released_node  # noq
 from tests.support.fakes.output_target import set_output, until_status
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.released import data as kept
-from tests.support.released.build import NoHistory, build
+from tests.support.released.build import NoHistory, build, environ_of
 from tests.support.released.cluster import cluster, replace_release
 
 
@@ -75,3 +77,37 @@ async def test_the_output_of_a_release_keeps_its_position_through_an_upgrade_and
         await set_output(node, f"shoal+{second.url}", start="now")
         await until_status(node, lag=0, transferred=1)
         assert [each["data"] for each in (await second.call("GET", "/v1/events")).json["events"]] == ["waits"]
+
+
+OLD_LISTING = """
+import asyncio, sys, shoal
+
+async def main():
+    async with shoal.connect(sys.argv[1]) as store:
+        print([each.name for each in (await store.inputs.list()).inputs])
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+async def test_gathering_needs_level_4_and_does_not_disturb_a_release(tmp_path):
+    try:
+        release = await asyncio.to_thread(build, "99698b2")
+    except NoHistory as reason:
+        pytest.skip(str(reason))
+    plain = InputDefinition("mqtt://127.0.0.1:1", ("a",))
+    gathering = msgspec.structs.replace(plain, gather_ms=1_000)
+    board, names = tmp_path / "board", []
+    for node in released_node(board, release), running_node(board), released_node(board, release):
+        async with node as running, shoal.connect(running.url) as store:
+            with pytest.raises(InvalidRequest, match="gather_ms needs feature level 4: update every node"):
+                await store.inputs.set("gathers", gathering)
+            names.append(f"plain-{len(names)}")
+            await store.inputs.set(names[-1], plain)
+            assert [each.name for each in (await store.inputs.list()).inputs] == names
+    async with running_node(tmp_path / "new") as node, shoal.connect(node.url) as store:
+        await store.inputs.set("gathers", gathering)
+        command = [sys.executable, "-c", OLD_LISTING, node.url]
+        listed = await asyncio.to_thread(subprocess.check_output, command, env=environ_of(release), text=True)
+        assert listed == "['gathers']\n"

@@ -11,8 +11,8 @@ from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
 from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Request
-from shoal.errors import NotFound
-from shoal.features.connectors.definitions import Definition, Kind, check_level
+from shoal.errors import InvalidRequest, NotFound
+from shoal.features.connectors.definitions import Definition, Kind, check_level, check_options, encode
 from shoal.features.connectors.views import Input, InputList, Output, OutputList
 from shoal.outbound.views import TargetResult
 
@@ -35,9 +35,16 @@ class RemoteConnectors(Generic[V]):
 
         This succeeds even if the remote system is unreachable. Call `test` to check the connection.
         """
-        body = msgspec.json.encode(definition)
-        request = Request("PUT", self._path(name), Effect.KEYED, body=body, wait_ms=_WAIT_MS)
-        return wire.decode(await self._call(request), self._view)
+        request = Request("PUT", self._path(name), Effect.KEYED, body=encode(definition), wait_ms=_WAIT_MS)
+        try:
+            return wire.decode(await self._call(request), self._view)
+        except InvalidRequest as error:
+            # An earlier node says only that it does not know the field.
+            fields = msgspec.structs.asdict(definition).items()
+            check_options(
+                {key: value for key, value in fields if f"unknown field `{key}`" in error.detail}, 0
+            )
+            raise
 
     async def list(self) -> InputList | OutputList:
         """Return all connectors of this kind, with their states."""

@@ -83,6 +83,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
             "microcontroller", "uploads from MicroPython, compared with the HTTP API", microcontroller.rows
         ),
         Scenario("mqtt-in", "an MQTT input, compared with a bare subscriber", connectors.mqtt_in),
+        Scenario("mqtt-gather", "bytes to disk per MQTT reading, with --gather", connectors.mqtt_gathered),
         Scenario("line-protocol", "line protocol, compared with appending", connectors.line_protocol),
         Scenario(
             "output-postgresql", "an output to PostgreSQL, compared with COPY", connectors.to_postgresql

@@ -12,8 +12,8 @@ import pytest
 from shoal.errors import DiskFull, OutcomeUnknown
 from shoal.features.connectors.connector import Activity, ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import InputDefinition, server_of
+from shoal.features.connectors.mqtt import inbox, link
 from shoal.features.connectors.mqtt import input as mqtt_input
-from shoal.features.connectors.mqtt import link
 from shoal.features.connectors.outputs.engine import create_target
 from shoal.features.connectors.outputs.target import Origin, WrongSetup
 from shoal.outbound.mqtt import ConnectionEnded, Session
@@ -209,7 +209,7 @@ async def test_nothing_is_acknowledged_and_little_is_read_while_the_disk_is_full
 
     async with site.running("a"):
         monkeypatch.setattr(link.Link, "receive", counted)
-        monkeypatch.setattr(mqtt_input, "BATCH_BYTES", 1)
+        monkeypatch.setattr(inbox, "BATCH_BYTES", 1)
         monkeypatch.setattr(site.store.documents, "save", full)
         await site.publish("a", *["x" * 20_000] * 20)
         await until(lambda: "disk is full" in (site.activity.error or ""))

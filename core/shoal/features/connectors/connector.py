@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Final, Literal, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol, runtime_checkable
 
 from msgspec.structs import asdict
 
@@ -47,6 +47,14 @@ class Connector(Protocol):
 
     async def remove(self) -> None:
         """Release the connector's resources, after `run` has ended. Raises ConnectorError, OSError."""
+
+
+@runtime_checkable
+class Gathering(Protocol):
+    """A connector that may let received messages wait before it stores them."""
+
+    async def store_waiting(self) -> None:
+        """Store the waiting messages now. Returns after a few seconds at the latest."""
 
 
 class Activity:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Annotated, Final, Literal
 from urllib.parse import parse_qs, urlsplit
 
@@ -10,12 +11,18 @@ import msgspec
 from msgspec import Meta
 
 from shoal.errors import InvalidRequest
-from shoal.model.machine.feature_levels import CONNECTORS
+from shoal.model.machine.feature_levels import CONNECTORS, GATHERING, require_level
 from shoal.outbound.urls import ESCAPE, Server, hide_secrets, lacks_secrets, parse_server
 
 Kind = Literal["input", "output"]
 
 MAX_TOPICS: Final = 64
+MAX_GATHER_MS: Final = 60_000
+LATER_OPTIONS: Final = {"gather_ms": GATHERING}
+"""The options that came after connectors did, with the feature level that each needs. Each is off by default.
+
+Earlier nodes refuse a definition with such a field, so `encode` leaves it out while it is off.
+"""
 PORTS: Final[dict[Kind, dict[str, int]]] = {
     "input": {"mqtt": 1883, "mqtts": 8883},
     "output": {
@@ -42,7 +49,7 @@ class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `url` is `mqtt(s)://USER:PASSWORD@HOST:PORT`. To keep the stored credentials, send the URL as the API shows it.
     `topics` and `exclude` are MQTT topic filters. `stream_template` and `type_template` give each event's stream id and
     type. `time_field` is the path of a field that holds the event's time, and `time_zone` applies to times without a
-    zone.
+    zone. Messages wait up to `gather_ms` to share one write to the disk, and are acknowledged only afterwards.
     """
 
     url: _Url
@@ -53,6 +60,7 @@ class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     time_field: _Text | None = None
     time_zone: _Text | None = None
     max_message_bytes: Annotated[int, Meta(ge=1, le=1 << 24)] = 1 << 18
+    gather_ms: Annotated[int, Meta(ge=0, le=MAX_GATHER_MS)] = 0
 
 
 class OutputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -105,6 +113,19 @@ def check_level(confirmed: int) -> None:
             f"inputs and outputs need feature level {CONNECTORS}: update every node, then run "
             "`shoal cluster confirm`"
         )
+
+
+def check_options(fields: Mapping[str, object], confirmed: int) -> None:
+    """Raise InvalidRequest if a definition's `fields` turn on an option that the `confirmed` feature level lacks."""
+    for option, needed in LATER_OPTIONS.items():
+        if fields.get(option):
+            require_level(confirmed, needed, f"the option {option}", pointer=f"/{option}")
+
+
+def encode(definition: Definition) -> bytes:
+    """Return a definition as JSON, which earlier releases can read unless it turns on one of `LATER_OPTIONS`."""
+    fields = msgspec.structs.asdict(definition).items()
+    return msgspec.json.encode({name: value for name, value in fields if value or name not in LATER_OPTIONS})
 
 
 def check_name(name: str) -> None:

@@ -29,6 +29,7 @@ class Connectors(Feature):
     def start(self, host: Host) -> None:
         runner = ConnectorRunner(host.node)
         self.context.parts.add(runner)
+        self.context.before_transfer.append(runner.store_waiting)
         host.start_leader_work("connectors", runner)
 
     async def stats(self, access: Access) -> dict[str, float]:

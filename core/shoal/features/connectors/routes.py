@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final
 
+import msgspec
 from aiohttp import web
 
 from shoal.errors import NotFound
@@ -14,6 +16,7 @@ from shoal.features.connectors.definitions import (
     Kind,
     OutputDefinition,
     check_level,
+    check_options,
 )
 from shoal.features.connectors.store_connectors import ConnectorRunner, StoreConnectors
 from shoal.features.connectors.views import Input, InputList, Output, OutputList
@@ -51,13 +54,18 @@ async def _connectors(call: Call) -> StoreConnectors:
     return await runner.of(call.store_name)
 
 
-def _explain_refusal(call: Call, _body: bytes) -> None:
-    """If the cluster's feature level is too low for connectors, raise an error that says to update.
+def _explain_refusal(call: Call, body: bytes) -> None:
+    """If the cluster's feature level is too low for the request, raise an error that says to update.
 
     This runs after the leader has refused a forwarded request. A leader on an older release reports only an unknown
-    path.
+    path or field.
     """
-    check_level(call.context.node.feature_level.status().confirmed)
+    confirmed = call.context.node.feature_level.status().confirmed
+    check_level(confirmed)
+    with suppress(
+        msgspec.DecodeError, UnicodeDecodeError, RecursionError
+    ):  # The leader has said what is wrong.
+        check_options(msgspec.json.decode(body, type=dict[str, Any]), confirmed)
 
 
 ROUTES: Final = RouteTable(

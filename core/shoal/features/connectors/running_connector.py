@@ -14,7 +14,7 @@ from msgspec.structs import asdict, replace
 
 from shoal.base.backoff import backoff
 from shoal.errors import ShoalError, Unavailable
-from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError
+from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError, Gathering
 from shoal.features.connectors.definitions import Definition, InputDefinition, OutputDefinition, destination
 from shoal.features.connectors.outputs.changes import carry_over
 from shoal.features.connectors.views import Counts, Input, Output, Refusal, Status
@@ -77,6 +77,12 @@ class RunningConnector:
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
+
+    async def store_waiting(self) -> None:
+        """Store the messages that the connector is gathering, if any."""
+        created: object = self._created
+        if isinstance(created, Gathering):
+            await created.store_waiting()
 
     async def test(self) -> str | None:
         """Try to connect to the remote system. Return the reason for a failure, or None on success."""

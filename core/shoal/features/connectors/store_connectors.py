@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from shoal.base.clock import Clock
 from shoal.errors import InvalidRequest, NotFound
@@ -20,6 +20,8 @@ from shoal.features.connectors.definitions import (
     Kind,
     check_level,
     check_name,
+    check_options,
+    encode,
     server_of,
     with_secrets,
 )
@@ -84,6 +86,10 @@ class StoreConnectors:
             self._watching.cancel()
         await asyncio.gather(*(running.stop() for _, running in self._connectors.values()))
 
+    async def store_waiting(self) -> None:
+        """Store the messages that inputs are gathering."""
+        await asyncio.gather(*(running.store_waiting() for _, running in self._connectors.values()))
+
     async def views(self, kind: Kind) -> list[Input | Output]:
         """Return all inputs or all outputs, sorted by name."""
         found = [each for _, each in sorted(self._connectors.items()) if each[0].kind == kind]
@@ -101,6 +107,7 @@ class StoreConnectors:
         Raises InvalidRequest, Unavailable.
         """
         check_level(self._collection.feature_level)
+        check_options(asdict(definition), self._collection.feature_level)
         check_name(name)
         key = f"{kind}/{name}"
         async with self._changing:
@@ -113,9 +120,7 @@ class StoreConnectors:
                     f"a store can have at most {MAX_CONNECTORS} {kind}s: remove one first", pointer="name"
                 )
             if definition != former:
-                shown = msgspec.Raw(
-                    msgspec.json.encode(replace(definition, url=hide_secrets(definition.url)))
-                )
+                shown = msgspec.Raw(encode(replace(definition, url=hide_secrets(definition.url))))
                 stored = _Stored(kind, name, secrets.token_hex(8), shown, msgspec.Raw(b"null"))
                 await self._running(key, stored, definition).connector()  # validates the definition
                 await self._replace(key, (stored, definition))
@@ -227,3 +232,7 @@ class ConnectorRunner(LeaderRunner[StoreConnectors]):
 
     def __init__(self, node: LeaderNode) -> None:
         super().__init__(node, lambda store, _failed: StoreConnectors(store, node.clock, self.wake))
+
+    async def store_waiting(self) -> None:
+        """Store the messages that inputs are gathering, which only the leader can do."""
+        await asyncio.gather(*(each.store_waiting() for each in self.running()))

@@ -282,6 +282,8 @@ class Context:
         self.peers: Callable[[], list[dict[str, Any]]] = list
         self.problems: Callable[[], Sequence[str]] = tuple
         """Returns the current problems with the storage of the replicated log, for `GET /v1/health`."""
+        self.before_transfer: list[Callable[[], Awaitable[None]]] = []
+        """What the leader finishes before it follows a request to transfer leadership. Each step takes only seconds."""
         self.diagnostics = Diagnostics()
         self.metrics = Metrics(handler_id=f"{HANDLER_ID}-{id(self)}")
 

@@ -58,6 +58,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "A store can hold placeholders for events that damage has destroyed (`shoal salvage`).",
         "An input that begins a new MQTT 5 session knows which messages were retained, and skips their late replays.",
         "Retention can keep roll-ups of the events that it removes, so that charts reach further back (`--roll-up`).",
+        "An input can gather messages, so that they share a write to the disk (`shoal input set --gather`).",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -110,6 +111,9 @@ DASHBOARDS: Final = 3
 
 RETAIN_SHOWN: Final = 4
 """From this level on, an MQTT input asks for the RETAIN flag of new messages, which older releases take for replays."""
+
+GATHERING: Final = 4
+"""From this level on, the definition of an input can have `gather_ms`."""
 
 PLACEHOLDERS: Final = 4
 """From this level on, a store can hold placeholders for lost events (shoal.model.lost)."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import resource
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -21,7 +22,7 @@ import msgspec
 import psutil
 
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.processes import program, shoald
+from shoal_host.bench.harness.processes import JobFailed, program, shoald
 from shoal_host.bench.harness.rows import Row, compared, timed
 from shoal_host.local.children import poll
 from shoal_host.local.cluster_layout import free_port
@@ -31,6 +32,10 @@ _BATCH: Final = 5_000
 _MOST_MESSAGES: Final = 20_000
 _PATIENCE_S: Final = 900
 _SINCE_US: Final = 1_800_000_000_000_000
+_READINGS_PER_S: Final = 5
+_SENSORS: Final = 50
+_BLOCK_BYTES: Final = 512
+_NO_MOSQUITTO: Final = "mosquitto is not installed (Debian: apt install mosquitto)"
 _AS_NOBODY: Final = (
     "/usr/bin/setpriv",
     "--reuid=65534",
@@ -52,8 +57,29 @@ async def mqtt_in(bench: Bench) -> list[Row]:
     """Measure how fast an MQTT input connector stores messages that are already queued at the broker."""
     name, what = "mqtt-in", "MQTT in, QoS 1, durable"
     if _mosquitto() is None:
-        return [Row(name, what, problem="mosquitto is not installed (Debian: apt install mosquitto)")]
+        return [Row(name, what, problem=_NO_MOSQUITTO)]
     return await _compare(bench, name, what, receive, "paho, which only acknowledges", _MOST_MESSAGES)
+
+
+async def mqtt_gathered(bench: Bench) -> list[Row]:
+    """Measure how much an MQTT input writes to the disk for each reading, with and without `gather_ms`."""
+    name, what = "mqtt-gather", "bytes to disk per MQTT reading, 5 a second from 50 sensors, --gather 1s"
+    if _mosquitto() is None:
+        return [Row(name, what, problem=_NO_MOSQUITTO)]
+    readings = bench.sizes.gathered_readings
+    # The first node gets no further readings, and so shows what starting and stopping cost.
+    fixed, *totals = await asyncio.gather(
+        *(
+            bench.run_job(int, bytes_for_readings, *each)
+            for each in ((0, 0), (readings, 1_000), (readings, 0))
+        )
+    )
+    if not fixed:
+        raise JobFailed(
+            "the kernel counts no writes on this file system, as on tmpfs: pass a --data-dir on a disk"
+        )
+    pair = [(total - fixed) / readings for total in totals]
+    return [compared(name, what, "bytes", [pair], "without --gather")]
 
 
 async def to_postgresql(bench: Bench) -> list[Row]:
@@ -245,6 +271,56 @@ def _mosquitto() -> str | None:
     return shutil.which("mosquitto") or shutil.which("mosquitto", path="/usr/sbin")
 
 
+@asynccontextmanager
+async def _broker(directory: str) -> AsyncIterator[int]:
+    """Run Mosquitto, and yield its port."""
+    port, config = free_port(), Path(directory, "mosquitto.conf")
+    config.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\nmax_queued_messages 0\nuser root\n")
+    async with program([str(_mosquitto()), "-c", str(config)], port, config.with_suffix(".log")):
+        yield port
+
+
+async def bytes_for_readings(directory: str, readings: int, gather_ms: int) -> int:
+    """Return all that a node writes while it gets a retained reading of each sensor, and then `readings` more.
+
+    That includes its shutdown, because SQLite gets most rows only then. Runs in a child process.
+    """
+    from paho.mqtt import client as paho
+    from paho.mqtt import enums
+
+    sensors = paho.Client(enums.CallbackAPIVersion.VERSION2)
+
+    def publish(n: int, *, retain: bool = False) -> None:
+        reading = {
+            "temperature": 20 + n % 97 / 10,
+            "humidity": 40 + n % 89 / 10,
+            "pressure": 1000 + n % 83 / 10,
+        }
+        payload = msgspec.json.encode(reading | {"carbon_dioxide": 400 + n % 79})
+        sensors.publish(f"sensors/{n % _SENSORS}", payload, qos=1, retain=retain)
+
+    async with _broker(directory) as port:
+        sensors.connect("127.0.0.1", port)
+        sensors.loop_start()
+        try:
+            for n in range(_SENSORS):
+                publish(n, retain=True)
+            async with _node(directory, "node") as node:
+                await node.define(
+                    "inputs", url=f"mqtt://127.0.0.1:{port}", topics=["sensors/+"], gather_ms=gather_ms
+                )
+                await _seconds_until(lambda: node.has(_SENSORS))
+                began = time.monotonic()
+                for n in range(readings):
+                    await asyncio.sleep(began + n / _READINGS_PER_S - time.monotonic())
+                    publish(_SENSORS + n)
+                await _seconds_until(lambda: node.has(_SENSORS + readings))
+        finally:
+            sensors.disconnect()
+            sensors.loop_stop()
+        return resource.getrusage(resource.RUSAGE_CHILDREN).ru_oublock * _BLOCK_BYTES
+
+
 async def receive(directory: str, events: int) -> Seconds:
     """Time how long a plain MQTT client and a node each take to receive a backlog from a broker.
 
@@ -258,10 +334,7 @@ async def receive(directory: str, events: int) -> Seconds:
     logging.getLogger(paho.__name__).addFilter(
         lambda record: "MQTT_CS_DISCONNECTED" not in record.getMessage()
     )
-    port, config = free_port(), Path(directory, "mosquitto.conf")
-    config.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\nmax_queued_messages 0\nuser root\n")
-    broker = program([str(_mosquitto()), "-c", str(config)], port, config.with_suffix(".log"))
-    async with broker, _node(directory, "node") as node:
+    async with _broker(directory) as port, _node(directory, "node") as node:
         publish.single("sensors/ready", "1", qos=1, retain=True, hostname="127.0.0.1", port=port)
         await node.define("inputs", url=f"mqtt://127.0.0.1:{port}", topics=["sensors/+"])
         await _seconds_until(lambda: node.has(1))

@@ -10,8 +10,17 @@ import click
 import msgspec
 
 from shoal.errors import NotFound
-from shoal.features.connectors.definitions import DEFINITIONS, Kind, OutputDefinition, destination, server_of
+from shoal.features.connectors.definitions import (
+    DEFINITIONS,
+    MAX_GATHER_MS,
+    InputDefinition,
+    Kind,
+    OutputDefinition,
+    destination,
+    server_of,
+)
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
+from shoal_host.arguments.amounts import DURATIONS_MS, Amount
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.subscriptions.subscription import parked, replay, skip
 from shoal_host.terminal.exits import ERROR, exiting_with, one_line
@@ -28,6 +37,19 @@ _COUNTS: Final = {"input": ("skipped", "lost"), "output": ("lag", "parked", "los
 
 _name = click.argument("name", metavar="NAME", type=NAME)
 _address = click.argument("address", metavar="[URL]", required=False, envvar=URL_VARIABLE)
+
+
+class _Gather(Amount):
+    """How long messages may wait, in milliseconds."""
+
+    def __init__(self) -> None:
+        super().__init__("duration", DURATIONS_MS, "1s or 0.5s")
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        gather_ms = 0 if value in {"off", "0", "0s"} else super().convert(value, param, ctx)
+        if gather_ms > MAX_GATHER_MS:
+            self.fail(f"{value!r} is too long: give at most {MAX_GATHER_MS // 1000}s", param, ctx)
+        return gather_ms
 
 
 @click.group("input")
@@ -88,6 +110,12 @@ def output() -> None:
     "--max-message-bytes",
     type=int,
     help="Discard messages larger than this, and count them as lost. Default: 262144.",
+)
+@click.option(
+    "--gather",
+    "gather_ms",
+    type=_Gather(),
+    help="Let messages wait up to this time, such as 1s, to share a write to the card. Default: off.",
 )
 @target_options
 def set_input(target: Target, name: str, address: str | None, *, as_json: bool, **options: Any) -> None:
@@ -172,8 +200,9 @@ def _with_saved_start(target: Target, name: str, definition: OutputDefinition) -
 
 
 def _describe(shown: Input | Output) -> str:
-    if hasattr(shown, "topics"):
-        return f"{' '.join(shown.topics)} from {shown.url}"
+    if isinstance(shown, InputDefinition):
+        gathering = f", gathered for {shown.gather_ms / 1000:g}s" if shown.gather_ms else ""
+        return f"{' '.join(shown.topics)} from {shown.url}{gathering}"
     return f"{shown.stream_pattern or 'all streams'} to {shown.url}"
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Final
 
@@ -16,6 +17,7 @@ from shoal.base.futures import cancel_and_wait
 from shoal.errors import InvalidRequest
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import InputDefinition, server_of
+from shoal.features.connectors.mqtt.inbox import Inbox
 from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
 from shoal.features.connectors.mqtt.mapping import Mapping
 from shoal.features.connectors.mqtt.packets import Message
@@ -24,16 +26,16 @@ from shoal.features.connectors.mqtt.recorder import Recorder, SavedSession
 from shoal.features.connectors.mqtt.topics import without_covered
 from shoal.features.connectors.views import Counts, Refusal
 from shoal.outbound.attempt import ExchangeFailed, reason_for
-from shoal.outbound.mqtt import RECEIVE_MAXIMUM, ConnectionEnded, Session
+from shoal.outbound.mqtt import ConnectionEnded, Session
 
-BATCH_BYTES: Final = 1 << 20
+STORE_WAITING_S: Final = 3.0
+"""How long a stop or a change of the leader waits for the gathered messages to be stored."""
 STABLE_MS: Final = 10_000
 """A connection to the broker counts as stable once it has lasted this long.
 
 MQTT subscriptions that the broker denied are also retried at this interval.
 """
 
-_MESSAGE_OVERHEAD: Final = 200
 _TAKEOVER_CONNECTIONS: Final = 3
 """After this many short-lived connections in a row, assume that another MQTT client uses the same client id."""
 _TAKEN_OVER: Final = 0x8E
@@ -45,6 +47,8 @@ _CROWDED: Final = Refusal(
     "allow this user a second client id, or raise the broker's limit (max_queued_messages in mosquitto.conf)",
 )
 
+_log = logging.getLogger("shoal.connectors")
+
 
 class MqttInput:
     """A `Connector` that stores the messages of an MQTT broker. It uses a persistent session and QoS 1."""
@@ -55,8 +59,10 @@ class MqttInput:
             raise InvalidRequest("write mqtt://HOST:PORT, and give the topics separately", pointer="/url")
         self._context = context
         self._mapping = Mapping(context.name, definition, context.store.limits)
-        self._recorder = Recorder(self._mapping, context)
+        self._recorder = Recorder(self._mapping, context, sparing=definition.gather_ms > 0)
         self._filters = without_covered(definition.topics)
+        self._gather_ms = definition.gather_ms
+        self._inbox: Inbox | None = None
         self._denied: dict[str, str] = {}
         self._short_connections = self._interrupted_fetches = self._uncounted = 0
         self._one_connection = self._crowded = False
@@ -105,30 +111,55 @@ class MqttInput:
             # Each try ends the session and can lose messages, so the next leader must not try again.
             await self._recorder.change_session(one_connection=True)
             self._one_connection = True
-        # Reading continues while a batch is being stored. When the queue is full, further messages wait at the broker.
-        queue: asyncio.Queue[list[Message] | None] = asyncio.Queue(maxsize=16)
-        reading = asyncio.create_task(self._read(link, session, queue))
+        # Reading continues while a batch is being stored. When the inbox is full, further messages wait at the broker.
+        inbox = self._inbox = Inbox(self._gather_ms)
+        reading = asyncio.create_task(self._read(link, session, inbox))
+        storing = asyncio.create_task(self._store(link, inbox))
         try:
-            await self._store(link, queue)
+            await asyncio.wait([storing])
+            storing.result()
             await reading
+        except asyncio.CancelledError:
+            if self._gather_ms:
+                await self._store_before_stopping(reading, storing, inbox)
+            raise
         finally:
-            await cancel_and_wait(reading)
+            self._inbox = None
+            await cancel_and_wait(reading, storing)
 
-    async def _read(
-        self, link: Link, session: SavedSession, queue: asyncio.Queue[list[Message] | None]
+    async def _store_before_stopping(
+        self, reading: asyncio.Task[None], storing: asyncio.Task[None], inbox: Inbox
     ) -> None:
-        """Subscribe, and put the received messages into `queue`. On a failure, add None to mark the end."""
-        clock, held_bytes = self._context.clock, 0
+        self._recorder.retries = False
+        await cancel_and_wait(reading)
+        inbox.close()
+        await asyncio.wait([storing], timeout=STORE_WAITING_S)
+        if count := sum(not each.packet_id for each in inbox.unstored):
+            _log.warning(
+                "%s had to stop while %d messages of QoS 0 waited, so they may be lost: publish at QoS 1, or set "
+                "`upgrade_outgoing_qos true` in mosquitto.conf",
+                self._context.activity.label,
+                count,
+            )
+
+    async def store_waiting(self) -> None:
+        """Store the gathered messages now. If that takes too long, return while it continues."""
+        if self._inbox is not None and self._gather_ms:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(STORE_WAITING_S):
+                    await self._inbox.drained()
+
+    async def _read(self, link: Link, session: SavedSession, inbox: Inbox) -> None:
+        """Subscribe, and put the received messages into `inbox`, which is closed at the end."""
+        clock = self._context.clock
 
         async def put(messages: list[Message]) -> None:
-            nonlocal held_bytes
-            await queue.put(messages)
-            held_bytes = held_bytes if queue.qsize() > 1 else 0
-            held_bytes += sum(len(each.payload) + _MESSAGE_OVERHEAD for each in messages)
-            if held_bytes > BATCH_BYTES:
-                await queue.join()
+            # An event's own time cannot be corrected later, so a clock that may be far off must not supply it.
+            if self._gather_ms and (now := clock.wall()).quality != "unknown":
+                messages = [each._replace(arrived_us=now.epoch_us) for each in messages]
+            await inbox.put(messages, in_response=link.in_response)
 
-        receiver = Receiver(link, self._filters, put, queue.join, shows_retain=session.shows_retain)
+        receiver = Receiver(link, self._filters, put, inbox, shows_retain=session.shows_retain)
         checked_ms = clock.monotonic_ms()
         try:
             await self._subscribe(link, receiver, session)
@@ -142,9 +173,8 @@ class MqttInput:
                     elif self._short_connections:
                         self._short_connections = 0
                         self._context.activity.succeeded()
-        except Exception:
-            await queue.put(None)
-            raise
+        finally:
+            inbox.close()
 
     async def _subscribe(self, link: Link, receiver: Receiver, session: SavedSession) -> None:
         """Bring the session's subscriptions up to date, and store what has changed since the last connection."""
@@ -189,29 +219,23 @@ class MqttInput:
             filters, connect if separately else None, done, missed_nothing=missed_nothing
         )
 
-    async def _store(self, link: Link, queue: asyncio.Queue[list[Message] | None]) -> None:
-        """Store the queued messages in batches and acknowledge them in order, until the queue yields None.
+    async def _store(self, link: Link, inbox: Inbox) -> None:
+        """Store the messages in batches and acknowledge them in order, until `inbox` is closed and empty.
 
-        The queue is drained even after the connection has failed, because the broker never resends QoS 0 messages.
+        The inbox is drained even after the connection has failed, because the broker never resends QoS 0 messages.
         """
-        while True:
-            parts = [await queue.get()]
-            parts += [queue.get_nowait() for _ in range(queue.qsize())]
-            messages = [message for part in parts for message in part or ()]
-            for start in range(0, len(messages), RECEIVE_MAXIMUM):
-                batch = messages[start : start + RECEIVE_MAXIMUM]
-                stored = await self._recorder.record(batch)
-                for message in batch:
-                    link.client.ack(message.packet_id, 1 if message.packet_id else 0)
-                link.flush()
-                self._uncounted += stored
-                # A new input counts as running once it has the retained messages.
-                if self._context.activity.state != "starting" and (stored or not self._denied):
-                    self._succeeded()
-            if parts[-1] is None:
-                return
-            for _ in parts:
-                queue.task_done()
+        while batch := await inbox.take():
+            stored = await self._recorder.record(batch)
+            for message in batch:
+                link.client.ack(message.packet_id, 1 if message.packet_id else 0)
+            if self._gather_ms:
+                link.mark()
+            link.flush()
+            inbox.done()
+            self._uncounted += stored
+            # A new input counts as running once it has the retained messages.
+            if self._context.activity.state != "starting" and (stored or not self._denied):
+                self._succeeded()
 
     def _succeeded(self) -> None:
         self._context.activity.succeeded(self._uncounted)

@@ -24,6 +24,8 @@ _TOPICS: Final = 10_000
 _FEW_CHANGES: Final = 16
 _SEARCHED_EVENTS: Final = 100_000
 _PAGE_EVENTS: Final = 1_000
+_NOT_RETAINED: Final = "-"
+"""Stands for the digest of a message that the broker does not retain, and so cannot replay."""
 
 
 class Last(NamedTuple):
@@ -62,10 +64,12 @@ async def without_known(
     messages: Sequence[tuple[Message, Mapped | None]],
     *,
     resumed: bool,
+    sparing: bool,
 ) -> tuple[list[tuple[Message, Mapped]], Topics]:
     """Return the messages to store, and the changes to save with them. Raises Unavailable.
 
-    `changes` were saved with the previous batch. A message that cannot be stored is paired with None.
+    `changes` were saved with the previous batch. A message that cannot be stored is paired with None. With
+    `sparing`, messages that are known not to be retained cause no further changes, which would have to be written.
     """
     if not changes.generation.startswith(f"{context.id}/"):
         changes = Topics(f"{context.id}/{secrets.token_hex(4)}")
@@ -96,6 +100,8 @@ async def without_known(
             if not known:
                 kept.append((message, mapped))
             retained = content if message.retained else last.retained if last else ""
+            if sparing and message.shows_retain and content != retained:
+                content = _NOT_RETAINED
             new = Last(last.stored if known and last else content, retained if message.shows_retain else "")
         if new and new != last:
             changed[key] = new

@@ -38,7 +38,8 @@ class Link:
         self._ended: ExchangeFailed | None = None
         self._loop = asyncio.get_running_loop()
         client.on_socket_close = self._stop_writing
-        self._pings = self._pongs = self._awaited = 0
+        self._pings = self._pongs = self._awaited = self._marked = 0
+        self.in_response = False
         self._keep_alive()
 
     def ping(self) -> None:
@@ -50,6 +51,11 @@ class Link:
     def awaits_pong(self) -> bool:
         """Whether the broker has yet to respond to the last call of `ping`."""
         return self._pongs < self._awaited
+
+    def mark(self) -> None:
+        """Send the queued packets and a ping. Until its response, `receive` sets `in_response` for what it returns."""
+        self._send_ping()
+        self._marked = self._pings
 
     def _send_ping(self) -> None:
         self._pings += 1
@@ -81,7 +87,7 @@ class Link:
                 self._loop.remove_reader(self._socket.fileno())
         if not received:
             raise connection_lost(hint)
-        messages = []
+        messages, self.in_response = [], self._pongs < self._marked
         try:
             for packet in self._reader.feed(received):
                 if isinstance(packet, Message):

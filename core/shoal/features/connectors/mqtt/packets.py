@@ -24,9 +24,10 @@ _HEADER_BYTES: Final = 1 << 17
 class Message(NamedTuple):
     """A received message. `packet_id` is 0 at QoS 0. `payload` is incomplete if it is shorter than `size`.
 
-    The receiver sets the last three fields. `replayed` marks a retained message that was sent because of a
+    The input sets the last four fields. `replayed` marks a retained message that was sent because of a
     subscription, and `outdated` one that the session has got before, or has got a newer one for. If `shows_retain` is
-    true, new messages have the flag `retained` as their publisher set it.
+    true, new messages have the flag `retained` as their publisher set it. A message that may have to wait has
+    `arrived_us`.
     """
 
     topic: bytes
@@ -39,6 +40,7 @@ class Message(NamedTuple):
     replayed: bool = False
     outdated: bool = False
     shows_retain: bool = False
+    arrived_us: int | None = None
 
 
 class PacketReader:

@@ -18,6 +18,7 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from shoal.base.futures import cancel_and_wait
 from shoal.features.connectors.mqtt.copies import subscription_ids
+from shoal.features.connectors.mqtt.inbox import Inbox
 from shoal.features.connectors.mqtt.link import Link
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.topics import pattern_of
@@ -76,9 +77,8 @@ async def subscribe(
 class Receiver:
     """Reads one connection. Its methods raise ExchangeFailed and OSError, and only one may run at a time.
 
-    `put` queues messages for storing, and `drained` waits until all of them are acknowledged. `shows_retain` says
-    whether the session's subscriptions keep the RETAIN flag of new messages. `crowded` becomes true if many
-    retained messages had to pass through the session's queue.
+    `put` adds messages to `inbox`. `shows_retain` says whether the session's subscriptions keep the RETAIN flag of new
+    messages. `crowded` becomes true if many retained messages had to pass through the session's queue.
     """
 
     def __init__(
@@ -86,11 +86,11 @@ class Receiver:
         link: Link,
         filters: Sequence[str],
         put: Callable[[list[Message]], Awaitable[None]],
-        drained: Callable[[], Awaitable[None]],
+        inbox: Inbox,
         *,
         shows_retain: bool,
     ) -> None:
-        self._link, self._put, self._drained, self._shows_retain = link, put, drained, shows_retain
+        self._link, self._put, self._inbox, self._shows_retain = link, put, inbox, shows_retain
         has_ids = link.is_version_5 and getattr(
             link.client.broker_limits, "SubscriptionIdentifierAvailable", True
         )
@@ -137,15 +137,15 @@ class Receiver:
         options = SubscribeOptions(1, retainAsPublished=self._shows_retain, retainHandling=handling)
         return await subscribe(self._link, filters, self.receive, options, self._ids)
 
-    async def catch_up(self) -> None:
-        """Receive the messages that wait at the broker.
+    async def catch_up(self, *, gathering: bool = False) -> None:
+        """Receive the messages that wait at the broker. With `gathering`, do not hurry those in the inbox.
 
         MQTT does not mark their end. But while messages wait, a broker responds to acknowledgements with as many new
         messages as it may send. So they have ended when a round trip brings none, or fewer than the previous one.
         """
         previous = 0
         while True:
-            await self._drained()
+            await (self._inbox.settled() if gathering else self._inbox.drained())
             before = self._received
             self._link.ping()
             while self._link.awaits_pong:
@@ -219,7 +219,8 @@ class Receiver:
                 await self._pass_on(found)
                 found.clear()
                 await self._meanwhile(read())
-            await self.catch_up()  # This also shows whether the input's own connection has survived.
+            # This also shows whether the input's own connection has survived.
+            await self.catch_up(gathering=True)
             await done()
         return [*unused]
 
@@ -228,14 +229,14 @@ class Receiver:
         await self.catch_up()
         by_topic = {each.topic: each for each in retained if each.topic not in (self._newer or ())}
         await self._put([self._marked(each)._replace(replayed=True) for each in by_topic.values()])
-        await self._drained()
+        await self._inbox.drained()
 
     async def _meanwhile(self, work: Coroutine[Any, Any, T]) -> T:
         """Do work on the temporary connection, while receiving on the input's own. Raises _ReplayFailed too."""
         task = asyncio.create_task(work)
         try:
             while not (await asyncio.wait([task], timeout=_POLL_S))[0]:
-                await self.catch_up()
+                await self.catch_up(gathering=True)
         except BaseException:
             if not task.done():
                 await cancel_and_wait(task)

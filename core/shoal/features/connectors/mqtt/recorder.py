@@ -77,14 +77,17 @@ def _decode_batch(content: bytes | None, _secrets: bytes | None) -> _LastBatch:
 class Recorder:
     """Stores batches of messages, except those that are stored already. Only one call may run at a time.
 
-    The caller sets `heard_ms` to the time at which it last heard from the broker.
+    The caller sets `heard_ms` to the time at which it last heard from the broker, and clears `retries` when it stops.
+    `sparing` is as in `without_known`.
     """
 
-    def __init__(self, mapping: Mapping, context: ConnectorContext) -> None:
+    def __init__(self, mapping: Mapping, context: ConnectorContext, *, sparing: bool) -> None:
         self._mapping, self._context, self._store = mapping, context, context.store
         self._ids = EventIds(now_ms=context.clock.epoch_ms)
         self.problems = Problems(context)
+        self._sparing = sparing
         self.heard_ms = 0
+        self.retries = True
         self._redeliveries, self._copies = Redeliveries({}), Copies(())
         self._resumed = False
         self._timed: set[int] = set()
@@ -161,7 +164,7 @@ class Recorder:
     async def record(self, messages: Sequence[Message]) -> int:
         """Store the MQTT messages durably as events, and return the number of events.
 
-        While the store is unavailable, this method keeps retrying.
+        While the store is unavailable, this method keeps retrying. Without `retries`, it raises Unavailable.
         """
         batch_id, *event_ids = self._ids.take(len(messages) + 1)
         mapped = self._map(messages, event_ids)
@@ -175,7 +178,7 @@ class Recorder:
                 if batch is None:
                     changes = (await self._last_batch()).value.topics
                     events, changes = await without_known(
-                        self._context, changes, mapped, resumed=self._resumed
+                        self._context, changes, mapped, resumed=self._resumed, sparing=self._sparing
                     )
                     self.problems.skipped += sum(each is not None for _, each in mapped) - len(events)
                     batch = _LastBatch(batch_id, self._redeliveries.recent, changes)
@@ -183,6 +186,8 @@ class Recorder:
                 await self.problems.save()
                 break
             except Unavailable as error:
+                if not self.retries:
+                    raise
                 self._context.activity.failed(f"the messages cannot be stored now: {error.detail}")
                 await asyncio.sleep(backoff(attempt, 0.05, 2))
         return len(events)
@@ -210,6 +215,8 @@ class Recorder:
                     self.problems.skipped += 1
                 else:
                     self._warn(message, mapped)
+                    if mapped.event.occurred_us is None and message.arrived_us is not None:
+                        mapped = mapped._replace(event=replace(mapped.event, occurred_us=message.arrived_us))
             pairs.append((message, mapped))
         return pairs
 

@@ -212,6 +212,8 @@ async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
 async def transfer_leader(call: Call, query: NoQuery) -> web.StreamResponse:
     """Transfer leadership to the named member, or by default to the most up-to-date member."""
     sent = await call.decoded(Transfer)
+    for finish in call.context.before_transfer:
+        await finish()
     await call.context.cluster.members.transfer(sent.node_id)
     return _view(call)
 

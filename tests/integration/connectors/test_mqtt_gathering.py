@@ -1,0 +1,195 @@
+"""Tests the option `gather_ms` of the MQTT input against Mosquitto."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+import shoal
+from shoal.errors import NoLeader
+from shoal.features.connectors.definitions import MAX_GATHER_MS, InputDefinition
+from shoal.features.connectors.mqtt.inbox import USUAL_WINDOW, Inbox
+from tests.integration.connectors.test_mqtt import both_versions, broker, site, until  # noqa: F401 - fixtures
+from tests.support.fixtures.cluster import in_process_cluster
+from tests.support.fixtures.http_node import running_node
+
+# ruff: noqa: F811 - the imported fixtures are arguments of the tests
+
+
+@pytest.fixture
+def received(monkeypatch):
+    """The messages that inputs have received."""
+    messages, put = [], Inbox.put
+
+    async def watched(self, arrived, **options):
+        messages.extend(arrived)
+        await put(self, arrived, **options)
+
+    monkeypatch.setattr(Inbox, "put", watched)
+    return messages
+
+
+async def stored(store):
+    return [each.data["value"] for each in await store.streams.read_all(count=10_000)]
+
+
+async def connected(store, definition):
+    await store.inputs.set("home", definition)
+    while (await store.inputs.list()).inputs[0].status.state != "running":  # noqa: ASYNC110 - only HTTP shows it
+        await asyncio.sleep(0.02)
+
+
+@both_versions
+async def test_messages_of_several_topics_wait_and_keep_their_order_and_times(site, received):
+    async with site.running("t/+", gather_ms=MAX_GATHER_MS, time_field="at") as connector:
+        clock = connector._context.clock
+        began_us = clock.wall().epoch_us
+        for count, topic in enumerate("abab", 1):
+            await site.publish(f"t/{topic}", str(count), qos=count % 2)
+            await until(lambda count=count: len(received) == count)
+            clock.advance(200)
+        await site.publish("t/a", '{"at": "2026-12-01T00:00:00Z"}')
+        await until(lambda: len(received) == 5)
+        assert site.store.head == 0
+    *events, dated = await site.store.streams.read_all()
+    assert [(each.data["value"], each.clock_us - began_us) for each in events] == [
+        (n + 1, n * 200_000) for n in range(4)
+    ]
+    assert dated.clock_us == 1_796_083_200_000_000
+
+
+async def test_a_clock_of_unknown_quality_leaves_the_times_open_to_corrections(site, received):
+    async with site.running("a", gather_ms=MAX_GATHER_MS) as connector:
+        connector._context.clock.set_wall(10**15, "unknown")
+        await site.publish("a", "1")
+        await until(lambda: received)
+    [event] = await site.store.streams.read_all()
+    assert event.clock_us != 10**15
+
+
+@pytest.mark.slow
+async def test_the_time_counts_from_the_first_message_and_a_batch_is_one_write(site, monkeypatch):
+    save, batches = site.store.documents.save, []
+
+    async def watched(*arguments, writes=(), **options):
+        batches.extend([len(writes)] if writes else [])
+        await save(*arguments, writes=writes, **options)
+
+    monkeypatch.setattr(site.store.documents, "save", watched)
+    async with site.running("t/+", gather_ms=1_000):
+        for n in range(USUAL_WINDOW - 1):
+            await site.publish(f"t/{n}", "1", qos=0)
+            await asyncio.sleep(0.15)
+        assert batches
+        await until(lambda: sum(batches) == USUAL_WINDOW - 1)
+    assert max(batches) > 1
+
+
+@both_versions
+async def test_a_full_window_is_stored_at_once(site):
+    async with site.running("a", gather_ms=MAX_GATHER_MS):
+        await site.publish("a", *map(str, range(300)))
+        await until(lambda: site.store.head > 300 - USUAL_WINDOW)
+    async with site.running("a"):
+        assert await site.values() == [*range(300)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", [4], indirect=True)
+@pytest.mark.parametrize("window", [1, 10])
+async def test_a_small_window_does_not_limit_the_rate(site, window):
+    await asyncio.to_thread(site.broker.start, f"max_inflight_messages {window}")
+    async with site.running("a", gather_ms=2_000):
+        began = time.monotonic()
+        await site.publish("a", *map(str, range(100 * window)))
+        await until(lambda: site.store.head == 100 * window)
+        assert time.monotonic() - began < 30
+    assert await stored(site.store) == [*range(100 * window)]
+
+
+async def test_a_former_leader_acknowledges_nothing_and_reports_what_it_drops(
+    site, received, monkeypatch, caplog
+):
+    async def refused(*_, **__):
+        raise NoLeader("this node is no longer the leader")
+
+    async with site.running("a", gather_ms=MAX_GATHER_MS):
+        await site.publish("a", "1", "2")
+        await site.publish("a", "3", qos=0)
+        await until(lambda: len(received) == 3)
+        monkeypatch.setattr(site.store.documents, "save", refused)
+    assert "1 messages of QoS 0 waited" in caplog.text
+    monkeypatch.undo()
+    async with site.running("a"):
+        assert await site.values() == [1, 2]
+
+
+async def test_only_retained_messages_change_the_record_of_topics(site):
+    async def record():
+        return (await connector._recorder._last_batch()).value.topics.last
+
+    async with site.running("a", "b", gather_ms=1) as connector:
+        await site.publish("a", "1", retain=True)
+        await site.publish("a", "2")
+        await site.values()
+        before = await record()
+        await site.publish("a", "3")
+        await site.values()
+        assert await record() == before
+    await site.publish("b", "4", qos=0, retain=True)
+    for _ in range(2):
+        async with site.running("a", "b", gather_ms=1):
+            assert await site.values() == [1, 2, 3, 4]
+
+
+async def test_a_lost_connection_stores_what_waits(site, received):
+    async with site.running("a", gather_ms=MAX_GATHER_MS):
+        await site.publish("a", "1", qos=0)
+        await until(lambda: received)
+        await asyncio.to_thread(site.broker.kill)
+        await until(lambda: site.store.head == 1)
+
+
+@pytest.mark.slow
+async def test_a_change_a_shutdown_and_a_removal_store_what_waits(tmp_path, broker, received):
+    async def let_wait(number):
+        await asyncio.to_thread(broker.publish, "a", str(number), 0)
+        await until(lambda: len(received) == number)
+
+    changed = InputDefinition(broker.url, ("a",), gather_ms=50_000)
+    async with running_node(tmp_path) as node, shoal.connect(node.url) as store:
+        await connected(store, InputDefinition(broker.url, ("a",), gather_ms=MAX_GATHER_MS))
+        await let_wait(1)
+        assert await stored(store) == []
+        await connected(store, changed)
+        assert await stored(store) == [1]
+        [shown] = (await store.inputs.list()).inputs
+        assert (shown.gather_ms, shown.status.refusals, shown.status.warnings) == (50_000, [], [])
+        await let_wait(2)
+    async with running_node(tmp_path) as node, shoal.connect(node.url) as store:
+        assert await stored(store) == [1, 2]
+        await connected(store, changed)
+        await let_wait(3)
+        await store.inputs.remove("home")
+        assert await stored(store) == [1, 2, 3]
+
+
+@pytest.mark.slow
+async def test_a_transfer_of_leadership_stores_what_waits(tmp_path, monkeypatch, broker, received):
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
+        leader = await cluster.grow(2)
+        async with shoal.connect(leader.http.url) as store:
+            await connected(store, InputDefinition(broker.url, ("a",), gather_ms=MAX_GATHER_MS))
+            await asyncio.to_thread(broker.publish, "a", "1", 0)
+            await until(lambda: received)
+            await cluster.restore_leader("n2")
+            assert await stored(store) == [1]
+
+
+@pytest.mark.parametrize("gather_ms", [-1, MAX_GATHER_MS + 1, "1s"])
+async def test_a_wrong_time_is_refused(tmp_path, gather_ms):
+    async with running_node(tmp_path) as node:
+        body = {"url": "mqtt://127.0.0.1:1", "topics": ["a"], "gather_ms": gather_ms}
+        assert (await node.call("PUT", "/v1/inputs/home", body)).json["pointer"] == "/gather_ms"
