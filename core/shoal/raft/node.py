@@ -37,6 +37,9 @@ from shoal.raft.reads import Reads
 from shoal.raft.replication import Replication
 from shoal.raft.state import NEVER_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, Own, RandomSource, State
 
+LONE_PAUSE_MS = 10_000
+"""How long a leader without other members sleeps."""
+
 
 class RaftNode:
     """The Raft state and behaviour of one member."""
@@ -371,6 +374,8 @@ class RaftNode:
         state = self._state
         if self._leading is None:
             return state.election_ms
+        if not self._leading.progress:  # there is no member to send a heartbeat to
+            return self._leading.quorum_ms + LONE_PAUSE_MS
         # The disk stall timeout does not apply if this node is the only voter, or is transferring leadership.
         if self.is_alone or self._leading.target is not None:
             return self._leading.deadline_ms
