@@ -38,8 +38,8 @@ from shoal.store.pipeline.proposal import InFlight, make_proposal, needs_space, 
 BACKLOG_HIGH = 4_000
 LANE_LIMIT = 1_000_000
 COMMITTED_BYTES = 16 * 1024 * 1024
-FOLLOWER_FLUSH_MS = 100
-"""How long a follower batches applied entries before it passes them to the writer thread.
+LATE_FLUSH_MS = 100
+"""How long a node batches applied entries before it passes them to the writer thread.
 
 Until then, reads are served from memory.
 """
@@ -242,13 +242,13 @@ class Sequencer:
             self._propose(batch, use_reserve=False)
         elif not self._busy:
             self._idle.set()
-        if self.decider.has_full_batch or (not batch and self._consensus.serves):
+        if self.decider.has_full_batch:
             self.decider.flush()
         elif not batch and not self._flush_scheduled:
             # Flush later, so that one flush covers several entries. Even under load, a follower is idle after every
-            # entry. Waking the writer thread each time would double the follower's CPU time.
+            # entry, and so is a leader with one writer. Waking the writer thread each time would cost much CPU time.
             self._flush_scheduled = True
-            self.loop.call_later(FOLLOWER_FLUSH_MS / 1_000, self._flush_late)
+            self.loop.call_later(LATE_FLUSH_MS / 1_000, self._flush_late)
 
     def _flush_late(self) -> None:
         self._flush_scheduled = False

@@ -11,7 +11,7 @@ from shoal.errors import InternalError, Timeout
 from shoal.model.machine.commands import Append, SaveSnapshot, Write
 from shoal.raft.log import Configuration, Kind
 from shoal.raft.messages import Entry
-from shoal.store.pipeline import decider, sequencer
+from shoal.store.pipeline import decider, sequencer, sequencer
 from shoal.store.state import memory
 from shoal.types import ANY_VERSION
 from tests.support.fakes.sequencer_harness import SequencerHarness
@@ -26,6 +26,7 @@ async def decide_under_load(node, entries):
     """Commits and applies `entries` log entries in turn, while another append is always queued."""
     node.append()
     await node.through()
+    node.sequencer.decider.flush()
     node.flushes.clear()
     node.append()
     for _ in range(entries):
@@ -41,6 +42,14 @@ async def test_small_entries_are_flushed_to_the_writer_in_batches_under_load(nod
     node.sequencer.decider.flush()
     assert node.flushes == [3, 3, 1]
     assert [entry.index for entry in node.applied] == list(range(1, 9))
+
+
+async def test_the_entries_of_a_lone_writer_share_a_flush(node, monkeypatch):
+    monkeypatch.setattr(sequencer, "LATE_FLUSH_MS", 3_600_000)
+    for _ in range(3):
+        node.append()
+        await node.through()
+    assert node.flushes == []
 
 
 async def test_large_entries_go_to_the_writer_at_once(node, monkeypatch):

@@ -83,6 +83,7 @@ async def test_a_digest_for_another_index_is_ignored(node: SequencerHarness) -> 
     node.sync()
     await node.turn()
     assert node.sequencer.decider.applied_index == 6
+    node.sequencer.decider.flush()
     assert [entry.index for entry in node.applied] == [1, 2, 3, 4, 5, 6], (
         "entries must be applied in log order"
     )
