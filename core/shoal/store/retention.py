@@ -31,6 +31,7 @@ from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.pages import first_survivor
 from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.streams.retention_due import may_be_due
 from shoal.store.streams.retention_holds import backlogs
 from shoal.store.streams.scavenging import first_retained, require_archive
 from shoal.store.streams.stream_reads import live_head
@@ -53,6 +54,11 @@ NOTES_MAX: Final = 10
 """The most streams that get their own note in a `RetentionPlan` because their old events cannot be removed."""
 
 _log = logging.getLogger("shoal.store")
+
+
+def _least_of(events: int) -> int:
+    """Return how many events must be due in a stream of this size, to be worth a removal."""
+    return max(1, min(MIN_EVENTS, -(-events // MIN_FRACTION)))
 
 
 class _Found(NamedTuple):
@@ -269,13 +275,15 @@ class LocalRetention(Retention):
         self._held = {stream_id: until_s for stream_id, until_s in self._held.items() if until_s > now_s}
         failed: set[str] = set()
         for policy in self._context.memory.state.policies:
+            if self._context.sequencer.disk_full is None and not await may_be_due(
+                self._context, policy, self._before_us(policy), _least_of, set(self._held)
+            ):
+                continue
             async for stream_id, found, _ in self._surpluses(
                 policy, self._before_us(policy), skip_damaged=True
             ):
                 events = found.end - found.first
-                is_worthwhile = (
-                    events >= MIN_EVENTS or events * MIN_FRACTION >= found.version + 1 - found.first
-                )
+                is_worthwhile = events >= _least_of(found.version + 1 - found.first)
                 if not events or not is_worthwhile or (stream_id in self._held and not force):
                     continue
                 if failed & archives_of(self._context.memory.state.policies, stream_id):
