@@ -214,6 +214,7 @@ class Node:
             self._journal,
             self._threads.writer,
             commit_interval_ms=storage.commit_interval_ms,
+            now_ms=self.dependencies.clock.monotonic_ms,
             committed=self._on_committed,
             resumed=lambda: self.sequencer.resume(),  # noqa: PLW0108 - the sequencer is created below
             failed=self.fail,
@@ -401,6 +402,7 @@ class Node:
 
     def _refuse_appends(self, full: DiskFull | None) -> None:
         self.sequencer.disk_full = full
+        self._writer.set_disk_full(full=full is not None)
         if full is not None:
             self._stores.discard_summaries()
         self._transfer_if_full()

@@ -105,7 +105,6 @@ class Eraser:
                 "SELECT 1 FROM reclaim r CROSS JOIN stream s ON s.id = r.stream WHERE s.tombstoned LIMIT 1"
             )
             if database.connection.execute(rows_remain).get:
-                store.reclaiming = True
                 return "working"  # each commit removes some of them
             if store.deleted_roll_ups:
                 return "working"

@@ -63,6 +63,7 @@ class MemoryDatabase:
         for entry in entries:
             for part in entry.stores:
                 store.apply(part.changes, part.state)
+        store.reclaimer.stop_waiting()
         while store.reclaiming:
             store.reclaim()
         store.commit(last.index, last.term)

@@ -12,7 +12,7 @@ import msgspec
 
 KNOWN_US: Final = 30 * 24 * 3600 * 1_000_000
 KNOWN_IDS: Final = 500_000
-"""How many ids of removed events a store keeps at most, to detect duplicates. Each takes about 30 bytes on disk."""
+"""How many ids of removed events a store keeps at most, to detect duplicates. Each takes about 73 bytes on disk."""
 
 
 class Deletion(msgspec.Struct, frozen=True, gc=False):

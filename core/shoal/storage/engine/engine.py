@@ -447,13 +447,12 @@ class Engine:
         self.write_ahead()
         self._put_identity()
         self._index_older()
+        self.reclaim()
         for name, store in self.stores.items():
             self._in_use = name
             if store.deleted_roll_ups and not store.damaged:
                 store.db.begin()
                 store.deleted_roll_ups.reclaim()
-            if store.reclaiming and not store.damaged:
-                store.reclaim()
             if not store.reclaiming and not store.damaged:
                 store.db.release_free_pages()
             store.commit(self.applied_index, self.applied_term)
@@ -468,6 +467,13 @@ class Engine:
             if database.wal_bytes() >= self.settings.wal_limit_bytes and not self.pinned:
                 database.shrink_wal()
         return self.report()
+
+    def reclaim(self) -> None:
+        """Remove a batch of each store's deleted rows in the open transaction, as `commit` does too."""
+        for name, store in self.stores.items():
+            if store.reclaiming and not store.damaged:
+                self._in_use = name
+                store.reclaim()
 
     def _index_older(self) -> None:
         """Add a batch of not yet indexed events to one store's causation index, if its disk has enough space."""

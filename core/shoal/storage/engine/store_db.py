@@ -36,15 +36,14 @@ from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
 from shoal.model.rows import CLOCK_US, EPOCH_US, OCCURRED_US, POSITION, STREAM_ID, TAGS, VERSION, Row
 from shoal.model.time.corrections import decode_corrections, encode_corrections
+from shoal.storage.engine.reclaim import Reclaimer
 from shoal.storage.queries import queries
 from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.database import Database
 from shoal.storage.tables.deletions_db import (
-    forget_deletion,
     forget_id,
     forget_oldest,
     save_deletion,
-    save_ids,
     save_removed,
 )
 from shoal.storage.tables.hash_chain import GENESIS, link, row_digest, stream_digest
@@ -110,7 +109,7 @@ class StoreDb:
         self.commit_soon = False
         """Whether to commit to SQLite early, because readers cannot see a pending change until then."""
         try:
-            self.reclaiming = self._scalar("SELECT count(*) FROM reclaim") > 0
+            self.reclaimer = Reclaimer(self.db.connection, self._remove)
             self.lacks_blocks = lacks_blocks(self.db.connection, self.state.position)
             """Whether older events are still missing from the time index (shoal.storage.tables.time_index)."""
             self.deleted_roll_ups = roll_ups_db.DeletedRollUps(self.db.connection)
@@ -256,6 +255,7 @@ class StoreDb:
             kept.clear()
         self._subscriptions.load()
         self.deleted_roll_ups.load()
+        self.reclaimer.resume()
 
     def _append(self, changes: list[RowsAppended]) -> None:
         if not changes:
@@ -361,7 +361,7 @@ class StoreDb:
         self.deleted_roll_ups.add(number)
         if head.deletion is not None:
             save_deletion(self.db.connection, number, head.version, chain, head.deletion)
-            self.reclaiming |= not self.damaged and forget_oldest(self.db.connection, self.state)
+            self.reclaimer.expiring |= not self.damaged and forget_oldest(self.db.connection, self.state)
         if head.deletion is not None or head.tombstoned:
             self._begin_to_reclaim(number, head)
 
@@ -378,9 +378,10 @@ class StoreDb:
         return number, chain
 
     def _begin_to_reclaim(self, number: int, head: Head) -> None:
-        if self.damaged or self._reclaim_from(number, head):
+        if self.damaged:
             self.db.connection.execute("INSERT OR IGNORE INTO reclaim VALUES (?)", (number,))
-            self.reclaiming = True  # later SQLite commits remove the remaining rows
+        else:
+            self.reclaimer.add(number, head, self.state, RECLAIM_ROWS)
 
     def _cut(self, change: StreamCut) -> None:
         head = change.head
@@ -412,38 +413,18 @@ class StoreDb:
             forget_id(self.db.connection, number, event_id)
             self._remove("event_id=? AND stream=?", event_id, number)
 
+    @property
+    def reclaiming(self) -> bool:
+        """Whether `reclaim` has work to do. Rows that wait for further removals do not count."""
+        return self.reclaimer.is_busy
+
     def reclaim(self) -> None:
         """Remove one batch of deleted events from the file. If there are none, remove a batch of expired event ids.
 
         Both kinds of rows are already invisible to readers.
         """
         self.db.begin()
-        found = self.db.connection.execute(
-            "SELECT s.id, s.name FROM reclaim r JOIN stream s ON s.id = r.stream LIMIT 1"
-        ).fetchone()
-        if found is None:
-            self.reclaiming = forget_oldest(self.db.connection, self.state)
-            return
-        number, name = found
-        if not self._reclaim_from(number, queries.head(self.db.connection, name)):
-            self.db.connection.execute("DELETE FROM reclaim WHERE stream=?", (number,))
-
-    def _reclaim_from(self, number: int, head: Head | None) -> bool:
-        """Remove a batch of a stream's deleted events. Returns whether more may remain.
-
-        Once a tombstoned stream has no events left, this also removes a batch of the event ids kept for deduplication.
-        """
-        if head is None:
-            return False
-        count, last = self.db.connection.execute(
-            "SELECT count(*), max(version) FROM "
-            "(SELECT version FROM event WHERE stream=? AND version < ? ORDER BY version LIMIT ?)",
-            (number, head.version + 1 if head.tombstoned else head.visible_from, RECLAIM_ROWS),
-        ).get
-        if count and not head.tombstoned:
-            save_ids(self.db.connection, number, head, self.state, last)
-        self._remove("stream=? AND version <= ?", number, last)
-        return count == RECLAIM_ROWS or (head.tombstoned and forget_deletion(self.db.connection, number))
+        self.reclaimer.step(self.state, RECLAIM_ROWS)
 
     def _remove(self, condition: LiteralString, *values: Any) -> None:
         """Remove the events that match `condition`, and update the tag index and the type and tag counts.

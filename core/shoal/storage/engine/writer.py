@@ -2,7 +2,7 @@
 
 The writer also vacuums, which returns disk space to the file system in small steps:
 
-- Each commit removes some rows of deleted streams (`StoreDb.reclaim`).
+- The rows of deleted events are removed, after they have waited for others (`shoal.storage.engine.reclaim`).
 - The freed pages are released later (`Database.release_free_pages`).
 - The WALs are truncated after a period without appends.
 """
@@ -41,6 +41,8 @@ BUSY_FACTOR = 6
 
 Vacuum slows down then because it competes with the journal for the disk.
 """
+STEPS_PER_COMMIT = 8
+"""How many steps that remove rows share a commit. Each commit writes some index pages of every stream again."""
 QUIET_S = 30.0
 """The WALs are truncated when no entry has been applied for this long. Otherwise they would never shrink."""
 
@@ -66,6 +68,7 @@ class Writer:
         worker: Worker,
         *,
         commit_interval_ms: int,
+        now_ms: Callable[[], int],
         committed: Callable[[Report], None],
         resumed: Callable[[], None],
         failed: Callable[[BaseException], None],
@@ -79,6 +82,7 @@ class Writer:
         self._worker = worker
         self._loop = asyncio.get_running_loop()
         self._commit_interval_ms = commit_interval_ms
+        self._now_ms = now_ms
         self._committed = committed
         self._resumed = resumed
         self._failed = failed
@@ -92,6 +96,9 @@ class Writer:
         self._done = 0
         self._timer: asyncio.TimerHandle | None = None
         self._vacuum_timer: asyncio.TimerHandle | None = None
+        self._wait_timer: asyncio.TimerHandle | None = None
+        self._steps = 0
+        self._disk_is_full = False
         self._broken: BaseException | None = None
         self._stopped = False
         worker.submit(self._continue_vacuum)  # resume any vacuum that a restart interrupted
@@ -117,6 +124,12 @@ class Writer:
             self._timer = None
         if not self._stopped:
             self._worker.submit(self._commit)
+
+    def set_disk_full(self, *, full: bool) -> None:
+        """While the disk is full, the rows of deleted events do not wait, and each step is committed."""
+        self._disk_is_full = full
+        if full:
+            self._check_waiting_rows()
 
     def make_durable(self, done: Callable[[Report], None]) -> None:
         """Queue an SQLite commit and a WAL checkpoint, so that the journal can be truncated."""
@@ -144,10 +157,10 @@ class Writer:
     def stop(self) -> None:
         """Cancel the timers, so that no further commit is scheduled."""
         self._stopped = True
-        for timer in (self._timer, self._vacuum_timer):
+        for timer in (self._timer, self._vacuum_timer, self._wait_timer):
             if timer is not None:
                 timer.cancel()
-        self._timer = self._vacuum_timer = None
+        self._timer = self._vacuum_timer = self._wait_timer = None
 
     # -- on the writer's thread ------------------------------------------------------------------
 
@@ -159,18 +172,20 @@ class Writer:
         self._done += rows
         if before > BACKLOG_LOW >= self.backlog:
             self._call(self._resumed)
+        if deletes := any(map(_deletes, entries)):
+            self._end_waits()
         if self._engine.commit_due:
             self._commit()
-        elif vacuum_lags(self._engine) or (any(map(_deletes, entries)) and can_release_space(self._engine)):
+        elif vacuum_lags(self._engine) or (deletes and can_release_space(self._engine)):
             # Vacuum soon, to return SQLite's free pages to the file system. The disk may be short of space.
-            self._call(partial(self._schedule_vacuum, STEP_PAUSE_S, self.commit))
+            self._call(partial(self._schedule_vacuum, STEP_PAUSE_S, self._submit_step))
         elif self._engine.indexing and any(entry.configuration is not None for entry in entries):
             # A new feature level has added a database index. The background vacuum job also builds indexes, so start
             # it.
             self._continue_vacuum()
 
     def _commit(self) -> None:
-        rows = self._engine.rows_pending
+        rows, self._steps = self._engine.rows_pending, 0
         started = time.perf_counter_ns()
         if not self._guarded(self._engine.commit):
             return
@@ -274,11 +289,41 @@ class Writer:
     def _call(self, callback: Callable[[], object]) -> None:
         self._loop.call_soon_threadsafe(callback)
 
+    def _end_waits(self) -> None:
+        """Release the rows that have waited long enough, and set the timer for the others."""
+        left_ms = []
+        for store in self._engine.sound_stores:
+            if (waiting := store.reclaimer.waiting) is not None:
+                left = waiting.left_ms(self._now_ms())
+                # A file that is about to be compacted should not take its deleted rows along.
+                if left <= 0 or self._disk_is_full or (not store.db.can_shrink and store.db.has_much_free):
+                    store.reclaimer.stop_waiting()
+                else:
+                    left_ms.append(left)
+        if left_ms:
+            self._call(partial(self._set_wait_timer, min(left_ms) / 1_000))
+
+    def _step(self) -> None:
+        """Do one step of the vacuum."""
+        engine = self._engine
+        self._steps += 1
+        is_urgent = self._disk_is_full or vacuum_lags(engine)
+        if is_urgent or self._steps >= STEPS_PER_COMMIT or not is_reclaiming(engine):
+            self._commit()
+        elif self._guarded(engine.reclaim):
+            if is_reclaiming(engine):
+                self._continue_vacuum()
+            else:
+                self._commit()
+
     def _continue_vacuum(self) -> None:
+        if self._broken is not None:
+            return
+        self._end_waits()
         pause_s = STEP_PAUSE_S * (1 if self._vacuumed_index == self._last_index else BUSY_FACTOR)
         self._vacuumed_index = self._last_index
         if needs_more_commits(self._engine):
-            self._call(partial(self._schedule_vacuum, pause_s, self.commit))
+            self._call(partial(self._schedule_vacuum, pause_s, self._submit_step))
         elif truncation_frees_space(self._engine):
             self._call(
                 partial(
@@ -302,6 +347,18 @@ class Writer:
         self._vacuum_timer = (
             None if self._stopped else self._loop.call_later(pause_s, self._run_vacuum_step, step)
         )
+
+    def _submit_step(self) -> None:
+        self._worker.submit(self._step)
+
+    def _set_wait_timer(self, delay_s: float) -> None:
+        if self._wait_timer is not None:
+            self._wait_timer.cancel()
+        self._wait_timer = None if self._stopped else self._loop.call_later(delay_s, self._check_waiting_rows)
+
+    def _check_waiting_rows(self) -> None:
+        if not self._stopped:
+            self._worker.submit(self._continue_vacuum)
 
     def _run_vacuum_step(self, step: Callable[[], None]) -> None:
         self._vacuum_timer = None
@@ -348,9 +405,14 @@ def needs_more_commits(engine: Engine) -> bool:
     )
 
 
+def is_reclaiming(engine: Engine) -> bool:
+    """Whether any store has rows to remove now."""
+    return any(store.reclaiming for store in engine.sound_stores)
+
+
 def vacuum_lags(engine: Engine) -> bool:
     """Return whether cleanup is falling behind: deleted rows are still on disk while many new rows arrive."""
-    return engine.rows_pending >= RECLAIM_ROWS // 2 and any(store.reclaiming for store in engine.sound_stores)
+    return engine.rows_pending >= RECLAIM_ROWS // 2 and is_reclaiming(engine)
 
 
 def can_release_space(engine: Engine) -> bool:

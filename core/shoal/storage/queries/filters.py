@@ -129,11 +129,19 @@ def select(
     arguments: tuple[Any, ...],
     selection: EventFilter,
     bounds: Bounds,
+    listed: Sequence[int] | None = None,
 ) -> tuple[str, tuple[Any, ...]]:
-    """Build the SELECT statement for one index scan, limited to readable events within the position bounds."""
+    """Build the SELECT statement for one index scan, limited to readable events within the position bounds.
+
+    If positions are `listed`, only those are looked up.
+    """
     driver = "a.position" if source.startswith("tagged") else "e.position"
-    sql = f"SELECT {columns} FROM {source} AND {driver} BETWEEN ? AND ? AND {READABLE}"  # noqa: S608
     extra: tuple[Any, ...] = (bounds.low, bounds.high)
+    within = "BETWEEN ? AND ?"
+    if listed is not None:
+        within = "IN (SELECT value FROM json_each(?) WHERE value BETWEEN ? AND ?)"
+        extra = (json.dumps(listed), *extra)
+    sql = f"SELECT {columns} FROM {source} AND {driver} {within} AND {READABLE}"  # noqa: S608
     if not selection.system:
         sql += " AND substr(s.name, 1, 1) <> '$'"
     if selection.stream_pattern is not None:

@@ -19,14 +19,13 @@ import apsw
 from shoal.model.delivery.selectors import Selector
 from shoal.model.machine.head import Head
 from shoal.model.machine.removed_positions import ANY_EVENT, NOTHING_REMOVED, Removed, last_match
-from shoal.model.machine.sizes import EVENT_ROW_BYTES
+from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.machine.stored_ids import StoredId, stored_id_of
 from shoal.model.reads.query import items_of, scope_of
 from shoal.model.rows import EVENT_ID, POSITION, STREAM_ID, VERSION, Row
 from shoal.model.time.timestamps import Span, span_of
 from shoal.storage.queries.causation import causation_lookups as causation_lookups  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.filters import (
-    EVERYTHING,
     JOINS,
     READABLE,
     Branch,
@@ -49,6 +48,8 @@ from shoal.storage.queries.latest import stream_ids as stream_ids  # noqa: PLC04
 from shoal.storage.queries.placeholders import count_placeholders as count_placeholders  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.placeholders import has_placeholders, merged, placeholders
 from shoal.storage.queries.placeholders import is_placeholder as is_placeholder  # noqa: PLC0414 - for replays
+from shoal.storage.queries.places import Places, places_of
+from shoal.storage.queries.places import first_possible as first_possible  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - re-exported for Queries
 from shoal.storage.queries.roll_ups import roll_up_page as roll_up_page  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries
@@ -275,11 +276,11 @@ def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Boun
 
     The result includes the placeholders of lost events that could have matched.
     """
-    span = span_of(selection)
-    if span is None:
-        rows, reached = _event_rows(connection, selection, bounds)
-    else:
-        rows, reached = read_within(connection, span, bounds, partial(_event_rows, connection, selection))
+    span, places = span_of(selection), places_of(connection, selection, bounds)
+    read = partial(_rows_in, connection, selection, places)
+    rows, reached = (
+        read(bounds) if span is None or not places.scanned else read_within(connection, span, bounds, read)
+    )
     if not has_placeholders(connection):
         return rows, reached
     part = _searched(bounds, reached)
@@ -291,37 +292,54 @@ def _searched(bounds: Bounds, reached: int) -> Bounds:
     return bounds._replace(low=reached) if bounds.direction == "backward" else bounds._replace(high=reached)
 
 
-def _event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
-    if items_of(selection) is None:
-        return _scan(connection, selection, bounds)
-    if scope_of(selection):
+def _rows_in(
+    connection: apsw.Connection, selection: EventFilter, places: Places, bounds: Bounds
+) -> tuple[list[Row], int]:
+    """Read one page from the parts of `bounds` in which events can match."""
+    backward = bounds.direction == "backward"
+    found: list[Row] = []
+    for part, listed in places.parts(bounds):
+        left, left_bytes = bounds.limit - len(found), bounds.max_bytes - sum(map(row_bytes, found))
+        if found and (left <= 0 or left_bytes <= 0):
+            return found, found[-1][POSITION]
+        rows, reached = _event_rows(
+            connection, selection, part._replace(limit=left, max_bytes=left_bytes), listed
+        )
+        found += rows
+        if reached != (part.low if backward else part.high):
+            return found, reached
+    if len(found) == bounds.limit:
+        return found, found[-1][POSITION]
+    return found, bounds.low if backward else bounds.high
+
+
+def _event_rows(
+    connection: apsw.Connection, selection: EventFilter, bounds: Bounds, listed: list[int] | None
+) -> tuple[list[Row], int]:
+    """Return one page of events in position order. A scan with a stream filter covers a limited range."""
+    if listed is None and items_of(selection) is None:
+        if selection.stream_pattern is not None or scope_of(selection):
+            bounds = bounds.first(SCAN_ROWS)
+    elif listed is None and scope_of(selection):
         bounds = bounds.first(SCOPED_POSITIONS)
     branches = all_branches(connection, selection)
     if len(branches) == 1:
         sql, arguments = branches[0]
         rows = connection.execute(
-            *select(connection, f"s.name, {fields(connection)}", sql, arguments, selection, bounds)
+            *select(connection, f"s.name, {fields(connection)}", sql, arguments, selection, bounds, listed)
         )
         return page_of(rows, bounds)
     positions: set[int] = set()
     for sql, arguments in branches:
-        found = connection.execute(*select(connection, "e.position", sql, arguments, selection, bounds))
+        found = connection.execute(
+            *select(connection, "e.position", sql, arguments, selection, bounds, listed)
+        )
         positions.update(position for (position,) in found)
     chosen = sorted(positions, reverse=bounds.direction == "backward")[: bounds.limit]
     rows = connection.execute(
         f"SELECT s.name, {fields(connection)} FROM json_each(?) j JOIN event e ON e.position = j.value {JOINS} "  # noqa: S608
         "ORDER BY j.key",
         (json.dumps(chosen),),
-    )
-    return page_of(rows, bounds)
-
-
-def _scan(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
-    """Return one page of events in position order. With a stream filter, scan at most `SCAN_ROWS` positions."""
-    if selection.stream_pattern is not None or scope_of(selection):
-        bounds = bounds.first(SCAN_ROWS)
-    rows = connection.execute(
-        *select(connection, f"s.name, {fields(connection)}", EVERYTHING, (), selection, bounds)
     )
     return page_of(rows, bounds)
 

@@ -411,6 +411,9 @@ class Queries(Protocol):
         The object is valid only until the current database query ends.
         """
 
+    def first_possible(self, connection: Any, selection: EventFilter, bounds: Bounds) -> int:
+        """Return the first position of a forward read that can match `selection`, or the position after `bounds`."""
+
     def matching_positions(
         self, connection: Any, selector: Selector, bounds: Bounds, hidden: Mapping[str, int]
     ) -> list[int]:

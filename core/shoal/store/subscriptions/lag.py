@@ -189,7 +189,7 @@ class Lag:
             await asyncio.sleep(0)
         else:
             deletes = self._deletes
-            bounds = _step(self.selector, low, min(high, memory.base))
+            bounds = Bounds(low, min(high, memory.base), "forward", 0, 0)
             hidden = dict(memory.hidden())
             block = await context.reader.run(_search_stored, context.queries, self.selector, bounds, hidden)
         block.outdated = deletes != self._deletes
@@ -221,6 +221,15 @@ def _step(selector: Selector, low: int, high: int) -> Bounds:
 def _search_stored(
     connection: Any, queries: Queries, selector: Selector, bounds: Bounds, hidden: dict[str, int]
 ) -> _Block:
+    low = bounds.low
+    start = (
+        low
+        if selector.stream_id is not None
+        else queries.first_possible(connection, selector.selection, bounds)
+    )
+    if start > bounds.high:
+        return _block(low, bounds.high, [])
+    bounds = _step(selector, start, bounds.high)
     if selector.residual is None:
         found = queries.matching_positions(connection, selector, bounds, hidden)
         high = found[-1] if len(found) == bounds.limit else bounds.high
@@ -231,7 +240,7 @@ def _search_stored(
             for row in rows
             if row[VERSION] >= hidden.get(row[STREAM_ID], 0) and selector.residual(row)
         ]
-    return _block(bounds.low, high, found)
+    return _block(low, high, found)
 
 
 def _block(low: int, high: int, positions: list[int]) -> _Block:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from shoal.base.wildcard import compile_wildcard
 from shoal.model.reads.query import compile_query
 from shoal.model.time.timestamps import Span
-from shoal.storage.queries import queries
+from shoal.storage.queries import places, queries
 from shoal.storage.tables.database import open_connection
 from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate
 from shoal.store.common.ports import Bounds, Hit
@@ -175,12 +175,17 @@ filters = st.builds(
     st.integers(0, 650),
     st.sampled_from(["forward", "backward"]),
     st.integers(1, 30),
+    st.sampled_from([None, 0, 30, 100, 1_000]),
 )
 def test_the_selected_events_are_those_that_match_the_filter(
-    connection, chosen, low, width, direction, limit
+    connection, chosen, low, width, direction, limit, listed
 ):
     at = Bounds(low, min(low + width, EVENTS), direction, limit, 1 << 20)
-    rows, reached = queries.event_rows(connection, chosen, at)
+    with pytest.MonkeyPatch.context() as patch:
+        if listed is not None:
+            patch.setattr(places, "LEAST_POSITIONS", 0)
+            patch.setattr(places, "LISTED_EVENTS", listed)
+        rows, reached = queries.event_rows(connection, chosen, at)
     expected = expected_positions(chosen, at)
     assert [row[2] for row in rows] == expected
     end = at.high if direction == "forward" else at.low

@@ -1,0 +1,119 @@
+"""Finds the positions at which a read can match, from the streams that it may return.
+
+A read by position would otherwise scan the events of all other streams, and the deleted rows that are not removed yet.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+from shoal.model.reads.query import scope_of
+from shoal.storage.queries.filters import glob
+from shoal.storage.queries.placeholders import has_placeholders
+from shoal.store.common.ports import Bounds
+from shoal.types import EventFilter
+
+LEAST_POSITIONS = 1_024
+"""Scanning fewer positions than this is as quick as looking up the streams."""
+MOST_STREAMS: Final = 1_000
+MOST_NAMES: Final = 20_000
+"""The lookup is given up if more than `MOST_STREAMS` match, or if it would compare more than `MOST_NAMES` names."""
+LISTED_EVENTS = 2_000
+"""For how many events of the smallest streams the positions are listed one by one."""
+_NAMES: Final = "stream s WHERE s.name >= :start AND s.name < :start || x'ff'"
+_POSITION: Final = "(SELECT position FROM event WHERE stream = s.id AND version = {})"
+
+
+class Places(NamedTuple):
+    """Matching events lie in the range `scanned`, or at the ascending positions `before` and `after` it."""
+
+    before: list[int]
+    scanned: range
+    after: list[int]
+
+    def parts(self, bounds: Bounds) -> Iterator[tuple[Bounds, list[int] | None]]:
+        """Yield the parts of `bounds` in the order of the read, each with its positions if they are listed."""
+        for each in reversed(self) if bounds.direction == "backward" else self:
+            if each and (low := max(bounds.low, each[0])) <= (high := min(bounds.high, each[-1])):
+                yield bounds._replace(low=low, high=high), None if isinstance(each, range) else each
+
+
+class _Stream(NamedTuple):
+    """A stream's number of readable events, its row id, its first readable version, and its range of positions."""
+
+    events: int
+    number: int
+    visible_from: int
+    low: int
+    high: int
+
+
+def places_of(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> Places:
+    """Return where in `bounds` the events of `selection` can lie. Streams outside its scope have no influence."""
+    everywhere = Places([], range(bounds.low, bounds.high + 1), [])
+    if bounds.high - bounds.low < LEAST_POSITIONS:
+        return everywhere
+    try:
+        streams = _streams(connection, selection, bounds)
+        return everywhere if streams is None else _places(connection, streams, bounds)
+    except apsw.CorruptError:  # a scan does not need these indexes, and the reads that do report the damage
+        return everywhere
+
+
+def first_possible(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> int:
+    """Return the first position of a forward read that can match `selection`, or the position after `bounds`."""
+    if has_placeholders(connection):  # a lost event could have been in any stream
+        return bounds.low
+    return next(
+        (part.low for part, _ in places_of(connection, selection, bounds).parts(bounds)), bounds.high + 1
+    )
+
+
+def _streams(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> list[_Stream] | None:
+    """Return the matching streams whose events overlap `bounds`, or None if a scan is the better way."""
+    execute, scope, wanted = connection.execute, scope_of(selection), selection.stream_pattern or "*"
+    if not scope and wanted == "*" and not execute("SELECT 1 FROM reclaim LIMIT 1").get:
+        return None
+    found: set[_Stream] = set()
+    for pattern in scope or (wanted,):
+        start = max((re.split(r"[*?]", each)[0] for each in (pattern, wanted)), key=len)
+        too_many = f"SELECT 1 FROM {_NAMES} LIMIT 1 OFFSET {MOST_NAMES}"  # noqa: S608 - constants
+        if not scope and execute(too_many, {"start": start}).get:
+            return None
+        rows: Any = execute(
+            "SELECT json_group_array(json(item)) FROM (SELECT json_array(s.version + 1 - s.visible_from, s.id, "  # noqa: S608 - constants
+            f"s.visible_from, {_POSITION.format('s.visible_from')}, {_POSITION.format('s.version')}) AS item "
+            f"FROM {_NAMES} AND s.name GLOB :pattern AND s.name GLOB :wanted AND s.version >= s.visible_from "
+            f"AND NOT s.tombstoned AND (:system OR substr(s.name, 1, 1) <> '$') LIMIT {MOST_STREAMS + 1})",
+            {"start": start, "pattern": glob(pattern), "wanted": glob(wanted), "system": selection.system},
+        ).get
+        found.update(map(_Stream._make, json.loads(rows)))
+        if len(found) > MOST_STREAMS:
+            return None
+    if any(None in each for each in found):  # the index lacks an event, so it cannot rule any position out
+        return None
+    return [each for each in found if each.low <= bounds.high and each.high >= bounds.low]
+
+
+def _places(connection: apsw.Connection, streams: list[_Stream], bounds: Bounds) -> Places:
+    large, left = sorted(streams, reverse=True), LISTED_EVENTS
+    small = []
+    while large and large[-1].events <= left:
+        small.append(large.pop())
+        left -= small[-1].events
+    low = min((each.low for each in large), default=bounds.high + 1)
+    high = max((each.high for each in large), default=bounds.high)
+    outside = [(each.number, each.visible_from) for each in small if each.low < low or each.high > high]
+    listed = connection.execute(
+        "SELECT json_group_array(e.position) FROM json_each(?) j CROSS JOIN event e INDEXED BY event_by_stream "
+        "ON e.stream = j.value ->> 0 AND e.version >= j.value ->> 1 WHERE e.position BETWEEN ? AND ?",
+        (json.dumps(outside), bounds.low, bounds.high),
+    ).get
+    positions = sorted(json.loads(listed))
+    before, after = [at for at in positions if at < low], [at for at in positions if at > high]
+    return Places(before, range(low, high + 1), after)
