@@ -39,6 +39,8 @@ TINY = Sizes(
     kills=1,
     pauses=1,
     slow_disk_s=2.0,
+    sensor_events=5_000,
+    idle_s=0.5,
 )
 
 

@@ -17,6 +17,7 @@ from shoal_host.bench.scenarios import (
     footprint,
     http,
     idle,
+    interleaved,
     microcontroller,
     other_stores,
     push,
@@ -74,6 +75,11 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         ),
         Scenario("backup", "backups, and appends during them", backup.rows),
         Scenario("removal", "appends while many old events are removed", removal.rows),
+        Scenario("removal-wear", "bytes to disk while half of a store is removed", removal.bytes_written),
+        Scenario(
+            "interleaved", "50 interleaved streams: verification, new nodes, a pattern", interleaved.rows
+        ),
+        Scenario("idle", "wake-ups of an idle node", idle.wake_ups),
         Scenario("accel", "the native and the pure versions of shoal.accel", acceleration.modules),
         Scenario("aggregate", "the aggregate of a long stream over HTTP", acceleration.long_aggregate),
         Scenario("causation", "a chain of causes in a small and a large store", causation.chain),

@@ -44,6 +44,8 @@ class Sizes(msgspec.Struct, frozen=True):
     kills: int = 20
     pauses: int = 5
     slow_disk_s: float = 300.0
+    sensor_events: int = 300_000
+    idle_s: float = 20.0
 
 
 FULL: Final = Sizes()
@@ -69,6 +71,8 @@ QUICK: Final = Sizes(
     kills=3,
     pauses=1,
     slow_disk_s=10.0,
+    sensor_events=60_000,
+    idle_s=10.0,
 )
 
 

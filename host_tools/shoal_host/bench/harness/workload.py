@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
+import shoal
+from shoal.config import Config, StorageConfig
 from shoal.store.api import Store
-from shoal.types import NO_STREAM, NewEvent
+from shoal.types import ANY_VERSION, NO_STREAM, NewEvent, StreamWrite
 
 COMMON_TYPE: Final = "reading-taken"
 RARE_TYPE: Final = "alarm-raised"
+CLUSTER_ID: Final = "bench"
+SENSORS: Final = tuple(f"room-{number:02}" for number in range(50))
 _NOTE: Final = "taken by the sampler in the north corridor, second shelf, beside the window, shut"
 _encode = msgspec.json.Encoder().encode
 Append = Callable[[], Awaitable[object]]
@@ -64,3 +70,28 @@ async def fill(store: Store, stream_id: str, events: int, *, batch: int = 1_000)
     """Append `events` events to a new stream."""
     for start in range(0, events, batch):
         await store.streams.append(stream_id, start - 1, new_events(start, min(batch, events - start)))
+
+
+async def fill_in_turn(data_dir: str, events: int) -> int:
+    """Build node n1 with the `SENSORS` reporting in turn, and return the size of its store. Runs in a child process.
+
+    The journal's segments are small, so its start is dropped and a new member needs a copy of the databases.
+    """
+    config = Config(node_id="n1", cluster_id=CLUSTER_ID, storage=StorageConfig(segment_bytes=1 << 20))
+    async with shoal.open(data_dir=data_dir, config=config) as store:
+
+        async def report(number: int) -> None:
+            data = {
+                "celsius": 20 + number % 99 / 8,
+                "humidity_percent": 50.5,
+                "pressure_hpa": 1008.5,
+                "battery_percent": 90,
+            }
+            await store.streams.append_many(
+                [StreamWrite(name, ANY_VERSION, [NewEvent(COMMON_TYPE, data)]) for name in SENSORS]
+            )
+
+        rounds = range(events // len(SENSORS))
+        for start in rounds[::20]:
+            await asyncio.gather(*map(report, rounds[start : start + 20]))
+    return await asyncio.to_thread(lambda: next(Path(data_dir).glob("db/g*/main-*.db")).stat().st_size)

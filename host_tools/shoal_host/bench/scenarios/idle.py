@@ -1,4 +1,4 @@
-"""Measures what idle subscriptions cost in append throughput and memory."""
+"""Measures how often an idle node wakes, and what idle subscriptions cost in append throughput and memory."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from shoal.store.local import LocalStore
 from shoal.types import SubscriptionType
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import WRITERS, append_for
+from shoal_host.bench.harness.processes import call, shoald
 from shoal_host.bench.harness.rows import Row, compared, measured, timed
-from shoal_host.bench.harness.workload import new_events
+from shoal_host.bench.harness.workload import SENSORS, fill_in_turn, new_events
 from shoal_host.bench.scenarios.footprint import resident_bytes
 
 IDLE: Final = 1_000
@@ -37,6 +38,38 @@ class Idle(NamedTuple):
     pairs: list[tuple[float, float]]
     collecting: float
     more_bytes: int
+
+
+async def wake_ups(bench: Bench) -> list[Row]:
+    """Count how often the threads of an idle `shoald` wake, without and with a retention policy."""
+    found = []
+    with bench.scratch("idle") as directory:
+        await call(int, fill_in_turn, str(directory / "data"), 100 * len(SENSORS))
+        async with shoald(directory / "data") as node:
+            for name, what in (
+                ("idle", "wake-ups of an idle node"),
+                ("idle-policy", "the same with a retention policy"),
+            ):
+                async with shoal.connect(node.url) as store:
+                    await store.streams.list_page()
+                    if found:
+                        await store.retention.set("room-*", max_age_ms=30 * 86_400_000, max_count=1_000)
+                await asyncio.sleep(bench.sizes.quiet_s)
+                before = _sleeps(node.pid)
+                seconds = await timed(asyncio.sleep(bench.sizes.idle_s))
+                woken = sum(count - before.get(thread, 0) for thread, count in _sleeps(node.pid).items())
+                found.append(measured(name, what, "per second", [woken / seconds]))
+    return found
+
+
+def _sleeps(pid: int) -> dict[str, int]:
+    """Map each thread of a process to the number of times that it has gone to sleep (see proc(5))."""
+    return {
+        thread.name: int(
+            (thread / "status").read_text().partition("\nvoluntary_ctxt_switches:")[2].split()[0]
+        )
+        for thread in Path(f"/proc/{pid}/task").iterdir()
+    }
 
 
 async def idle(bench: Bench) -> list[Row]:

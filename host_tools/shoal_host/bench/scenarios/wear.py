@@ -75,14 +75,14 @@ async def append_counting(data_dir: str, events: int, batch: int) -> Wear:
 
     Runs in a child process.
     """
-    before = _written()
+    before = written()
     async with await Node.open(Config(data_dir=Path(data_dir))) as node:
         await fill(node.store("main"), "stream", events, batch=batch)
         event_bytes = int(node.stats()["event_bytes_total"])
-    return Wear(events, _written() - before, event_bytes)
+    return Wear(events, written() - before, event_bytes)
 
 
-def _written() -> int:
+def written() -> int:
     """Return the bytes that this process has written to disk, as in the metric `shoal_bytes_written_total`."""
     found = bytes_written()
     if found is None:
@@ -97,7 +97,7 @@ def sqlite_counting(directory: str, events: int, batch: int) -> int:
     """
     import apsw
 
-    before = _written()
+    before = written()
     connection = apsw.Connection(str(Path(directory) / "alone.db"))
     for statement in (
         "PRAGMA journal_mode=WAL",
@@ -116,7 +116,7 @@ def sqlite_counting(directory: str, events: int, batch: int) -> int:
         with connection:
             connection.executemany("INSERT INTO event VALUES (?,?,?,?,?)", rows)
     connection.close()
-    return _written() - before
+    return written() - before
 
 
 class FakeTimeLoop(asyncio.SelectorEventLoop):
@@ -137,10 +137,10 @@ def append_slowly(data_dir: str, seconds: int) -> Wear:
     The store is real, but its clock is fake and skips the idle time. Runs in a child process.
     """
     clock = FakeClock()
-    before = _written()
+    before = written()
     with asyncio.Runner(loop_factory=lambda: FakeTimeLoop(clock)) as runner:
         event_bytes = runner.run(_append_slowly(Path(data_dir), seconds, clock))
-    return Wear(seconds, _written() - before, event_bytes)
+    return Wear(seconds, written() - before, event_bytes)
 
 
 async def _append_slowly(data_dir: Path, seconds: int, clock: FakeClock) -> int:

@@ -11,7 +11,7 @@ from shoal.errors import InternalError, Timeout
 from shoal.model.machine.commands import Append, SaveSnapshot, Write
 from shoal.raft.log import Configuration, Kind
 from shoal.raft.messages import Entry
-from shoal.store.pipeline import decider, sequencer, sequencer
+from shoal.store.pipeline import decider, sequencer
 from shoal.store.state import memory
 from shoal.types import ANY_VERSION
 from tests.support.fakes.sequencer_harness import SequencerHarness
