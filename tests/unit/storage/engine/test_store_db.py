@@ -185,8 +185,8 @@ def test_rows_of_a_tombstone_are_removed_in_steps_with_their_counts(store, monke
         store.commit(rounds, 1)
         assert problems(store) == []
         rounds += 1
-    # The delete removed two of the five rows. Two rounds remove the other three, and a third round finds none.
-    assert rounds == 3
+    # Three rounds remove the five rows, and a fourth round finds none.
+    assert rounds == 4
     assert counts(store) == {"e": 1, "t": 1, "u": 1}
     assert store.connection.execute("SELECT count(*) FROM event").fetchone() == (1,)
 
