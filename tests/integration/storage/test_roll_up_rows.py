@@ -265,3 +265,15 @@ def test_roll_ups_are_refused_at_a_level_that_has_no_table_for_them() -> None:
     command = retention_command("main", RetentionPolicy("a", "a", max_count=1), HOUR_MS)
     with pytest.raises(InvalidRequest, match="shoal cluster confirm"):
         decide(StoreState(), None, command, 0, 0, level=ROLL_UPS - 1)
+
+
+async def test_a_hard_delete_hides_the_rows_before_anything_is_removed(tmp_path: Path) -> None:
+    async with opened(small(tmp_path)) as node:
+        await keep_roll_ups(store := node.store("main"))
+        await roll_up(store, "a", [hour(1)])
+        node.engine.stores["main"].damaged = True  # so that no rows are removed
+        await store.streams.delete("a", hard=True)
+        await commit(node)
+        found = await stored(store), await rows_in_file(node)
+        node.engine.stores["main"].damaged = False
+        assert found == ({}, 2)
