@@ -138,6 +138,30 @@ async def test_a_removal_rebuilds_only_the_chunks_that_lost_events(tmp_path, chu
         assert await exact(node, by_type) == (1_010, 1_199, 190)
 
 
+async def test_a_stream_sheds_removed_values_without_reading_events_again(tmp_path, chunks_read):
+    async with opened(small(tmp_path)) as node:
+        await fill(node)
+        await exact(node)
+        chunks_read.clear()
+        for first in (1, 16, 50, 99):
+            await node.store("main").streams.scavenge(
+                "s", keep_versions=COUNT - first, require_snapshot=False
+            )
+            assert await exact(node) == (first, COUNT - 1, COUNT - first)
+            assert min((await ask(node)).points) == START_US + first
+        assert chunks_read == []
+
+
+async def test_a_sample_has_no_increase(tmp_path):
+    growth = ALL._replace(points=1, increase=True)
+    async with opened(small(tmp_path)) as node:
+        await fill(node)
+        found = await ask(node, growth)
+        assert (found.sampled, found.increases) == (True, {})
+        await built(node)
+        assert (await ask(node, growth)).increases == {START_US: COUNT - 1}
+
+
 async def test_a_wrong_field_is_explained_and_does_not_stay_sampled(tmp_path):
     wrong = ALL._replace(fields=Fields(("x",)))
     async with opened(small(tmp_path)) as node:

@@ -59,7 +59,8 @@ class SeriesQuery(NamedTuple):
     """A request for a series of at most `points` intervals. At least one of `event_type` and `stream_id` is given.
 
     `every` replaces `points` by intervals of the calendar. `looks_back` marks a search for the last values before
-    another range, in which a roll-up also counts if it began before `since_us`.
+    another range, in which a roll-up also counts if it began before `since_us`. `whole` is the span that the intervals
+    divide, if the query reads only the rest of it.
     """
 
     event_type: str | None
@@ -72,6 +73,7 @@ class SeriesQuery(NamedTuple):
     every: Every | None = None
     increase: bool = False
     looks_back: bool = False
+    whole: Span | None = None
 
     def span(self, default: Span) -> Span:
         """Return the requested time span, taking any missing bound from `default`."""
@@ -136,6 +138,8 @@ class Series(NamedTuple):
     If an increase was requested and the series is exact, `runs` has the readings of each interval, and `increases` has
     what they add. `rolled_up_until_us` and `roll_up_us` are set if roll-ups did not fit into the intervals. `lost`
     counts the lost events whose placeholders were rolled up within the range.
+
+    Many roll-ups are read in steps. `rest_us` is then the time at which the next step begins.
     """
 
     points: dict[int, Summary]
@@ -149,25 +153,50 @@ class Series(NamedTuple):
     rolled_up_until_us: int | None = None
     roll_up_us: int | None = None
     lost: int = 0
+    rest_us: int | None = None
+
+    def then(self, later: Series) -> Series:
+        """Return this step of a series together with the following one."""
+        points, runs = {**self.points, **later.points}, {**self.runs, **later.runs}
+        for start_us in self.points.keys() & later.points.keys():
+            points[start_us] = self.points[start_us].merged(later.points[start_us])
+        for start_us in self.runs.keys() & later.runs.keys():
+            runs[start_us] = self.runs[start_us].then(later.runs[start_us])
+        coarse = max(self, later, key=lambda each: each.roll_up_us or 0)
+        return later._replace(
+            points=points,
+            runs=runs,
+            sampled=self.sampled or later.sampled,
+            events_without_value=0 if points else later.events_without_value,
+            rolled_up_until_us=coarse.rolled_up_until_us,
+            roll_up_us=coarse.roll_up_us,
+            lost=self.lost + later.lost,
+        )
 
 
 class Intervals(NamedTuple):
-    """Divides a time span into `points` equal intervals, or by the calendar. The span includes its end."""
+    """Divides the time span `whole` into `points` equal intervals, or by the calendar. The span includes its end."""
 
-    span: Span
+    whole: Span
     points: int
     every: Every | None = None
+    step: Span | None = None
+
+    @property
+    def span(self) -> Span:
+        """The time that is being read, which is less than `whole` if a series takes several steps."""
+        return self.step or self.whole
 
     @property
     def length_us(self) -> int:
         """The length of each interval, or with `every` the usual length."""
         if self.every is not None:
             return self.every.length_us
-        return max(1, -((self.span.since_us - self.span.until_us) // self.points))
+        return max(1, -((self.whole.since_us - self.whole.until_us) // self.points))
 
     def around(self, time_us: int) -> Span:
-        """Return the interval that contains `time_us`. The last one ends with the span."""
-        since_us, until_us = self.span
+        """Return the interval that contains `time_us`. The last one ends with `span`."""
+        since_us, until_us = self.whole.since_us, self.span.until_us
         if self.every is not None:
             start_us, last_us = self.every.around(time_us)
         else:

@@ -58,10 +58,11 @@ def _only_first(part: RolledUp) -> RolledUp | None:
 class Timeline:
     """Collects the points of one series. Its memory grows with the intervals, not with the values."""
 
-    def __init__(self, query: SeriesQuery, span: Span) -> None:
+    def __init__(self, query: SeriesQuery, span: Span, step: Span) -> None:
+        """`span` is the query's range with its defaults, and `step` is the part of it that is read now."""
         if query.every is not None:
             query.every.check(span)
-        self.intervals = Intervals(span, query.points, query.every)
+        self.intervals = Intervals(query.whole or span, query.points, query.every, step)
         self._query = query
         self._points: dict[int, Summary] = {}
         self._runs: dict[int, Run] = {}
@@ -98,22 +99,25 @@ class Timeline:
         else:
             for _ in placed:
                 pass
+        whole, step = self.intervals.whole, self.intervals.span
         return Series(
             dict(sorted(self._points.items())),
             self.intervals.length_us,
             sampled,
-            span=self.intervals.span,
+            span=whole,
+            rest_us=step.until_us + 1 if step.until_us < whole.until_us else None,
             runs=self._runs,
             roll_up_us=self._roll_up_us or None,
         )
 
-    def _around(self, time_us: int) -> Span:
+    def around(self, time_us: int) -> Span:
+        """Like `Intervals.around`, but quick for times that follow each other."""
         if not self._interval.has(time_us):
             self._interval = self.intervals.around(max(time_us, self.intervals.span.since_us))
         return self._interval
 
     def _add(self, time_us: int, summary: Summary) -> None:
-        start_us = self._around(time_us).since_us
+        start_us = self.around(time_us).since_us
         known = self._points.get(start_us)
         self._points[start_us] = summary if known is None else known.merged(summary)
 
@@ -138,7 +142,7 @@ class Timeline:
                 False,
             )  # It belongs to the range before, and adjacent ranges must not both count it.
         else:
-            start_us, end_us = self._around(whole.first_us)
+            start_us, end_us = self.around(whole.first_us)
             fits = (
                 last_us <= until_us
                 and start_us <= max(whole.start_us, since_us)
@@ -171,7 +175,7 @@ class Timeline:
                 part.run is not None
                 and not waiting
                 and self._reached[0] < part.first_us
-                and part.last.clock_us < min(next_us, self._around(part.first_us).until_us + 1)
+                and part.last.clock_us < min(next_us, self.around(part.first_us).until_us + 1)
             ):
                 self._extend(part.first_us, part.run, part.last)
             else:
@@ -193,13 +197,13 @@ class Timeline:
         since_us, until_us = self.intervals.span
         start = max(bisect_left(readings, (since_us,)), bisect_right(readings, (*self._reached, math.inf)))
         while start < len(readings) and (time_us := readings[start][0]) <= until_us:
-            stop = bisect_left(readings, (self._around(time_us).until_us + 1,), start)
+            stop = bisect_left(readings, (self.around(time_us).until_us + 1,), start)
             run = Run.of([each[2] for each in readings[start:stop]])
             self._extend(time_us, run, Value(*readings[stop - 1]))
             start = stop
 
     def _extend(self, time_us: int, run: Run, last: Value) -> None:
-        start_us = self._around(time_us).since_us
+        start_us = self.around(time_us).since_us
         known = self._runs.get(start_us)
         self._runs[start_us] = run if known is None else known.then(run)
         self._reached = last[:2]

@@ -23,7 +23,7 @@ from shoal.errors import ShoalError, Timeout
 from shoal.model.reads.blocks import Values
 from shoal.model.reads.field_index import Indexed
 from shoal.model.reads.series import Series, SeriesQuery, interpretations
-from shoal.model.reads.timeline import Cached, Timeline
+from shoal.model.reads.timeline import Cached
 from shoal.model.time.corrections import decode_corrections
 from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.storage.disk.workers import Worker
@@ -359,7 +359,7 @@ def _computed(
         for each in chain((query.since_us, query.until_us), *ends, map(happened, view.tail), roll_ups.ends())
         if each is not None and asked.has(each)
     ]
-    timeline = Timeline(query, query.span(Span(min(times, default=0), max(times, default=0))))
+    timeline = roll_ups.timeline(query.span(Span(min(times, default=0), max(times, default=0))))
 
     def load(chunk: int, block: int) -> Values:
         if time.monotonic() > deadline:
@@ -368,4 +368,4 @@ def _computed(
 
     cached = [Cached(db.blocks(n), partial(load, n)) for n, chunk in chunks.items() if chunk.overlaps(asked)]
     loose = [tail_values(view, query.fields), *([newest.values] if newest else [])]
-    return roll_ups.completed(timeline.series(roll_ups.parts(), cached, loose, sampled=False))
+    return roll_ups.completed(timeline.series(roll_ups.parts(timeline), cached, loose, sampled=False))

@@ -53,7 +53,6 @@ from shoal.storage.queries.places import first_possible as first_possible  # noq
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - re-exported for Queries
 from shoal.storage.queries.roll_ups import roll_up_page as roll_up_page  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries
-from shoal.storage.queries.series_roll_ups import rolled_up_ids as rolled_up_ids  # noqa: PLC0414 - for Queries
 from shoal.storage.tables.deletions_db import deletion_of, has_deletions, last_removed, removed_event
 from shoal.storage.tables.sizes_db import surplus as surplus  # noqa: PLC0414 - re-exported for the Queries protocol
 from shoal.storage.tables.time_index import CLOCK_US, read_within

@@ -32,9 +32,8 @@ from shoal.model.reads.series import (
     summary_of,
     value_at,
 )
-from shoal.model.reads.timeline import Timeline
 from shoal.model.rows import CONTENT_TYPE, DATA, POSITION
-from shoal.model.time.timestamps import Span, happened
+from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.storage.queries.filters import happened_at
 from shoal.storage.queries.series_candidates import LISTED, candidates, cost_of, matching
 from shoal.storage.queries.series_roll_ups import RollUpReader, without_removed
@@ -75,7 +74,9 @@ def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> S
     arguments["positions"] = json.dumps(positions)
     events = _Events(f"{LISTED} {condition}", arguments, happened_at(connection))
     roll_ups = RollUpReader(connection, view, query)
-    timeline = Timeline(query, _span(connection, events, view, query, roll_ups))
+    timeline = roll_ups.timeline(_span(connection, events, view, query, roll_ups))
+    if query.span(ALWAYS).has(until_us := timeline.intervals.span.until_us):
+        arguments["until_us"] = until_us
     loose = [tail_values(view, query.fields)]
     if query.every is None and not query.increase:
         timeline.add(_grouped_json(connection, events, query.fields, timeline.intervals))
@@ -87,7 +88,7 @@ def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> S
                 connection, condition, arguments | {"positions": json.dumps(batch)}, query.fields
             )
             loose.append(sorted_values(read, states=query.fields.states))
-    found = roll_ups.completed(timeline.series(roll_ups.parts(), (), loose, sampled=sampled))
+    found = roll_ups.completed(timeline.series(roll_ups.parts(timeline), (), loose, sampled=sampled))
     return found if found.points or found.roll_up_us else _explained(connection, events, view, found)
 
 
@@ -170,7 +171,7 @@ def _grouped_json(
             max(printf('%019d %019d %s', offset_us, position, {"value" if fields.states else "quote(value)"}))
         FROM numbers WHERE value IS NOT NULL GROUP BY min(offset_us / :length_us, :points - 1)
     """  # noqa: S608 - constants
-    start_us = intervals.span.since_us
+    start_us = intervals.whole.since_us
     arguments = events.arguments | {
         "start_us": start_us,
         "length_us": intervals.length_us,

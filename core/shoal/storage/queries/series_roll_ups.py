@@ -4,25 +4,30 @@ from __future__ import annotations
 
 import heapq
 import json
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import chain, count, repeat
+from itertools import chain, count, islice
+from typing import Final
 
 import apsw
 
 from shoal.accel.filter import filter_by_wildcard
 from shoal.model.machine.commands import RollUpRow
 from shoal.model.machine.roll_ups import ROW_SPAN_US
-from shoal.model.reads.latest import StreamSearch
-from shoal.model.reads.roll_ups import RollUp, column, intervals, lost_events
-from shoal.model.reads.series import Series, SeriesQuery
-from shoal.model.reads.timeline import RolledUp
+from shoal.model.reads.roll_ups import Column, RollUp, column, intervals, lost_events
+from shoal.model.reads.series import Series, SeriesQuery, Summary, Value
+from shoal.model.reads.timeline import RolledUp, Timeline
 from shoal.model.rows import STREAM_ID, VERSION
-from shoal.model.time.timestamps import ALWAYS, LATEST_US
+from shoal.model.time.timestamps import ALWAYS, LATEST_US, Span
 from shoal.storage.queries import roll_ups
 from shoal.storage.queries.filters import scalar
 from shoal.store.common.ports import ScanView, Scope
+
+STEP_ROWS: Final = 512
+"""About how many rows one step of a series reads, so that years of them need no reader for longer than its timeout."""
+_DAY_US: Final = 86_400 * 10**6
 
 
 def without_removed(connection: apsw.Connection, view: ScanView) -> ScanView:
@@ -35,12 +40,6 @@ def without_removed(connection: apsw.Connection, view: ScanView) -> ScanView:
     )
     firsts = json.loads(scalar(connection, sql, names=json.dumps([*{row[STREAM_ID] for row in view.tail}])))
     return view._replace(tail=[row for row in view.tail if row[VERSION] >= firsts.get(row[STREAM_ID], 0)])
-
-
-def rolled_up_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch) -> list[str]:
-    """Return the sorted ids of the readable streams with roll-ups that match the `pattern` and `after` of `search`."""
-    names = _readable(roll_ups.streams(connection, view.roll_ups), view.scope)
-    return [name for name in filter_by_wildcard(names, search.pattern or "*") if name > (search.after or "")]
 
 
 def _readable(names: Sequence[str], scope: Scope) -> list[str]:
@@ -59,7 +58,7 @@ class RollUpReader:
         if self._span.since_us > self._span.until_us:
             self._names = []
         elif query.stream_id is None:
-            self._names = rolled_up_ids(connection, view, StreamSearch())
+            self._names = _readable(roll_ups.streams(connection, view.roll_ups), view.scope)
         else:
             self._names = _readable([query.stream_id], view.scope)
         self._found_in: set[str] = set()
@@ -94,11 +93,26 @@ class RollUpReader:
                         ends = [min(times), max(times)]
         return ends
 
-    def parts(self) -> Iterator[RolledUp]:
-        """Yield the intervals of the rows that overlap the query's range, for each stream sorted by `first_us`."""
-        return chain.from_iterable(map(self._parts_of, self._names))
+    def timeline(self, span: Span) -> Timeline:
+        """Return the timeline for the next step through `span`.
 
-    def _parts_of(self, name: str) -> Iterator[RolledUp]:
+        A step ends at midnight in UTC, which no roll-up crosses. Each event is therefore in one step, whether or not
+        it is removed between two steps.
+        """
+        until_us, most = span.until_us, max(1, STEP_ROWS // max(1, len(self._names)))
+        for name in self._names:
+            with closing(self._rows(name, span.since_us, until_us + 1)) as rows:
+                for row in islice(rows, most, most + 1):
+                    day = max(row.start_us // _DAY_US, span.since_us // _DAY_US + 1)
+                    until_us = min(until_us, day * _DAY_US - 1)
+        self._span = Span(span.since_us, until_us)
+        return Timeline(self._query, span, self._span)
+
+    def parts(self, timeline: Timeline) -> Iterator[RolledUp]:
+        """Yield the intervals of the rows that overlap the step, for each stream sorted by `first_us`."""
+        return chain.from_iterable(self._parts_of(name, timeline) for name in self._names)
+
+    def _parts_of(self, name: str, timeline: Timeline) -> Iterator[RolledUp]:
         waiting: list[tuple[int, int, RolledUp]] = []
         numbers = count()
         with closing(self._rows(name, self._span.since_us, self._span.until_us + 1)) as rows:
@@ -109,7 +123,7 @@ class RollUpReader:
                 self._lost += sum(
                     n for start_us, n in lost_events(decodable).items() if self._touches(start_us, row)
                 )
-                for part in self._parts_in(decodable, opening=False):
+                for part in self._parts_in(decodable, timeline, opening=False):
                     self._found_in.add(name)
                     heapq.heappush(waiting, (part.first_us, next(numbers), part))
         yield from (part for _, _, part in sorted(waiting))
@@ -117,20 +131,26 @@ class RollUpReader:
     def _touches(self, start_us: int, row: RollUpRow) -> bool:
         return self._span.since_us < start_us + row.interval_us and start_us <= self._span.until_us
 
-    def _parts_in(self, row: RollUp, *, opening: bool) -> Iterator[RolledUp]:
-        found = column(row, self._query.fields, self._query.event_type, opening=opening)
+    def _parts_in(self, row: RollUp, timeline: Timeline, *, opening: bool) -> Iterator[RolledUp]:
+        query = self._query
+        found = column(row, query.fields, query.event_type, opening=opening)
         if found is None:
-            return iter(())
-        wants_runs = (self._query.increase or self._query.looks_back) and not self._query.fields.states
-        return map(
-            RolledUp,
-            found.starts_us,
-            repeat(row.interval_us),
-            found.first_times_us,
-            found.summaries(),
-            found.runs() if wants_runs else repeat(None),
-            repeat(partial(self._parts_in, row, opening=True)),
-        )
+            return
+        runs = found.runs() if query.increase or query.looks_back else []
+        openings = partial(self._parts_in, row, timeline, opening=True)
+        starts_us, start = found.starts_us, 0
+        while start < len(starts_us):
+            stop = start + 1
+            # Merge what lies within one point at once. An increase cannot, as other readings may lie in between.
+            if not query.increase and self._span.has(starts_us[start]):
+                end_us = timeline.around(starts_us[start]).until_us + 1
+                stop = bisect_right(starts_us, end_us - row.interval_us, stop)
+            run = runs[start] if runs else None
+            first_us = found.first_times_us[start]
+            yield RolledUp(
+                starts_us[start], row.interval_us, first_us, _summary(found, start, stop), run, openings
+            )
+            start = stop
 
     def completed(self, series: Series) -> Series:
         """Add to a series what `parts` has found out: how many events were lost, and where the roll-ups end."""
@@ -149,6 +169,22 @@ class RollUpReader:
                         [until_us, *(each + row.interval_us for each in intervals(_decodable(row)))]
                     )
         return min(until_us, LATEST_US)
+
+
+def _summary(found: Column, start: int, stop: int) -> Summary:
+    last = Value(found.last_times_us[stop - 1], found.last_positions[stop - 1], found.lasts[stop - 1])
+    if stop == start + 1:
+        return Summary(
+            found.minima[start], found.maxima[start], last, found.counts[start], found.totals[start]
+        )
+    part = slice(start, stop)
+    return Summary(
+        min(found.minima[part]),
+        max(found.maxima[part]),
+        last,
+        sum(found.counts[part]),
+        sum(found.totals[part]),
+    )
 
 
 def _decodable(row: RollUpRow) -> RollUp:

@@ -425,9 +425,6 @@ class Queries(Protocol):
     def series(self, connection: Any, view: ScanView, query: SeriesQuery) -> Series:
         """Return the values of a field over time. If there are too many events to read, use only a sample of them."""
 
-    def rolled_up_ids(self, connection: Any, view: ScanView, search: StreamSearch) -> list[str]:
-        """Return the sorted ids of the readable streams with roll-ups that match the pattern of `search`."""
-
     def count_placeholders(
         self, connection: Any, view: ScanView, stream_id: str | None, pattern: str | None
     ) -> int:

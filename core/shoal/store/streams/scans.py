@@ -93,7 +93,7 @@ class LocalScans:
         found = await self._series(query._replace(increase=False), scope)
         if found.sampled or not found.points or found.span is None:
             return found
-        names = await self.series_streams(StreamSearch(), scope, COUNTED_STREAMS + 1)
+        names = await self.stream_ids(StreamSearch(), scope, COUNTED_STREAMS + 1)
         if len(names) > COUNTED_STREAMS:
             raise InvalidRequest(
                 f"an increase is computed for each stream, and there are more than {COUNTED_STREAMS:,}: "
@@ -110,6 +110,13 @@ class LocalScans:
         return found._replace(sampled=True) if sampled else found._replace(increases=totals)
 
     async def _series(self, query: SeriesQuery, scope: Scope) -> Series:
+        found = await self._step(query, scope)
+        while found.rest_us is not None and found.span is not None:
+            rest = query._replace(since_us=found.rest_us, until_us=found.span.until_us, whole=found.span)
+            found = found.then(await self._step(rest, scope))
+        return found
+
+    async def _step(self, query: SeriesQuery, scope: Scope) -> Series:
         context = self._context
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
@@ -162,16 +169,6 @@ class LocalScans:
         context = self._context
         view = scan_view(context, scope, EventFilter(system=scope.system), search.stream_id)
         return await context.reader.run(context.queries.stream_ids, view, search, count)
-
-    async def series_streams(self, search: StreamSearch, scope: Scope, count: int) -> list[str]:
-        """Like `stream_ids` for a pattern, but also with the streams of which only roll-ups are left."""
-        context = self._context
-        # In this order, a stream whose last events are removed meanwhile is in one of the lists.
-        names = await self.stream_ids(search, scope, count)
-        rolled_up = await context.reader.run(
-            context.queries.rolled_up_ids, _stored_view(context, scope), search
-        )
-        return sorted({*names, *rolled_up})[:count]
 
     async def latest(self, stream_ids: Sequence[str], scope: Scope) -> list[LatestStream]:
         """Return the latest values of the given streams. Raises Timeout, TooBusy.

@@ -12,12 +12,13 @@ import msgspec
 from shoal.errors import InvalidRequest
 from shoal.features.connectors.definitions import InputDefinition
 from shoal.features.connectors.mqtt.packets import Message
-from shoal.features.connectors.mqtt.payloads import data_of, fallback_of, parse_zone, time_of
+from shoal.features.connectors.mqtt.payloads import data_of, fallback_of, time_of
 from shoal.features.connectors.mqtt.topics import PLACEHOLDER, check_filter, check_template, pattern_of
 from shoal.model.encoding.names import check_event_type, check_writable_stream_id
 from shoal.model.machine.commands import TimedEvent
 from shoal.model.reads.series import field_path, value_at
 from shoal.outbound.marked_ids import marked_id
+from shoal.store.common.zones import parse_zone
 from shoal.types import Limits
 
 _PLACEHOLDERS: Final = ("name", "topic", *"123456789")
@@ -72,7 +73,7 @@ class Mapping:
                 "a time zone applies only to a time field: set a time field too", pointer="/time_zone"
             )
         self._time_path = field_path(definition.time_field, "/time_field") if definition.time_field else None
-        self._zone = parse_zone(definition.time_zone) if definition.time_zone else None
+        self._zone = parse_zone(definition.time_zone, "/time_zone") if definition.time_zone else None
         self.no_time_field = (
             f"stored with the time of arrival, because no message had the field {definition.time_field}: "
             "correct the input's time field, or give this topic an input without one"

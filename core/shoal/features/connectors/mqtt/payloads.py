@@ -6,9 +6,8 @@ import json
 import re
 from codecs import BOM_UTF8
 from contextlib import suppress
-from datetime import UTC, datetime, tzinfo
+from datetime import datetime, tzinfo
 from typing import Any, Final
-from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -79,20 +78,6 @@ def fallback_of(payload: bytes, value: Any) -> str | None:
     elif payload.lstrip().startswith(b"{") and value.get("value") == payload.decode(errors="replace"):
         return "stored as text in the field value, because it is not valid JSON: check what the device sends"
     return None
-
-
-def parse_zone(name: str) -> tzinfo:
-    """Return the zone for a name such as Europe/Berlin, UTC or +01:00. May read a file. Raises InvalidRequest."""
-    try:
-        if name == "UTC":
-            return UTC
-        return (name[0] in "+-" and datetime.strptime(name, "%z").tzinfo) or ZoneInfo(name)
-    except (LookupError, ValueError, OSError):
-        raise InvalidRequest(
-            f"the node does not know the time zone {name!r}: use a name such as Europe/Berlin, which needs the "
-            "package tzdata, or an offset such as +01:00",
-            pointer="/time_zone",
-        ) from None
 
 
 def time_of(value: Any, zone: tzinfo | None, now_us: int) -> int:

@@ -277,7 +277,7 @@ async def _series_of_streams(
 ) -> SeriesPoints:
     """Return a page with a series for each stream that matches the pattern and has values."""
     search = StreamSearch(pattern=requested.stream_pattern, after=requested.after)
-    names = await call.store.scans.series_streams(search, scope, SEARCHED_STREAMS + 1)
+    names = await call.store.scans.stream_ids(search, scope, SEARCHED_STREAMS + 1)
     following = names[SEARCHED_STREAMS - 1] if len(names) > SEARCHED_STREAMS else None
     queries = [query._replace(stream_id=name) for name in names[:SEARCHED_STREAMS]]
     limit = min(requested.limit or SEARCHED_STREAMS, RESPONSE_POINTS // query.points)
