@@ -166,6 +166,7 @@ def _errors() -> str:
 PARTS: Final[dict[str, Callable[[], str]]] = {
     "opening": partial(_functions, "shoal", shoal, "open connect"),
     "store": partial(_members, "store", api.Store),
+    "series": lambda: "\n".join(map(_value, (api.Series, api.SeriesPoint))),
     "streams": partial(_members, "store.streams", api.Streams),
     "events": partial(_values, "NewEvent Event"),
     "subscriptions": partial(_members, "store.subscriptions", api.Subscriptions),

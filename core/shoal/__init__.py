@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from shoal.base.tagged import Overwrite, Sum
     from shoal.client import connect
     from shoal.embedded import open_store as open  # noqa: A004 - the name users expect
+    from shoal.store.api import Series, SeriesPoint
 
 __version__ = "0.4.0"
 
@@ -49,6 +50,8 @@ __all__ = [
     "Overwrite",
     "Query",
     "QueryItem",
+    "Series",
+    "SeriesPoint",
     "ShoalError",
     "Snapshot",
     "StreamWrite",
@@ -64,6 +67,8 @@ __all__ = [
 _LAZY = {
     "open": ("shoal.embedded", "open_store"),
     "connect": ("shoal.client", "connect"),
+    "Series": ("shoal.store.api", "Series"),
+    "SeriesPoint": ("shoal.store.api", "SeriesPoint"),
     "Sum": ("shoal.base.tagged", "Sum"),
     "Overwrite": ("shoal.base.tagged", "Overwrite"),
     "aggregator": ("shoal.aggregator", None),

@@ -556,5 +556,9 @@ def rebuild(code: str, detail: str, facts: Mapping[str, Any]) -> ShoalError:
     return error
 
 
+class SampledSeriesWarning(UserWarning):
+    """A series was computed from only a sample of its events."""
+
+
 class TruncatedReadWarning(UserWarning):
     """A read that specified no count reached the default limit, and returned only the first events."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from enum import IntEnum, StrEnum
 from functools import reduce
@@ -45,14 +45,20 @@ PARTS = {
 }
 _SHARED = {"subscribe", "to_dot", "to_mermaid"}
 """Methods that send nothing themselves, and are the same code in every store."""
-METHODS = {"aggregate": api.Store.aggregate} | {
+METHODS = {"aggregate": api.Store.aggregate, "series": api.Store.series} | {
     f"{part}.{name}": method
     for part, interface in PARTS.items()
     for name, method in vars(interface).items()
     if not name.startswith("_") and name not in _SHARED
 }
 _OFTEN = {"streams.append": 10, "subscriptions.create": 3, "subscriptions.pull": 4, "subscriptions.nack": 3}
-_OFTEN |= {"streams.read_events": 5, "aggregate": 4, "streams.delete": 0.4, "subscriptions.unsubscribe": 0.4}
+_OFTEN |= {
+    "streams.read_events": 5,
+    "aggregate": 4,
+    "series": 4,
+    "streams.delete": 0.4,
+    "subscriptions.unsubscribe": 0.4,
+}
 
 _TOO_LONG = "n" * 20_000
 ODD = (
@@ -249,14 +255,17 @@ class Calls:
 
 
 _VALUES = {
-    "stream_id": _STREAMS,
+    "stream_id stream": _STREAMS,
+    "field": ("n", "n", "/big", "in.0.side", Name.a),
+    "every": ("1d", "2w", "1mo", "1m", timedelta(hours=6), timedelta(seconds=1)),
+    "zone": ("Europe/Berlin", "Asia/Kolkata", "Nowhere", UTC),
     "expected_version": (-2, -2, -2, -2, -1, -4, 0, Number.one),
     "version start at after before_version event_number position reuse_ids": (0, 1, 2, 5, 40, Number.one),
     "count limit keep_versions": (1, 2, 3, 100, 20_000, Number.two),
     "direction": ("forward", "backward", Name.backward),
     "since until before": _TIMES,
     "consistency": ("leader", "linearizable", Name.local),
-    "skip_known system force dry_run finalize exact": (True, False),
+    "skip_known system force dry_run finalize exact increase": (True, False),
     "hard": (False, False, False, True),
     "require_snapshot": (False, False, True),
     "match": ("any", Name.all),

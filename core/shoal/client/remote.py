@@ -6,10 +6,13 @@ import asyncio
 import os
 import random as chance
 from collections.abc import Awaitable, Callable
+from datetime import timedelta, tzinfo
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from urllib.parse import quote
+
+import msgspec
 
 from shoal.base.async_only import AsyncOnly
 from shoal.base.clock import Clock, SystemClock
@@ -22,18 +25,30 @@ from shoal.client.http_request import HttpExchange, tls_context_for
 from shoal.client.members import is_node_url
 from shoal.client.retention import RemoteRetention
 from shoal.client.retry import RetryPolicy
-from shoal.client.selections import require_int, stream_path
+from shoal.client.selections import UNLIMITED, require_int, stream_path, time_params
 from shoal.client.snapshots import RemoteSnapshots
 from shoal.client.streams import RemoteStreams
 from shoal.client.subscriptions import RemoteSubscriptions
 from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Options, Request, ignore_tail_change
-from shoal.errors import ConfigError, InvalidRequest, ShoalError
+from shoal.errors import ConfigError, InvalidRequest, NotFound, ShoalError
+from shoal.model.reads.series import SeriesQuery
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.security.tokens import check_sendable
-from shoal.store.api import Causation, Retention, Snapshots, Store, Streams, Subscriptions, documented_by
+from shoal.store.api import (
+    Causation,
+    Retention,
+    Series,
+    SeriesPoint,
+    Snapshots,
+    Store,
+    Streams,
+    Subscriptions,
+    documented_by,
+)
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
+from shoal.store.streams.field_series import SeriesRequest, local_time, warned_if_sampled
 from shoal.types import CBOR, AggregateResult, Consistency, Moment
 
 if TYPE_CHECKING:
@@ -42,6 +57,9 @@ if TYPE_CHECKING:
     from shoal.client.alarms import RemoteAlarms
     from shoal.client.connectors import RemoteConnectors
     from shoal.features.connectors.views import Input, Output
+
+SAMPLE_PAUSE_MS: Final = 500
+"""How long the client lets a node build summaries before it asks again for a series that was sampled."""
 
 
 @documented_by(Store)
@@ -128,6 +146,21 @@ class RemoteStore(AsyncOnly):
             state = {key: read_tag(value) for key, value in state.items()}
         return AggregateResult(version, state)
 
+    async def series(
+        self,
+        stream: str,
+        field: str,
+        *,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        every: str | timedelta | None = None,
+        zone: str | tzinfo | None = None,
+        increase: bool = False,
+        consistency: Consistency | None = None,
+    ) -> Series:
+        asked = SeriesRequest(stream, field, since, until, every, zone, increase)
+        return warned_if_sampled(await _fetch_series(self._transport, asked, consistency))
+
     async def ask(self, method: str, path: str) -> dict[str, Any]:
         """Send a read-only request about the node itself, such as `GET /v1/health`, and return the response body."""
         return await self._transport.fetch(Request(method, path, of_node=True), dict[str, Any])
@@ -141,6 +174,65 @@ class RemoteStore(AsyncOnly):
 
     async def __aexit__(self, *exc: object) -> None:
         await self.close()
+
+
+async def _fetch_series(
+    transport: HttpTransport, asked: SeriesRequest, consistency: Consistency | None
+) -> Series:
+    """Request a series. While it is only a sample, ask again, as far as the time limit of a call allows."""
+    query = await asked.query(UNLIMITED)
+    times = time_params(asked.since, asked.until)
+    params = {
+        "stream": asked.stream,
+        "field": asked.field,
+        "from": times.get("since"),
+        "until": times.get("until"),
+        "every": asked.every_text(),
+        "zone": asked.zone_name(),
+        "increase": "true" if query.increase else None,
+    }
+    given = {name: value for name, value in params.items() if value is not None}
+    request = Request("GET", "/series", params=given, consistency=consistency)
+    options = transport.options
+    deadline_ms = options.clock.monotonic_ms() + options.timeout_ms
+    while True:
+        began_ms = options.clock.monotonic_ms()
+        found = await _series_body(transport, request)
+        now_ms = options.clock.monotonic_ms()
+        if not found.sampled or now_ms + SAMPLE_PAUSE_MS + (now_ms - began_ms) >= deadline_ms:
+            return _typed_series(found, query)
+        await options.sleep(SAMPLE_PAUSE_MS / 1_000)
+
+
+async def _series_body(transport: HttpTransport, request: Request) -> wire.SeriesBody:
+    try:
+        return await transport.fetch(request, wire.SeriesBody)
+    except NotFound as error:
+        # Every release that states what it supports has the route.
+        if error.node_supports is not None or not lacks(error, "calendar-series"):
+            raise
+        raise InvalidRequest("the node's release of shoal has no series: update the node") from error
+    except InvalidRequest as error:
+        newer = [name for name in ("every", "zone", "increase") if name in request.params]
+        if not newer or not lacks(error, "calendar-series"):
+            raise
+        raise InvalidRequest(
+            f"the node's release of shoal has no series with {' and '.join(newer)}: update the node",
+            pointer=newer[0],
+        ) from error
+
+
+def _typed_series(found: wire.SeriesBody, query: SeriesQuery) -> Series:
+    fields = msgspec.structs.asdict(found)
+    fields["points"] = [
+        SeriesPoint(time=local_time(each.epoch_us, query), **msgspec.structs.asdict(each))
+        for each in found.points
+    ]
+    if found.rolled_up_until is not None:
+        fields["rolled_up_until"] = local_time(
+            parse_timestamp(found.rolled_up_until, "rolled_up_until"), query
+        )
+    return Series(**fields)
 
 
 def connect(

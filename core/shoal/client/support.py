@@ -21,6 +21,7 @@ def _has_no_route(error: ShoalError) -> bool:
 _REFUSALS_OF_RELEASES: Final[Mapping[Capability, Callable[[ShoalError], bool]]] = {
     "alarm-filters": lambda error: "unknown field" in error.detail,
     "archives": lambda error: "unknown field `archive`" in error.detail,
+    "calendar-series": lambda error: _has_no_route(error) or "is not a parameter" in error.detail,
     "causation": _has_no_route,
     "connectors": _has_no_route,
     "exact-aggregates": lambda error: error.facts.get("pointer") == "exact",

@@ -192,6 +192,30 @@ def decode(raw: bytes, shape: type[T]) -> T:
         raise _not_understood(error) from error
 
 
+class _SeriesPoint(msgspec.Struct, frozen=True, gc=False):
+    epoch_us: int
+    min: float
+    max: float
+    last: float
+    count: int
+    mean: float | None = None
+    last_epoch_us: int | None = None
+    increase: float | None = None
+
+
+class SeriesBody(msgspec.Struct, frozen=True):
+    """A series as a node of any release sends it."""
+
+    points: list[_SeriesPoint]
+    interval_us: int
+    sampled: bool
+    rolled_up_until: str | None = None
+    roll_up_us: int | None = None
+    lost: int = 0
+    events_without_value: int = 0
+    numeric_fields: tuple[str, ...] = ()
+
+
 def folded(raw: bytes, *, exact: bool) -> tuple[int, dict[str, Any]]:
     """Return the version and the state in the response to an aggregate request. Raises InternalError.
 

@@ -8,7 +8,14 @@ from __future__ import annotations
 from typing import Final, Literal, get_args
 
 Capability = Literal[
-    "alarm-filters", "archives", "causation", "connectors", "exact-aggregates", "full-queries", "skip-known"
+    "alarm-filters",
+    "archives",
+    "calendar-series",
+    "causation",
+    "connectors",
+    "exact-aggregates",
+    "full-queries",
+    "skip-known",
 ]
 """Never rename or remove one: clients would conclude that the node lacks it."""
 

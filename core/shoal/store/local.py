@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from datetime import timedelta, tzinfo
 from functools import partial
 from typing import Literal, Self
 
 from shoal.base.processes import Home, notice_fork
 from shoal.errors import ShoalError
 from shoal.model.encoding.names import check_stream_id
-from shoal.store.api import Store, documented_by
+from shoal.store.api import Series, Store, documented_by
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.copies import LocalCopies
@@ -20,6 +21,7 @@ from shoal.store.pipeline.context import StoreContext
 from shoal.store.retention import LocalRetention
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.store.streams.causation import LocalCausation
+from shoal.store.streams.field_series import SeriesRequest, read_series, warned_if_sampled
 from shoal.store.streams.scans import LocalScans, Summaries
 from shoal.store.streams.snapshots import LocalSnapshots
 from shoal.store.streams.stream_reads import read_payloads
@@ -130,6 +132,23 @@ class LocalStore:
         await self._context.read_barrier(consistency)
         await check_bounds(self.streams, {"until": until}, "local")
         return await aggregation.result(self.snapshots.latest_up_to)
+
+    async def series(
+        self,
+        stream: str,
+        field: str,
+        *,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        every: str | timedelta | None = None,
+        zone: str | tzinfo | None = None,
+        increase: bool = False,
+        consistency: Consistency | None = None,
+    ) -> Series:
+        query = await SeriesRequest(stream, field, since, until, every, zone, increase).query(self.limits)
+        await self._context.read_barrier(consistency)
+        await check_bounds(self.streams, {"since": since, "until": until}, "local")
+        return warned_if_sampled(await read_series(self.scans, query))
 
     async def __aenter__(self) -> Self:
         """Return the store itself."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
+from datetime import timedelta, tzinfo
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal, Self
 
 from shoal import client
 from shoal.store import api
+from shoal.store.api import Series
 from shoal.sync.causation import Causation
 from shoal.sync.link import Link
 from shoal.sync.retention import Retention
@@ -65,6 +67,31 @@ class Store:
                 until=until,
                 consistency=consistency,
                 exact=exact,
+            )
+        )
+
+    def series(
+        self,
+        stream: str,
+        field: str,
+        *,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        every: str | timedelta | None = None,
+        zone: str | tzinfo | None = None,
+        increase: bool = False,
+        consistency: Consistency | None = None,
+    ) -> Series:
+        return self._loop.call(
+            self._store.series(
+                stream,
+                field,
+                since=since,
+                until=until,
+                every=every,
+                zone=zone,
+                increase=increase,
+                consistency=consistency,
             )
         )
 

@@ -102,6 +102,9 @@ class NoSummaries:
     async def series(self, *_: object) -> None:
         """Return None, which means that the series has no summaries."""
 
+    async def wait_built(self) -> None:
+        """Return, because nothing is built."""
+
     async def fields(self, *_: object) -> dict[str, Any]:
         """Return no field indexes, so that each request builds its own."""
         return {}

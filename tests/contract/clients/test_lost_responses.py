@@ -113,6 +113,7 @@ READS = [
     *(call(f"streams.{name}", EventFilter(), 0) for name in ("read_events", "tail")),
     *(call("streams.read_event", "s", 1), call("streams.read_range", "s", THEN, THEN)),
     *(call("streams.query", Query([QueryItem()])), call("streams.find_event", "e1"), call("aggregate", "s")),
+    call("series", "s", "n", every="1d"),
     *(call(f"snapshots.{name}", "s") for name in ("load", "list", "exists")),
     *(call(f"snapshots.{name}", "s", 0) for name in ("load_at", "exists_at")),
     *(call(f"subscriptions.{name}", "sub") for name in ("get", "exists", "stats", "parked", "parked_page")),

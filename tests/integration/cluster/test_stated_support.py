@@ -24,6 +24,11 @@ CALLS = {
         InvalidRequest,
         "unknown field `archive`",
     ),
+    "calendar-series": (
+        lambda store: store.series("s", "n", every="1d"),
+        InvalidRequest,
+        "is not a parameter",
+    ),
     "causation": (lambda store: store.causation.get_cause("id"), NotFound, "nothing is at"),
     "connectors": (lambda store: store.outputs.list(), NotFound, "nothing is at"),
     "full-queries": (

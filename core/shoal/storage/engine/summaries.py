@@ -121,6 +121,11 @@ class StoreSummaries:
                 self._building = asyncio.create_task(self._build())
         return None
 
+    async def wait_built(self) -> None:
+        """Wait until the summaries that are being built are complete, or their build has stopped."""
+        if self._building is not None:
+            await asyncio.wait([self._building])  # Unlike `await`, this does not pass on a cancellation.
+
     async def _build(self) -> None:
         """Build the summaries of the waiting series in round-robin steps, so that no series starves the others."""
         while self._waiting:

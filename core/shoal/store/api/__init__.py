@@ -17,6 +17,7 @@ more. With `count=None` it returns all. A read that returns a page never warns, 
 """
 
 from shoal.store.api.retention import Retention
+from shoal.store.api.series import Series, SeriesPoint
 from shoal.store.api.snapshots import Snapshots
 from shoal.store.api.store import Store, documented_by
 from shoal.store.api.streams import Streams
@@ -31,6 +32,8 @@ __all__ = [
     "Causation",
     "Consumer",
     "Retention",
+    "Series",
+    "SeriesPoint",
     "Snapshots",
     "Store",
     "Streams",

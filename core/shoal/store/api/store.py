@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta, tzinfo
 from typing import Literal, Protocol, Self, TypeVar
 
 from shoal.store.api.retention import Retention
+from shoal.store.api.series import Series
 from shoal.store.api.snapshots import Snapshots
 from shoal.store.api.streams import Streams
 from shoal.store.api.subscriptions import Subscriptions
@@ -74,6 +76,37 @@ class Store(Protocol):
 
         Raises StreamNotFound, StreamTombstoned, and BeginningRemoved or EventsLost if required events are missing.
         """
+
+    async def series(
+        self,
+        stream: str,
+        field: str,
+        *,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        every: str | timedelta | None = None,
+        zone: str | tzinfo | None = None,
+        increase: bool = False,
+        consistency: Consistency | None = None,
+    ) -> Series:
+        """Return the minimum, maximum, mean, count and last value of a numeric field for each interval of time.
+
+        `field` is a dotted path into the events' data, or a JSON pointer. `since` and `until` default to the first and
+        the last value. Roll-ups stand in for removed events. A stream that does not exist has no points.
+
+        - `every` is a multiple of `m`, `h`, `d`, `w` or `mo`, such as "15m", or a timedelta. It gives intervals of the
+          calendar, at most 50,000. Without it, the range is divided into 200 intervals.
+        - `zone` is the time zone of that calendar (default: UTC): a name such as "Europe/Berlin", a ZoneInfo, or a
+          `datetime.timezone`.
+        - `increase` adds to each point how much a counter grew in the interval.
+
+        The first request for a long series builds its summaries. An embedded store waits for them, and a remote store
+        waits for up to its `timeout_ms`. A result that is still only a sample has `sampled` set, and issues a
+        SampledSeriesWarning. Raises InvalidRequest, also if the node's release lacks an argument.
+        """
+        # A body keeps the classes valid that implemented this interface before it had the method.
+        message = f"{type(self).__name__} does not implement series"
+        raise NotImplementedError(message)
 
     async def __aenter__(self) -> Self: ...
 

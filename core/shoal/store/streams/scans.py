@@ -31,6 +31,8 @@ Further scans wait without occupying a thread, so that a dashboard with many cha
 WAITING_SCANS: Final = 64
 COUNTED_STREAMS: Final = 1_000
 """The maximum number of streams in which an increase by event type looks for counters."""
+_BUILDS: Final = 3
+"""How often a series waits for summaries. An increase also needs those of the time before its range."""
 _LOOK_BACK_US: Final = (60 * 10**6, 3_600 * 10**6, 3 * 86_400 * 10**6, 200 * 86_400 * 10**6, 2**62)
 """The successively longer periods in which to look for the last value before a queried time range.
 
@@ -47,6 +49,9 @@ class Summaries(Protocol):
         `view` returns the store's current state. Returns None if the series is too small to have summaries, or if they
         are still being built.
         """
+
+    async def wait_built(self) -> None:
+        """Wait until the summaries that are being built are complete, or their build has stopped."""
 
     async def fields(self, view: Callable[[], ScanView], names: Sequence[str]) -> dict[str, Indexed]:
         """Return the field indexes of streams, as of a `view` that is taken before the first wait.
@@ -87,6 +92,16 @@ class LocalScans:
             return found._replace(sampled=True)
         earlier = reduce(Run.then, before.runs.values()) if before.runs else None
         return found._replace(increases=dict.fromkeys(found.points, 0.0) | increases(found.runs, earlier))
+
+    async def awaited_series(self, query: SeriesQuery, scope: Scope) -> Series:
+        """Like `series`, but wait for the summaries instead of returning a sample, unless they cannot be built."""
+        found = await self.series(query, scope)
+        for _ in range(_BUILDS):
+            if not found.sampled:
+                break
+            await self._summaries.wait_built()
+            found = await self.series(query, scope)
+        return found
 
     async def _series_of_counters(self, query: SeriesQuery, scope: Scope) -> Series:
         """Return the series of an event type. Each stream is a counter of its own, and their increases are added."""

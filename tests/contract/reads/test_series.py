@@ -1,0 +1,111 @@
+"""`store.series` returns a field over time."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from shoal import ANY_VERSION, NewEvent, Series, SeriesPoint
+from shoal.errors import InvalidRequest
+from shoal.store.api import Store
+
+HOUR = timedelta(hours=1)
+MIDNIGHT = datetime(2024, 10, 25, 22, tzinfo=UTC)
+"""The start of a Saturday in Berlin. The Sunday has 25 hours."""
+
+
+def micros(time: datetime) -> int:
+    return int(time.timestamp()) * 10**6
+
+
+async def record(store, values, start=MIDNIGHT, step=HOUR) -> None:
+    events = [NewEvent("read", {"kwh": each}, occurred_at=start + n * step) for n, each in enumerate(values)]
+    await store.streams.append("meter", ANY_VERSION, events)
+
+
+async def test_a_point_has_the_statistics_of_its_interval(store):
+    await record(store, [3, 9, 6], step=HOUR / 4)
+    point = SeriesPoint(MIDNIGHT, micros(MIDNIGHT), 3, 9, 6, 6, micros(MIDNIGHT + HOUR / 2), 3)
+    assert await store.series("meter", "kwh", every="1h") == Series(points=[point], interval_us=3_600 * 10**6)
+    assert [each.last for each in (await store.series("meter", "kwh")).points] == [3, 9, 6]
+
+
+async def test_days_are_those_of_the_zone_and_have_their_increase(store):
+    await record(store, range(100, 151))
+    by_name = await store.series("meter", "kwh", every="1d", zone="Europe/Berlin", increase=True)
+    assert [(each.time.date(), each.count, each.increase) for each in by_name.points] == [
+        (date(2024, 10, 26), 24, 23),
+        (date(2024, 10, 27), 25, 25),
+        (date(2024, 10, 28), 2, 2),
+    ]
+    berlin = await asyncio.to_thread(ZoneInfo, "Europe/Berlin")
+    assert await store.series("meter", "kwh", every=24 * HOUR, zone=berlin, increase=True) == by_name
+
+
+async def test_the_repeated_hour_has_its_own_time(store):
+    await record(store, range(30))
+    points = (await store.series("meter", "kwh", every=HOUR, zone="Europe/Berlin")).points
+    assert [each.time - points[0].time for each in points] == [n * HOUR for n in range(30)]
+    assert [each.time.hour for each in points[25:29]] == [1, 2, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("every", "zone", "start"),
+    [
+        (timedelta(days=7), UTC, "2024-10-21T00:00:00+00:00"),
+        (timedelta(days=1), timezone(-3.5 * HOUR), "2024-10-25T00:00:00-03:30"),
+        (timedelta(minutes=90), None, "2024-10-25T21:00:00+00:00"),
+    ],
+)
+async def test_a_timedelta_and_a_fixed_zone_are_accepted(store, every, zone, start):
+    await record(store, [1])
+    (point,) = (await store.series("meter", "kwh", every=every, zone=zone)).points
+    assert point.time.isoformat() == start
+
+
+async def test_the_range_is_given_as_in_other_reads(store):
+    await record(store, range(5))
+    for since in (MIDNIGHT + HOUR, "2024-10-26T01:00:00+02:00", micros(MIDNIGHT + HOUR)):
+        found = await store.series("meter", "kwh", since=since, until=MIDNIGHT + 3 * HOUR, every="1h")
+        assert [each.last for each in found.points] == [1, 2, 3]
+    assert len((await store.series("meter", "kwh", since=datetime(1970, 1, 2, tzinfo=UTC))).points) == 1
+
+
+async def test_an_empty_series_names_the_fields_that_have_numbers(store):
+    assert (await store.series("meter", "kwh")).points == []
+    await record(store, [1, 2])
+    found = await store.series("meter", "kWh")
+    assert (found.points, found.events_without_value, found.numeric_fields) == ([], 2, ("kwh",))
+
+
+async def test_sums_that_are_too_large_for_a_float_are_none(store):
+    await record(store, [-1.7e308, 1.7e308, 1.6e308, 1.7e308], step=HOUR / 4)
+    (point,) = (await store.series("meter", "kwh", every="1h", increase=True)).points
+    assert (point.mean, point.increase) == (None, None)
+
+
+async def test_a_wrong_argument_is_refused_by_its_name(store):
+    await record(store, [1, 2], step=timedelta(days=40))
+    wrong = [
+        *(("every", each) for each in ("1y", "", "1m", 60, -HOUR, 0 * HOUR, timedelta(seconds=90))),
+        *(("zone", each) for each in ("Mars/Olympus", "", 1, tzinfo())),
+        *(("since", "yesterday"), ("until", 1_729_893_600), ("increase", "false")),
+        *(("field", None), ("stream", "")),
+    ]
+    for name, value in wrong:
+        with pytest.raises(InvalidRequest) as raised:
+            await store.series(**{"stream": "meter", "field": "kwh", "every": "1d", name: value})
+        assert raised.value.pointer == name, value
+    with pytest.raises(InvalidRequest, match="add every"):
+        await store.series("meter", "kwh", zone="UTC")
+
+
+async def test_a_store_of_the_user_without_series_says_so():
+    class Own(Store):
+        pass
+
+    with pytest.raises(NotImplementedError, match="Own does not implement series"):
+        await Own().series("meter", "kwh")
