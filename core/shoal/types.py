@@ -470,11 +470,12 @@ class EventsPage(msgspec.Struct, frozen=True):
     next: int
 
 
-class StreamInfo(msgspec.Struct, frozen=True):
-    """The id of a stream and the version of its last event."""
+class StreamInfo(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):
+    """The id of a stream, the version of its last event, and whether it has roll-ups of removed events."""
 
     stream_id: str
     version: int
+    has_roll_ups: bool = False
 
 
 class StreamsPage(msgspec.Struct, frozen=True):
@@ -531,6 +532,8 @@ class Scavenged(msgspec.Struct, frozen=True):
     - `first_version`: the version of the first remaining event.
     - `left`: the number of events that stayed because the request's `limit` was reached.
     - `held_by`: the subscriptions that blocked further removal because they still have to process the events.
+    - `roll_ups`: the number of rolled-up intervals removed, if the call removes roll-ups instead of events.
+    - `notes`: what the roll-ups of the removed events leave out.
     """
 
     stream_id: str
@@ -540,12 +543,14 @@ class Scavenged(msgspec.Struct, frozen=True):
     left: int
     dry_run: bool
     held_by: list[str] = []
+    roll_ups: int = 0
+    notes: list[str] = []
 
 
 class ScavengedStreams(msgspec.Struct, frozen=True):
     """Reports what was removed from the streams that match a pattern, or what a `dry_run` would remove.
 
-    - `streams`: a result for each stream in which events were removed or a subscription blocked removal.
+    - `streams`: a result for each stream in which something was removed or a subscription blocked removal.
     - `uncovered`: the streams that were skipped because no snapshot includes their old events.
     - `next`: the stream to continue with, or None at the end.
     """
@@ -568,6 +573,7 @@ class RetentionPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     archive: ClassVar[str | None] = None
+    roll_up_ms: ClassVar[int | None] = None
 
     name: str
     pattern: str
@@ -583,12 +589,18 @@ class ArchivingPolicy(RetentionPolicy, frozen=True):
     archive: str | None = None  # type: ignore[misc]
 
 
-class RetentionPlan(ArchivingPolicy, frozen=True, forbid_unknown_fields=False, kw_only=True):
+class RollUpPolicy(ArchivingPolicy, frozen=True):
+    """A retention policy that keeps roll-ups of the events that it removes, one for each `roll_up_ms`."""
+
+    roll_up_ms: int | None = None  # type: ignore[misc]
+
+
+class RetentionPlan(RollUpPolicy, frozen=True, forbid_unknown_fields=False, kw_only=True):
     """A retention policy and the effect of enforcing it now.
 
     - `streams`, `events`, `bytes`: the amounts affected.
     - `age_counts`: whether the age limit is in effect. This requires a clock that has been synchronised for 24 hours.
-    - `notes`: why removal by age is delayed or blocked, or why the archive cannot be written.
+    - `notes`: why removal by age is delayed or blocked, why the archive cannot be written, and what roll-ups leave out.
     - `overrules`: more lenient policies that match some of the same streams. This policy takes precedence there.
     - `overruled_by`: stricter policies that match some of the same streams, and take precedence there.
     """

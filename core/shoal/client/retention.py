@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import Final
 
 import msgspec
 
@@ -14,15 +15,30 @@ from shoal.client.selections import UNLIMITED, path_segment
 from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
-from shoal.model.machine.retention_policies import check_policy, with_archive, with_conflicts
+from shoal.model.capabilities import Capability
+from shoal.model.machine.retention_policies import (
+    check_policy,
+    check_roll_up,
+    with_archive,
+    with_conflicts,
+    with_roll_up,
+)
 from shoal.store.api import Retention
 from shoal.store.common.arguments import plain_arguments
 from shoal.types import RetentionPlan, RetentionPolicy
+
+_OPTIONS: Final[Mapping[str, Capability]] = {
+    "archive": "archives",
+    "roll_up_ms": "roll-ups",
+    "roll_ups": "roll-ups",
+}
+"""The fields of a request that some release lacks."""
 
 
 class _Policies(msgspec.Struct):
     policies: list[RetentionPolicy]
     archives: dict[str, str] = {}
+    roll_ups: dict[str, int] = {}
 
 
 class _Conflicts(msgspec.Struct):
@@ -30,17 +46,19 @@ class _Conflicts(msgspec.Struct):
 
 
 @contextmanager
-def explain_missing_archives(archive: str | None) -> Iterator[None]:
-    """Tell the user to update the node if it refuses a request with an `archive` because its release has none."""
+def explain_missing_options(fields: Mapping[str, object]) -> Iterator[None]:
+    """Tell the user to update the node if it refuses these `fields` because its release has no archives or roll-ups."""
     try:
         yield
     except InvalidRequest as error:
-        if archive is None or not lacks(error, "archives"):
-            raise
-        raise InvalidRequest(
-            "this node's release has no archives, so nothing was changed: update it, and run `shoal cluster confirm`",
-            pointer="archive",
-        ) from error
+        for name, capability in _OPTIONS.items():
+            if fields.get(name) is not None and lacks(error, capability):
+                raise InvalidRequest(
+                    f"this node's release has no {capability}, so nothing was changed: update it, and run "
+                    "`shoal cluster confirm`",
+                    pointer=name,
+                ) from error
+        raise
 
 
 @plain_arguments(Retention)
@@ -59,6 +77,7 @@ class RemoteRetention(Retention):
         max_count: int | None = None,
         max_bytes: int | None = None,
         archive: str | None = None,
+        roll_up_ms: int | None = None,
     ) -> RetentionPlan:
         named = pattern if name is None else name
         policy = check_policy(
@@ -67,9 +86,12 @@ class RemoteRetention(Retention):
         )
         fields = msgspec.structs.asdict(policy)
         del fields["name"]
+        check_roll_up(roll_up_ms)
+        if roll_up_ms is not None:
+            fields["roll_up_ms"] = roll_up_ms
         # The plan of a repeat would leave out what the policy has removed since the first request.
         request = Request("PUT", _path(named), Effect.ONCE, body=wire.plain_body(fields))
-        with explain_missing_archives(archive):
+        with explain_missing_options(fields):
             return await self._plan(self._transport.unhurried(request))
 
     async def get(self, name: str) -> RetentionPlan:
@@ -85,7 +107,10 @@ class RemoteRetention(Retention):
 
     async def list(self) -> builtins.list[RetentionPolicy]:
         listed = await self._transport.fetch(Request("GET", "/retention"), _Policies)
-        return [with_archive(each, listed.archives.get(each.name)) for each in listed.policies]
+        return [
+            with_roll_up(with_archive(each, listed.archives.get(each.name)), listed.roll_ups.get(each.name))
+            for each in listed.policies
+        ]
 
     async def remove(self, name: str) -> None:
         await self._transport.call(Request("DELETE", _path(name), Effect.ONCE))

@@ -10,7 +10,7 @@ import msgspec
 from shoal.base.ids import EventIds, unpack
 from shoal.base.text import plain_text
 from shoal.client import wire
-from shoal.client.retention import explain_missing_archives
+from shoal.client.retention import explain_missing_options
 from shoal.client.retry import Effect
 from shoal.client.selections import (
     UNLIMITED,
@@ -186,17 +186,19 @@ class RemoteStreams(Streams):
         limit: int | None = None,
         dry_run: bool = False,
         archive: str | None = None,
+        roll_ups: bool = False,
     ) -> Scavenged:
         fields = _removal_fields(before_version, before, keep_versions)
-        fields |= _removal_options(require_snapshot, force, dry_run, archive)
-        events = size = 0
+        fields |= _removal_options(require_snapshot, force, dry_run, archive, roll_ups)
+        events, total = 0, None
         while True:
             batch_size = _SCAVENGE_BATCH if limit is None else require_int(limit, "limit") - events
-            fields["limit"] = limit if dry_run else batch_size
+            fields["limit"] = limit if dry_run or roll_ups else batch_size
             done = await self._remove(f"{stream_path(stream_id)}/scavenge", {}, fields, Scavenged, events)
-            events, size = events + done.events, size + done.bytes
+            total = _joined(total, done)
+            events = total.events
             if not done.left or not done.events or events == limit or dry_run:
-                return msgspec.structs.replace(done, events=events, bytes=size)
+                return total
 
     async def scavenge_matching(
         self,
@@ -211,16 +213,17 @@ class RemoteStreams(Streams):
         limit: int | None = None,
         dry_run: bool = False,
         archive: str | None = None,
+        roll_ups: bool = False,
     ) -> ScavengedStreams:
         check_text(pattern, UNLIMITED.stream_id_bytes, "pattern")
         fields = _removal_fields(before_version, before, keep_versions)
-        fields |= _removal_options(require_snapshot, force, dry_run, archive)
+        fields |= _removal_options(require_snapshot, force, dry_run, archive, roll_ups)
         fields["limit"] = limit
         streams: dict[str, Scavenged] = {}
         uncovered: list[str] = []
         while True:
             params = {"pattern": pattern} | ({} if start is None else {"from": start})
-            removed = sum(each.events for each in streams.values())
+            removed = sum(each.events + each.roll_ups for each in streams.values())
             page = await self._remove("/scavenge", params, fields, ScavengedStreams, removed)
             for each in page.streams:
                 streams[each.stream_id] = _joined(streams.get(each.stream_id), each)
@@ -241,7 +244,7 @@ class RemoteStreams(Streams):
         body = wire.plain_body({name: value for name, value in fields.items() if value is not None})
         # A repeat would remove `limit` further events, or report none of those that the first request removed.
         request = Request("POST", path, Effect.KEYED if fields["dry_run"] else Effect.ONCE, params, body)
-        with explain_missing_archives(fields.get("archive")):
+        with explain_missing_options(fields):
             try:
                 return await self._transport.fetch(self._transport.unhurried(request), result_type)
             except ShoalError as error:
@@ -469,11 +472,13 @@ def _removal_fields(
 
 
 def _removal_options(
-    require_snapshot: object, force: object, dry_run: object, archive: str | None
+    require_snapshot: object, force: object, dry_run: object, archive: str | None, roll_ups: object
 ) -> dict[str, Any]:
     """Return the body fields that say how a scavenge request removes events. Raises InvalidRequest."""
     flags = removal_flags(require_snapshot, force, dry_run)
-    return dict(zip(("require_snapshot", "force", "dry_run"), flags, strict=True), archive=archive)
+    # Earlier releases refuse these two fields, and a field that is None is not sent.
+    later = {"archive": archive, "roll_ups": flag("roll_ups", roll_ups) or None}
+    return dict(zip(("require_snapshot", "force", "dry_run"), flags, strict=True)) | later
 
 
 def _joined(earlier: Scavenged | None, later: Scavenged) -> Scavenged:
@@ -481,5 +486,8 @@ def _joined(earlier: Scavenged | None, later: Scavenged) -> Scavenged:
     if earlier is None:
         return later
     return msgspec.structs.replace(
-        later, events=earlier.events + later.events, bytes=earlier.bytes + later.bytes
+        later,
+        events=earlier.events + later.events,
+        bytes=earlier.bytes + later.bytes,
+        notes=[*dict.fromkeys(earlier.notes + later.notes)],
     )

@@ -15,6 +15,7 @@ Capability = Literal[
     "connectors",
     "exact-aggregates",
     "full-queries",
+    "roll-ups",
     "skip-known",
 ]
 """Never rename or remove one: clients would conclude that the node lacks it."""

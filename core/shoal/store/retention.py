@@ -5,24 +5,25 @@ from __future__ import annotations
 import asyncio
 import builtins
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from msgspec.structs import astuple
-
-from shoal.errors import DatabaseCorrupt, ShoalError, StreamNotFound, StreamTombstoned
+from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import check_subscription_name
 from shoal.model.machine.commands import RemoveRetention, retention_command
-from shoal.model.machine.feature_levels import CUTS, require_level
+from shoal.model.machine.feature_levels import CUTS, ROLL_UPS, require_level
 from shoal.model.machine.retention_policies import (
     archives_of,
     check_policy,
+    check_roll_up,
     end_limited_by_snapshot,
     policy_named,
     with_archive,
     with_conflicts,
+    with_roll_up,
 )
+from shoal.model.machine.roll_ups import RollUpsOutdated, roll_up_ms_of
 from shoal.model.time.steady_time import waiting_reason
 from shoal.model.time.timestamps import EARLIEST_US, Exact
 from shoal.store.api import Retention
@@ -33,7 +34,9 @@ from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.retention_due import may_be_due
 from shoal.store.streams.retention_holds import backlogs
-from shoal.store.streams.scavenging import first_retained, require_archive
+from shoal.store.streams.roll_up_reports import RollUpReports, left_out_note
+from shoal.store.streams.rolling_up import try_out
+from shoal.store.streams.scavenging import Options, first_retained, remove_before, require_archive
 from shoal.store.streams.stream_reads import live_head
 from shoal.store.streams.streams import LocalStreams
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
@@ -52,6 +55,10 @@ HELD_S: Final = 600.0
 
 NOTES_MAX: Final = 10
 """The most streams that get their own note in a `RetentionPlan` because their old events cannot be removed."""
+SAMPLED_MAX: Final = 100
+"""A plan tries out the roll-ups of at most this many streams."""
+NEARLY_DUE_MAX: Final = 4_096
+"""The most streams that are shortened early, together with those that are due."""
 
 _log = logging.getLogger("shoal.store")
 
@@ -70,6 +77,48 @@ class _Found(NamedTuple):
     stream_id: str
     surplus: Surplus
     recent: int
+
+
+class _RollUpNotes:
+    """Collects the notes of a plan about roll-ups. The first of `policies` is the planned one."""
+
+    def __init__(
+        self, context: StoreContext, reports: RollUpReports, policies: Sequence[RetentionPolicy]
+    ) -> None:
+        self._context, self._reports, self._policies = context, reports, policies
+        self._intervals = {**context.memory.state.roll_up_ms, policies[0].name: policies[0].roll_up_ms or 0}
+        self._notes: list[str] = []
+        self._other_interval: str | None = None
+        self._sampled = self._noted = 0
+
+    async def examine(self, stream_id: str) -> None:
+        """Note what the stream's roll-ups leave out, and why they fail. Raises StreamNotFound, StreamTombstoned."""
+        roll_up_ms = roll_up_ms_of(self._policies, self._intervals, stream_id)
+        if roll_up_ms is None:
+            return
+        if roll_up_ms != self._policies[0].roll_up_ms and self._other_interval is None:
+            self._other_interval = (
+                f"because of another policy, streams such as {stream_id!r} are rolled up in intervals of "
+                f"{roll_up_ms // 1_000:,} seconds"
+            )
+        notes = [*self._reports.notes(stream_id, await live_head(self._context, stream_id))]
+        if not notes and self._sampled < SAMPLED_MAX:
+            self._sampled += 1
+            try:
+                merged = await try_out(self._context, stream_id, roll_up_ms)
+            except DatabaseCorrupt as error:
+                notes = [f"events of {stream_id!r} cannot be rolled up: {error.detail}"]
+            else:
+                notes = [left_out_note(stream_id, merged)] if merged.left_out else []
+        self._noted += bool(notes)
+        if self._noted <= NOTES_MAX:
+            self._notes += notes
+
+    def notes(self) -> list[str]:
+        """Return the notes about the examined streams."""
+        more = self._noted - NOTES_MAX
+        rest = f"the roll-ups of {more:,} more streams also leave out fields or fail" if more > 0 else None
+        return [*filter(None, [self._other_interval, *self._notes, rest])]
 
 
 @plain_arguments(Retention)
@@ -99,6 +148,7 @@ class LocalRetention(Retention):
         max_count: int | None = None,
         max_bytes: int | None = None,
         archive: str | None = None,
+        roll_up_ms: int | None = None,
     ) -> RetentionPlan:
         context = self._context
         named = pattern if name is None else name
@@ -106,13 +156,20 @@ class LocalRetention(Retention):
             with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive),
             context.limits,
         )
-        require_level(context.leadership.feature_level, CUTS, "retention")
+        check_roll_up(roll_up_ms)
+        level = context.leadership.feature_level
+        require_level(level, CUTS, "retention")
+        if roll_up_ms:
+            require_level(level, ROLL_UPS, "keeping roll-ups", pointer="roll_up_ms")
+        elif level < ROLL_UPS:
+            roll_up_ms = None  # There are none to end.
         if archive is not None:
             require_archive(context, archive, everywhere=True)
         # The removal begins as soon as the policy is stored, so a later plan could miss what is already gone.
         await context.read_barrier(None)
-        plan = await self._plan(policy)
-        await context.submit(retention_command(context.name, policy), policy.name, 0)
+        kept_ms = context.memory.state.roll_up_ms.get(policy.name)
+        plan = await self._plan(with_roll_up(policy, kept_ms if roll_up_ms is None else roll_up_ms))
+        await context.submit(retention_command(context.name, policy, roll_up_ms), policy.name, 0)
         return plan
 
     async def get(self, name: str) -> RetentionPlan:
@@ -121,7 +178,8 @@ class LocalRetention(Retention):
 
     async def list(self) -> builtins.list[RetentionPolicy]:
         await self._context.read_barrier(None)
-        return [*self._context.memory.state.policies]
+        state = self._context.memory.state
+        return [with_roll_up(each, state.roll_up_ms.get(each.name)) for each in state.policies]
 
     async def remove(self, name: str) -> None:
         check_subscription_name(name, self._context.limits)
@@ -137,12 +195,14 @@ class LocalRetention(Retention):
             policy,
             *(each for each in self._context.memory.state.policies if each.name != policy.name),
         ]
+        roll_ups = _RollUpNotes(self._context, self._streams.roll_up_reports, policies)
         async for found in self._surpluses(policy, before_us):
             archives |= archives_of(policies, found.stream_id)
             streams += found.surplus.end > found.surplus.first
             events += found.surplus.end - found.surplus.first
             size += found.surplus.bytes
             with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
+                await roll_ups.examine(found.stream_id)
                 if before_us is not None and (reason := await self._why_kept(found, before_us)):
                     blocked += 1
                     if blocked <= NOTES_MAX:
@@ -152,8 +212,11 @@ class LocalRetention(Retention):
                 f"{blocked - NOTES_MAX:,} more streams also have old events that cannot be removed yet"
             )
         notes += filter(None, [await self._context.archives.problem(name) for name in sorted(archives)])
+        notes += roll_ups.notes()
         plan = RetentionPlan(
-            *astuple(policy),
+            *(policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes),
+            archive=policy.archive,
+            roll_up_ms=policy.roll_up_ms,
             streams=streams,
             events=events,
             bytes=size,
@@ -274,6 +337,7 @@ class LocalRetention(Retention):
         removed, now_s = 0, self._loop.time()
         self._held = {stream_id: until_s for stream_id, until_s in self._held.items() if until_s > now_s}
         failed: set[str] = set()
+        nearly_due: builtins.list[tuple[RetentionPolicy, str, int]] = []
         for policy in self._context.memory.state.policies:
             if self._context.sequencer.disk_full is None and not await may_be_due(
                 self._context, policy, self._before_us(policy), _least_of, set(self._held)
@@ -282,28 +346,45 @@ class LocalRetention(Retention):
             async for stream_id, found, _ in self._surpluses(
                 policy, self._before_us(policy), skip_damaged=True
             ):
-                events = found.end - found.first
-                is_worthwhile = events >= _least_of(found.version + 1 - found.first)
-                if not events or not is_worthwhile or (stream_id in self._held and not force):
-                    continue
-                if failed & archives_of(self._context.memory.state.policies, stream_id):
-                    continue
-                try:
-                    done = await self._streams.scavenge(
-                        stream_id, before_version=found.end, require_snapshot=False, force=force
-                    )
-                except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
-                    continue
-                except DatabaseCorrupt:  # the health report shows the damage, and other streams may be intact
-                    continue
-                except ArchiveUnavailable as error:
-                    # The health report shows the error. Carry on with the streams that do not use this archive.
-                    failed.add(error.facts["archive"])
-                else:
-                    removed += done.events
-                    if done.held_by:
-                        self._held[stream_id] = now_s + HELD_S
+                events, least = found.end - found.first, _least_of(found.version + 1 - found.first)
+                if events >= least:
+                    removed += await self._remove(policy, stream_id, found.end, failed, force=force)
+                elif 2 * events >= least and len(nearly_due) < NEARLY_DUE_MAX:
+                    nearly_due.append((policy, stream_id, found.end))
+        # Streams that are written in turn share the pages of the file, so it writes less to shorten them together.
+        if removed >= MIN_EVENTS:
+            for policy, stream_id, end in nearly_due:
+                removed += await self._remove(policy, stream_id, end, failed, force=force)
         return removed
+
+    async def _remove(
+        self, policy: RetentionPolicy, stream_id: str, end: int, failed: builtins.set[str], *, force: bool
+    ) -> int:
+        """Remove a stream's events before version `end`, and return their number. `failed` lists broken archives."""
+        context = self._context
+        if stream_id in self._held and not force:
+            return 0
+        if failed & archives_of(context.memory.state.policies, stream_id):
+            return 0
+        try:
+            await context.read_barrier(None)
+            head = await live_head(context, stream_id)
+            end, reports = max(end, head.visible_from), self._streams.roll_up_reports
+            # A policy never skips roll-ups, not even on a full disk.
+            done = await remove_before(
+                context, reports, stream_id, head, end, Options(ignore_holds=force, policy=policy)
+            )
+        except (StreamNotFound, StreamTombstoned, RollUpsOutdated):  # another call has changed the stream
+            return 0
+        except (DatabaseCorrupt, DiskFull):  # the health report or the plan shows it; other streams may work
+            return 0
+        except ArchiveUnavailable as error:
+            # The health report shows the error. Carry on with the streams that do not use this archive.
+            failed.add(error.facts["archive"])
+            return 0
+        if done.held_by:
+            self._held[stream_id] = self._loop.time() + HELD_S
+        return done.events
 
     def stop_timer(self) -> None:
         """Cancel the next automatic call of `enforce`."""

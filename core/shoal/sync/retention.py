@@ -26,6 +26,7 @@ class Retention:
         max_count: int | None = None,
         max_bytes: int | None = None,
         archive: str | None = None,
+        roll_up_ms: int | None = None,
     ) -> RetentionPlan:
         return self._loop.call(
             self._retention.set(
@@ -35,6 +36,7 @@ class Retention:
                 max_count=max_count,
                 max_bytes=max_bytes,
                 archive=archive,
+                roll_up_ms=roll_up_ms,
             )
         )
 

@@ -271,6 +271,7 @@ class Streams:
         limit: int | None = None,
         dry_run: bool = False,
         archive: str | None = None,
+        roll_ups: bool = False,
     ) -> Scavenged:
         return self._loop.call(
             self._streams.scavenge(
@@ -283,6 +284,7 @@ class Streams:
                 limit=limit,
                 dry_run=dry_run,
                 archive=archive,
+                roll_ups=roll_ups,
             )
         )
 
@@ -299,6 +301,7 @@ class Streams:
         limit: int | None = None,
         dry_run: bool = False,
         archive: str | None = None,
+        roll_ups: bool = False,
     ) -> ScavengedStreams:
         return self._loop.call(
             self._streams.scavenge_matching(
@@ -312,6 +315,7 @@ class Streams:
                 limit=limit,
                 dry_run=dry_run,
                 archive=archive,
+                roll_ups=roll_ups,
             )
         )
 

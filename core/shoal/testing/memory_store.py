@@ -135,6 +135,9 @@ class _Context(StoreContext):
         self._clock_loop.catch_up()
         return await super().read_applied(query, *arguments)
 
+    async def compute(self, work: Callable[..., T], *arguments: Any) -> T:
+        return work(*arguments)
+
     async def read_barrier(self, consistency: Consistency | None) -> None:
         await self._catch_up()
         await super().read_barrier(consistency)

@@ -98,11 +98,12 @@ class AppendedToMany(msgspec.Struct, frozen=True):
     skipped: int | UnsetType = UNSET
 
 
-class StreamHead(msgspec.Struct, frozen=True):
-    """A stream, and the version of its last event."""
+class StreamHead(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A stream, and the version of its last event. Only a list of streams says which of them have roll-ups."""
 
     stream_id: str
     version: int
+    has_roll_ups: bool = False
 
 
 class Versioned(msgspec.Struct, frozen=True):

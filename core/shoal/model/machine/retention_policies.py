@@ -18,6 +18,7 @@ from shoal.types import (
     Limits,
     RetentionPlan,
     RetentionPolicy,
+    RollUpPolicy,
     Snapshot,
 )
 
@@ -28,6 +29,8 @@ KEPT_AFTER_SNAPSHOT: Final = 10_000
 
 If there are more, retention ignores the snapshot. Otherwise an outdated snapshot could make the disk fill up.
 """
+
+DAY_MS: Final = 86_400_000
 
 _LIMITS: Final = ("max_age_ms", "max_count", "max_bytes")
 
@@ -63,6 +66,25 @@ def with_archive(policy: RetentionPolicy, archive: str | None) -> RetentionPolic
     """
     fields = (policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes)
     return RetentionPolicy(*fields) if archive is None else ArchivingPolicy(*fields, archive)
+
+
+def check_roll_up(roll_up_ms: object) -> None:
+    """Raise InvalidRequest unless `roll_up_ms` is None, 0, or whole seconds that divide a day."""
+    if roll_up_ms is None or (type(roll_up_ms) is int and roll_up_ms == 0):
+        return
+    if type(roll_up_ms) is not int or roll_up_ms < 0 or roll_up_ms % 1_000 or DAY_MS % roll_up_ms:
+        raise InvalidRequest(
+            "roll_up_ms must be whole seconds that divide a day, such as 3600000 for an hour, or 0 to end roll-ups",
+            pointer="roll_up_ms",
+        )
+
+
+def with_roll_up(policy: RetentionPolicy, roll_up_ms: int | None) -> RetentionPolicy:
+    """Return `policy` as users see it if its roll-ups have this interval. None and 0 mean that it has none."""
+    if not roll_up_ms:
+        return with_archive(policy, policy.archive)
+    limits = (policy.max_age_ms, policy.max_count, policy.max_bytes)
+    return RollUpPolicy(policy.name, policy.pattern, *limits, policy.archive, roll_up_ms)
 
 
 def archives_of(policies: Sequence[RetentionPolicy], stream_id: str) -> set[str]:

@@ -52,6 +52,7 @@ from shoal.storage.queries.places import Places, places_of
 from shoal.storage.queries.places import first_possible as first_possible  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - re-exported for Queries
 from shoal.storage.queries.roll_ups import roll_up_page as roll_up_page  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.roll_ups import with_roll_ups as with_roll_ups  # noqa: PLC0414 - likewise
 from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries
 from shoal.storage.tables.deletions_db import deletion_of, has_deletions, last_removed, removed_event
 from shoal.storage.tables.sizes_db import surplus as surplus  # noqa: PLC0414 - re-exported for the Queries protocol

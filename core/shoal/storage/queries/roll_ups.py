@@ -7,6 +7,7 @@ same transaction, and the version in the `StoreMemory.hidden()` that was taken t
 from __future__ import annotations
 
 import heapq
+import json
 from collections.abc import Generator, Iterator
 from contextlib import closing
 from operator import attrgetter
@@ -61,6 +62,19 @@ def streams(connection: apsw.Connection, pending: PendingRollUps, prefix: str = 
         )
         found.update(name for (name,) in connection.execute(sql, (prefix,)) if name not in pending)
     return sorted(found)
+
+
+def with_roll_ups(connection: apsw.Connection, pending: PendingRollUps, stream_ids: list[str]) -> set[str]:
+    """Return those of the streams that have roll-ups."""
+    found = {name for name in stream_ids if name in pending and any(rows(connection, pending, name))}
+    if has_roll_ups(connection):
+        sql = (
+            "SELECT s.name FROM json_each(?) j CROSS JOIN stream s ON s.name = j.value "  # noqa: S608 - a constant
+            f"CROSS JOIN rolled_up e ON e.stream = s.id AND e.life = {LIFE}"
+        )
+        stored = [name for name in stream_ids if name not in pending]
+        found.update(name for (name,) in connection.execute(sql, (json.dumps(stored),)))
+    return found
 
 
 def roll_up_page(

@@ -23,6 +23,7 @@ class Retention(Protocol):
         max_count: int | None = None,
         max_bytes: int | None = None,
         archive: str | None = None,
+        roll_up_ms: int | None = None,
     ) -> RetentionPlan:
         """Limit the age, number and total size of the events in each stream that matches `pattern`.
 
@@ -38,6 +39,9 @@ class Retention(Protocol):
         - The size limit applies regardless of snapshots.
         - `archive` names an archive directory in the configuration of every node. Events of the matching streams are
           then removed only after they are stored there, whichever policy or call removes them.
+        - `roll_up_ms` keeps roll-ups of the removed events for series, whichever policy or call removes them. The
+          interval must be whole seconds that divide a day. None keeps the interval of the replaced policy, and 0 ends
+          its roll-ups. A stream with several such policies gets the greatest common divisor of their intervals.
         """
 
     async def get(self, name: str) -> RetentionPlan:

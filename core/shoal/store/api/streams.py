@@ -332,6 +332,7 @@ class Streams(Protocol):
         limit: int | None = None,
         dry_run: bool = False,
         archive: str | None = None,
+        roll_ups: bool = False,
     ) -> Scavenged:
         """Remove a stream's oldest events. The last event always stays, and versions and positions do not change.
 
@@ -352,6 +353,10 @@ class Streams(Protocol):
 
         `archive` names an archive directory in the node's configuration. Events are removed only after they are stored
         there, and in the archive of each retention policy that matches the stream. Raises Unavailable if that fails.
+
+        If a retention policy keeps roll-ups of the stream, events are removed only together with storing those. `force`
+        skips roll-ups that cannot be written, and records that in `$retention`. `roll_ups=True` removes no events, but
+        the roll-ups of the intervals that have ended by `before`. It takes no other bound, `limit` or `archive`.
         """
 
     async def scavenge_matching(
@@ -367,6 +372,7 @@ class Streams(Protocol):
         limit: int | None = None,
         dry_run: bool = False,
         archive: str | None = None,
+        roll_ups: bool = False,
     ) -> ScavengedStreams:
         """Call `scavenge` for each stream whose id matches `pattern`, in order of id.
 
@@ -374,7 +380,7 @@ class Streams(Protocol):
         `scavenge` requires is left unchanged and listed in the result.
 
         With a `limit`, the call ends after that many events or after a few hundred streams. To continue, pass the
-        result's `next` as `start`.
+        result's `next` as `start`. With `roll_ups`, the call ends after the stream in which it reaches the limit.
         """
 
     async def _read_selected(

@@ -391,6 +391,9 @@ class Queries(Protocol):
         `until_us` is exclusive, and None sets no limit. Use the writer's connection.
         """
 
+    def with_roll_ups(self, connection: Any, pending: PendingRollUps, stream_ids: list[str]) -> set[str]:
+        """Return those of the streams that have roll-ups."""
+
     def version_after(self, connection: Any, stream_id: str, position: int) -> int | None:
         """Return the version of the stream's first event after `position`, or None if the stream is unknown.
 

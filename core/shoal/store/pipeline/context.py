@@ -192,6 +192,10 @@ class StoreContext:
         self.sequencer.decider.flush()
         return await self.reader.run_on_writer(query, *arguments)
 
+    async def compute(self, work: Callable[..., T], *arguments: Any) -> T:
+        """Call a pure function that takes too long for the event loop."""
+        return await asyncio.to_thread(work, *arguments)
+
     async def read_barrier(self, consistency: Consistency | None) -> None:
         """Wait until this node has applied what a read of this consistency must see.
 

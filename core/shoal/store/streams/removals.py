@@ -47,6 +47,16 @@ def check_removal(
             check_range(name, value, minimum, MAX_VERSION)
 
 
+def check_roll_up_removal(before: Moment | None, **others: object) -> int:
+    """Return the time before which roll-ups are to go. Raises InvalidRequest if it is missing, or `others` are set."""
+    for name, value in others.items():
+        if value is not None:
+            raise InvalidRequest(f"roll-ups are removed only by time: leave out {name}", pointer=name)
+    if before is None:
+        raise InvalidRequest("specify which roll-ups to remove with before", pointer="before")
+    return parse_timestamp(before, "before")
+
+
 def first_recent(rows: Iterable[Row], before_us: int, clock: ClockState) -> int | None:
     """Return the version of the first event that happened at or after `before_us`, or None.
 

@@ -4,36 +4,42 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import filterfalse
-from typing import Final
+from typing import Final, NamedTuple
 
-from shoal.errors import StreamNotFound, Unavailable
+from shoal.errors import DatabaseCorrupt, DiskFull, StreamNotFound, Unavailable
 from shoal.model.lost import is_lost
-from shoal.model.machine.commands import CutStream
+from shoal.model.machine.commands import CutSkippingRollUps, CutStream
 from shoal.model.machine.feature_levels import ARCHIVES, require_level
 from shoal.model.machine.head import Head
 from shoal.model.machine.removed_positions import merge_removed
+from shoal.model.machine.retention_policies import archives_of
+from shoal.model.machine.roll_ups import RollUpsOutdated, roll_up_ms_of, rows_bytes
+from shoal.model.reads.roll_ups_merge import Merged
 from shoal.model.rows import VERSION
 from shoal.model.time.timestamps import Span
 from shoal.store.common.archives import Archived
 from shoal.store.common.ports import Bounds, Removable
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.streams.removals import first_recent
+from shoal.store.streams import rolling_up
+from shoal.store.streams.removals import first_recent, require_cover
 from shoal.store.streams.retention_holds import (
     SCAN_LIMIT,
     Backlog,
+    backlogs,
     record_losses,
     warn_of_parked,
     with_parked,
 )
+from shoal.store.streams.roll_up_reports import LEFT_OUT, SKIPPED, RollUpReports, left_out_note
+from shoal.store.streams.rolling_up import NAMES_BYTES
 from shoal.store.streams.stream_reads import live_head, read_page
+from shoal.types import RetentionPolicy, Scavenged
 
-NAMES_BYTES: Final = 256 * 1024
-"""The most bytes of event type names and tags in one `CutStream` command. More need several commands."""
 ARCHIVED_EVENTS: Final = 10_000
 ARCHIVED_BYTES: Final = 2 * 1024 * 1024
 """The maximum size of a batch of events that is archived and then removed. This limit bounds memory use."""
-ARCHIVING_MS: Final = 3_000
-"""How long a removal request with a `limit` may keep starting archive batches, so that it does not time out."""
+BATCHES_MS: Final = 3_000
+"""How long a removal request with a `limit` may keep starting batches, so that it does not time out."""
 
 
 async def first_retained(context: StoreContext, stream_id: str, head: Head, before_us: int) -> int | None:
@@ -78,32 +84,209 @@ def require_archive(context: StoreContext, name: str, *, everywhere: bool = Fals
     context.archives.require(name, everywhere=everywhere)
 
 
-async def remove_before(
-    context: StoreContext,
-    stream_id: str,
-    head: Head,
-    end: int,
-    *,
-    archives: Sequence[str],
-    unsettled: Sequence[Backlog],
-    limited: bool,
-) -> tuple[int, int]:
-    """Remove a stream's events before version `end`, after storing them in all `archives`.
+class Options(NamedTuple):
+    """How events are removed, as in `Streams.scavenge`. Its `force` is `ignore_holds` together with `may_skip`."""
 
-    If `limited` is true, stop early when `ARCHIVING_MS` has passed. Returns the first remaining version and the number
-    of bytes removed. Raises ArchiveUnavailable.
+    require_snapshot: bool = False
+    ignore_holds: bool = False
+    may_skip: bool = False
+    limit: int | None = None
+    dry_run: bool = False
+    archive: str | None = None
+    policy: RetentionPolicy | None = None
+    """The policy that asks for the removal. Once it is changed or removed, no further batch goes."""
+
+
+async def remove_before(
+    context: StoreContext, reports: RollUpReports, stream_id: str, head: Head, wanted: int, how: Options
+) -> Scavenged:
+    """Remove a stream's events before version `wanted`, as far as its subscriptions and the limit allow."""
+    first = head.visible_from
+    unsettled = [] if wanted == first else await backlogs(context, stream_id, first, wanted)
+    holding = [] if how.ignore_holds else [each for each in unsettled if each.held < wanted]
+    end = min([wanted, *(each.held for each in holding)])
+    if how.require_snapshot and end > first:
+        found = await context.read_applied(context.queries.covering_snapshot, stream_id, head.version)
+        require_cover(stream_id, found, end)
+    stop = end if how.limit is None else min(end, first + how.limit)
+    archives = sorted(
+        archives_of(context.memory.state.policies, stream_id).union(filter(None, [how.archive]))
+    )
+    removal = _Removal(
+        context, reports, stream_id, head, archives=archives, unsettled=unsettled, may_skip=how.may_skip
+    )
+    await (
+        removal.preview(stop) if how.dry_run else removal.run(stop, how.policy, limited=how.limit is not None)
+    )
+    stop, held_by = removal.first, sorted(each.subscription for each in holding)
+    return Scavenged(
+        stream_id,
+        stop,
+        stop - first,
+        removal.bytes,
+        end - stop,
+        how.dry_run,
+        held_by,
+        notes=[*removal.notes.values()],
+    )
+
+
+class _Removal:
+    """One removal of a stream's oldest events, which first stores them in `archives` and in the stream's roll-ups.
+
+    `unsettled` are the subscriptions that may lose events. With `may_skip`, events go even if their roll-ups cannot be
+    written.
     """
-    at, size, deadline_ms = head.visible_from, 0, context.now_ms() + ARCHIVING_MS
-    while at < end:
-        stop = await _archive(context, stream_id, head, at, end, archives) if archives else end
-        lost = [each._replace(first=max(each.first, at)) for each in unsettled if each.first < stop]
-        await record_losses(context, stream_id, await with_parked(context, stream_id, lost, stop), stop)
-        await warn_of_parked(context, stream_id, stop)
-        size += await _remove_range(context, stream_id, at, stop)
-        at = stop
-        if limited and context.now_ms() > deadline_ms:
-            break
-    return at, size
+
+    def __init__(
+        self,
+        context: StoreContext,
+        reports: RollUpReports,
+        stream_id: str,
+        head: Head,
+        *,
+        archives: Sequence[str],
+        unsettled: Sequence[Backlog],
+        may_skip: bool,
+    ) -> None:
+        self._context, self._reports, self._stream_id, self._head = context, reports, stream_id, head
+        self._archives, self._unsettled, self._may_skip = archives, unsettled, may_skip
+        self.first = head.visible_from
+        """The first version that remains."""
+        self.bytes = 0
+        """The size of the removed events."""
+        self.notes: dict[str, str] = {}
+        """What the roll-ups leave out: one sentence for each kind."""
+        self._archived = self._announced = self.first
+        """The versions below these are in the archives, and recorded as lost to subscriptions."""
+        self._step_events = rolling_up.STEP_EVENTS
+        self._gain_bytes = 0
+
+    async def run(self, end: int, policy: RetentionPolicy | None, *, limited: bool) -> None:
+        """Remove the events before version `end`. If `limited` is true, stop early when `BATCHES_MS` has passed.
+
+        Raises ArchiveUnavailable, DatabaseCorrupt and DiskFull.
+        """
+        context = self._context
+        deadline_ms, refusals = context.now_ms() + BATCHES_MS, 0
+        while self.first < end and (policy is None or policy in context.memory.state.policies):
+            before = self.first
+            try:
+                await self._remove_batch(end)
+            except RollUpsOutdated:
+                await context.read_barrier(None)
+                self.first = min(end, (await self._current_head()).visible_from)
+            refusals = refusals + 1 if self.first == before else 0
+            if refusals == rolling_up.ATTEMPTS:
+                raise RollUpsOutdated(self._stream_id)
+            if limited and not refusals and context.now_ms() > deadline_ms:
+                break
+
+    async def preview(self, end: int) -> None:
+        """Change nothing, but report as if the events before `end` had been removed. Raises ArchiveUnavailable."""
+        context, stream_id = self._context, self._stream_id
+        if end > self.first:
+            for name in self._archives:
+                await context.archives.check(name)
+            if (roll_up_ms := self._roll_up_ms()) is not None:
+                try:
+                    self._note_left_out(await rolling_up.try_out(context, stream_id, roll_up_ms))
+                except DatabaseCorrupt as error:
+                    if not self._may_skip:
+                        raise
+                    self.notes[SKIPPED] = (
+                        f"events of {stream_id!r} would be removed without roll-ups ({error.code})"
+                    )
+        self.first, self.bytes = end, await size_before(context, stream_id, self._head, end)
+
+    def _roll_up_ms(self) -> int | None:
+        state = self._context.memory.state
+        return roll_up_ms_of(state.policies, state.roll_up_ms, self._stream_id)
+
+    def _note_left_out(self, merged: Merged) -> None:
+        if merged.left_out:
+            self.notes.setdefault(LEFT_OUT, left_out_note(self._stream_id, merged))
+
+    async def _current_head(self) -> Head:
+        head = await live_head(self._context, self._stream_id)
+        if head.recreated_from != self._head.recreated_from:
+            raise StreamNotFound(self._stream_id)
+        return head
+
+    async def _remove_batch(self, end: int) -> None:
+        if (roll_up_ms := self._roll_up_ms()) is None:
+            stop = await self._archive_batch(end)
+            await self._cut(stop, CutStream)
+            return
+        stop = min(end, self.first + self._step_events)
+        try:
+            await self._roll_up(stop, roll_up_ms)
+        except (DatabaseCorrupt, DiskFull) as error:
+            if not self._may_skip:
+                self._reports.blocked(self._stream_id, error)
+                raise
+            stop = min(stop, self.first + self._step_events)
+            await self._archive_all(stop)
+            self.notes[SKIPPED] = await self._reports.skipped(self._stream_id, self.first, stop, error)
+            await self._cut(stop, CutSkippingRollUps)
+
+    async def _roll_up(self, end: int, roll_up_ms: int) -> None:
+        """Replace some of the events before version `end` by their roll-ups, in one command."""
+        context, stream_id = self._context, self._stream_id
+        if (head := await self._current_head()).visible_from != self.first:
+            raise RollUpsOutdated(stream_id)
+        # The merge comes first, so that a stream which cannot be rolled up is not archived and reported in every round.
+        step = await rolling_up.prepare(context, stream_id, head, end, roll_up_ms)
+        stop = step.command.before_version
+        self._step_events = stop - self.first
+        if context.sequencer.disk_full is not None and self._gain_bytes + step.gain_bytes <= 0:
+            raise DiskFull(
+                f"the disk is full, and the roll-ups of {stream_id!r} would take more space than its events free: "
+                "remove more events at once, set a longer --roll-up, or skip them with `shoal scavenge --force`"
+            )
+        await self._archive_all(stop)
+        if step.merged.left_out:
+            await self._reports.left_out(stream_id, head, step.merged)
+            self._note_left_out(step.merged)
+        await self._announce(stop)
+        await context.submit(step.command, stream_id, step.found.names_bytes + rows_bytes(step.command.rows))
+        self._gain_bytes += step.gain_bytes
+        # A step may use only some of the events that it reads, so the next one reads at most twice as many as it used.
+        self._step_events = min(rolling_up.STEP_EVENTS, 2 * self._step_events)
+        self._removed(stop, step.found.bytes)
+
+    async def _archive_batch(self, end: int) -> int:
+        """Archive the next events before version `end`, and return the version up to which events may go."""
+        if not self._archives:
+            return end
+        if (start := max(self.first, self._archived)) < end:
+            self._archived = await _archive(
+                self._context, self._stream_id, self._head, start, end, self._archives
+            )
+        return min(end, self._archived)
+
+    async def _archive_all(self, end: int) -> None:
+        while await self._archive_batch(end) < end:
+            pass
+
+    async def _announce(self, end: int) -> None:
+        """Record and log, once, what subscriptions lose when the events before version `end` go."""
+        context, stream_id, start = self._context, self._stream_id, max(self.first, self._announced)
+        if start < end:
+            lost = [
+                each._replace(first=max(each.first, start)) for each in self._unsettled if each.first < end
+            ]
+            await record_losses(context, stream_id, await with_parked(context, stream_id, lost, end), end)
+            await warn_of_parked(context, stream_id, end)
+            self._announced = end
+
+    async def _cut(self, end: int, command: type[CutStream]) -> None:
+        await self._announce(end)
+        self._removed(end, await _remove_range(self._context, self._stream_id, self.first, end, command))
+
+    def _removed(self, end: int, size: int) -> None:
+        self.first, self.bytes = end, self.bytes + size
+        self._reports.unblocked(self._stream_id)
 
 
 async def _archive(
@@ -132,7 +315,9 @@ async def _archive(
     return events[-1].version + 1
 
 
-async def _remove_range(context: StoreContext, stream_id: str, start: int, end: int) -> int:
+async def _remove_range(
+    context: StoreContext, stream_id: str, start: int, end: int, command: type[CutStream]
+) -> int:
     """Remove the versions from `start` to `end - 1` with as few commands as possible. Returns their size in bytes."""
     size, at, width = 0, start, SCAN_LIMIT
     found = Removable()
@@ -143,15 +328,18 @@ async def _remove_range(context: StoreContext, stream_id: str, start: int, end: 
             width = max(1, width // 8)
             continue
         if found.names_bytes + part.names_bytes > NAMES_BYTES:
-            await _cut(context, stream_id, at, found)
+            await _cut(context, stream_id, at, found, command)
             found = Removable()
         found = Removable(0, merge_removed((found.removed, part.removed)))
         size, at = size + part.bytes, stop
     if start < end:
-        await _cut(context, stream_id, end, found)
+        await _cut(context, stream_id, end, found, command)
     return size
 
 
-async def _cut(context: StoreContext, stream_id: str, before_version: int, found: Removable) -> None:
-    command = CutStream(context.name, stream_id, before_version, found.removed)
-    await context.submit(command, stream_id, found.names_bytes)
+async def _cut(
+    context: StoreContext, stream_id: str, before_version: int, found: Removable, command: type[CutStream]
+) -> None:
+    await context.submit(
+        command(context.name, stream_id, before_version, found.removed), stream_id, found.names_bytes
+    )

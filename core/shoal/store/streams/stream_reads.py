@@ -37,6 +37,24 @@ async def read_page(
     until_damage: bool = False,
 ) -> StreamPage:
     """Return a page of a stream, combining rows from SQLite and from memory."""
+    head, rows = await read_rows(
+        context, stream_id, start, count, page_bytes, backward=backward, until_damage=until_damage
+    )
+    low, _ = _version_range(head, start, backward=backward)
+    return _stream_page(stream_id, head, rows, low, backward=backward)
+
+
+async def read_rows(
+    context: StoreContext,
+    stream_id: str,
+    start: int | None,
+    count: int,
+    page_bytes: int,
+    *,
+    backward: bool,
+    until_damage: bool = False,
+) -> tuple[Head, list[Row]]:
+    """Like `read_page`, but return the stream's head and the page's rows."""
     memory = context.memory
     head = await live_head(context, stream_id)
     low, high = _version_range(head, start, backward=backward)
@@ -54,7 +72,7 @@ async def read_page(
     # Apply the byte limit again if rows from memory were added. The SQLite query has applied it only to its own rows.
     if in_tail:
         rows, _ = take(rows, page_bytes)
-    return _stream_page(stream_id, head, rows, low, backward=backward)
+    return head, rows
 
 
 async def read_page_within(

@@ -24,6 +24,7 @@ from shoal.base.text import plain_text
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import (
     BodyTooLarge,
+    DatabaseCorrupt,
     InvalidRequest,
     NotFound,
     ShoalError,
@@ -40,8 +41,15 @@ from shoal.model.encoding.names import (
 )
 from shoal.model.machine import payload
 from shoal.model.machine.commands import Append, DeleteStream, Write, append_command, has_own_times
-from shoal.model.machine.feature_levels import CUTS, DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN, require_level
-from shoal.model.machine.retention_policies import archives_of, check_archive
+from shoal.model.machine.feature_levels import (
+    CUTS,
+    DELETED_IDS_REFUSED,
+    OWN_TIMES,
+    ROLL_UPS,
+    SKIP_KNOWN,
+    require_level,
+)
+from shoal.model.machine.retention_policies import check_archive
 from shoal.model.machine.sizes import entry_bytes, proposed_bytes
 from shoal.model.reads.query import (
     check_condition,
@@ -73,8 +81,10 @@ from shoal.store.common.ports import IdRow
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams import removals, scavenging, store_reads, stream_reads
-from shoal.store.streams.removals import check_removal, end_of_removal, require_cover
+from shoal.store.streams.removals import check_removal, check_roll_up_removal, end_of_removal
 from shoal.store.streams.retention_holds import backlogs, output_subscriptions, record_losses, with_parked
+from shoal.store.streams.roll_up_reports import RollUpReports
+from shoal.store.streams.rolling_up import remove_roll_ups
 from shoal.types import (
     ANY_VERSION,
     MAX_VERSION,
@@ -114,6 +124,7 @@ class LocalStreams(Streams):
         self._limits = context.limits
         self._ids = context.ids
         self._context = context
+        self.roll_up_reports = RollUpReports(context)
 
     async def append(
         self,
@@ -195,18 +206,28 @@ class LocalStreams(Streams):
         limit: int | None = None,
         dry_run: bool = False,
         archive: str | None = None,
+        roll_ups: bool = False,
     ) -> ScavengedStreams:
         check_text(pattern, self._limits.stream_id_bytes, "pattern")
         check_stream_texts(self._limits, start=start)
         require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
+        if roll_ups := flag("roll_ups", roll_ups):
+            check_roll_up_removal(
+                before, before_version=before_version, keep_versions=keep_versions, archive=archive
+            )
+            require_level(
+                self._context.leadership.feature_level, ROLL_UPS, "removing roll-ups", pointer="roll_ups"
+            )
         check_removal(before_version, before, keep_versions, limit)
         self._check_archive(archive)
         await check_bounds(self, {"before": before}, None)
         done: list[Scavenged] = []
         uncovered: list[str] = []
         events = visited = 0
+        deadline_ms = self._context.now_ms() + scavenging.BATCHES_MS
         async for stream_id in self._ids_from(pattern, start):
             slow = archive is not None and len(done) == removals.ARCHIVED_STREAMS_AT_ONCE
+            slow |= bool(done) and self._context.now_ms() > deadline_ms
             if limit is not None and (events >= limit or visited == removals.STREAMS_AT_ONCE or slow):
                 return ScavengedStreams(done, uncovered, stream_id)
             visited += 1
@@ -218,9 +239,10 @@ class LocalStreams(Streams):
                     keep_versions=keep_versions,
                     require_snapshot=require_snapshot,
                     force=force,
-                    limit=None if limit is None or dry_run else limit - events,
+                    limit=None if limit is None or dry_run or roll_ups else limit - events,
                     dry_run=dry_run,
                     archive=archive,
+                    roll_ups=roll_ups,
                 )
             except (StreamNotFound, StreamTombstoned):  # the stream was deleted during the call
                 continue
@@ -229,9 +251,9 @@ class LocalStreams(Streams):
                     raise
                 uncovered.append(stream_id)
                 continue
-            if result.events or result.held_by:
+            if result.events or result.roll_ups or result.held_by:
                 done.append(result)
-            events += result.events
+            events += result.events + result.roll_ups
             if result.left:
                 return ScavengedStreams(done, uncovered, stream_id)
         return ScavengedStreams(done, uncovered, None)
@@ -395,51 +417,39 @@ class LocalStreams(Streams):
         limit: int | None = None,
         dry_run: bool = False,
         archive: str | None = None,
+        roll_ups: bool = False,
     ) -> Scavenged:
         context = self._context
         check_stream_id(stream_id, context.limits)
-        check_removal(before_version, before, keep_versions, limit)
         require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
+        if flag("roll_ups", roll_ups):
+            before_us = check_roll_up_removal(
+                before,
+                before_version=before_version,
+                keep_versions=keep_versions,
+                limit=limit,
+                archive=archive,
+            )
+            require_level(context.leadership.feature_level, ROLL_UPS, "removing roll-ups", pointer="roll_ups")
+        else:
+            before_us = None
+            check_removal(before_version, before, keep_versions, limit)
         self._check_archive(archive)
         require_level(context.leadership.feature_level, CUTS, "removing the beginning of a stream")
         await context.read_barrier(None)
         await check_bounds(self, {"before": before}, "local")
         head = await stream_reads.live_head(context, stream_id)
+        if before_us is not None:
+            count, size = await remove_roll_ups(context, stream_id, head, before_us, dry_run=dry_run)
+            return Scavenged(stream_id, head.visible_from, 0, size, 0, dry_run, roll_ups=count)
         retained = (
             None
             if before is None
             else await scavenging.first_retained(context, stream_id, head, parse_timestamp(before, "before"))
         )
         end = end_of_removal(head, before_version, retained, keep_versions)
-        unsettled = (
-            [] if end == head.visible_from else await backlogs(context, stream_id, head.visible_from, end)
-        )
-        wanted = end
-        if not force:
-            end = min([end, *(each.held for each in unsettled)])
-        if require_snapshot and end > head.visible_from:
-            found = await context.read_applied(context.queries.covering_snapshot, stream_id, head.version)
-            require_cover(stream_id, found, end)
-        stop = end if limit is None else min(end, head.visible_from + limit)
-        archives = sorted(
-            archives_of(context.memory.state.policies, stream_id).union(filter(None, [archive]))
-        )
-        if dry_run:
-            for name in archives if stop > head.visible_from else ():
-                await context.archives.check(name)
-            size = await scavenging.size_before(context, stream_id, head, stop)
-        else:
-            stop, size = await scavenging.remove_before(
-                context,
-                stream_id,
-                head,
-                stop,
-                archives=archives,
-                unsettled=unsettled,
-                limited=limit is not None,
-            )
-        held_by = [] if force else sorted(each.subscription for each in unsettled if each.held < wanted)
-        return Scavenged(stream_id, stop, stop - head.visible_from, size, end - stop, dry_run, held_by)
+        how = scavenging.Options(require_snapshot, force, force, limit, dry_run, archive)
+        return await scavenging.remove_before(context, self.roll_up_reports, stream_id, head, end, how)
 
     def _check_archive(self, name: str | None) -> None:
         if name is not None:
@@ -528,7 +538,20 @@ class LocalStreams(Streams):
         # Python sorts strings by code point, which gives the same order as SQLite's comparison of UTF-8 bytes.
         found.sort(key=attrgetter("stream_id"))
         del found[count:]
-        return StreamsPage(found, found[-1].stream_id if len(found) == count else None)
+        return StreamsPage(
+            await self._with_roll_ups(found), found[-1].stream_id if len(found) == count else None
+        )
+
+    async def _with_roll_ups(self, streams: list[StreamInfo]) -> list[StreamInfo]:
+        context = self._context
+        stream_ids, pending = [each.stream_id for each in streams], context.memory.pending_roll_ups()
+        try:
+            rolled = await context.reader.run(context.queries.with_roll_ups, pending, stream_ids)
+        except (
+            DatabaseCorrupt
+        ):  # The health report shows it, and the streams must still be found to be deleted.
+            return streams
+        return [StreamInfo(each.stream_id, each.version, each.stream_id in rolled) for each in streams]
 
     async def read_events(
         self,

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from typing import Final
 
+from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, StreamNotFound, StreamTombstoned, Unavailable
 from shoal.export_file import Beginning, Header
 from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.reads.query import scope_of
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store
 from shoal.types import Consistency, Event, EventFilter, Snapshot, timestamp
@@ -34,6 +36,8 @@ class Export:
         """The position up to which the store has been read."""
         self.head = 0
         """The last position that the export includes. `start` sets it."""
+        self.roll_ups_left_out = 0
+        """The number of selected streams that have roll-ups, which no export includes. `start` sets it."""
         self._store = store
         self._selection = selection
         self._consistency = consistency
@@ -46,6 +50,7 @@ class Export:
         store, selection = self._store, self._selection
         self.head = (await store.streams.read_events(selection, None, 1, consistency=self._consistency)).head
         self._history = store.history or None
+        self.roll_ups_left_out = await self._count_rolled_up()
         times = {"since": selection.since, "until": selection.until}
         origin = {
             "store": store.name,
@@ -53,8 +58,21 @@ class Export:
             "head": self.head,
             "stream_pattern": selection.stream_pattern,
             "types": selection.types,
+            "roll_ups_left_out": self.roll_ups_left_out,
         } | {name: timestamp(parse_timestamp(at, name)) for name, at in times.items() if at is not None}
         return Header("export", {name: value for name, value in origin.items() if value})
+
+    async def _count_rolled_up(self) -> int:
+        selection, count, after = self._selection, 0, None
+        granted = [*map(compile_wildcard, scope_of(selection) or ("*",))]
+        while True:
+            page = await self._store.streams.list_page(
+                "", selection.stream_pattern, after, PAGE, consistency=self._consistency
+            )
+            rolled_up = (each.stream_id for each in page.streams if each.has_roll_ups)
+            count += sum(any(matches(stream_id) for matches in granted) for stream_id in rolled_up)
+            if (after := page.next) is None:
+                return count
 
     async def pages(self) -> AsyncGenerator[list[Event | Beginning], None]:
         """Yield the items to export, one page at a time.

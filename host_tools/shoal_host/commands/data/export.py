@@ -74,8 +74,8 @@ def export(
     """Write events to FILE, which must not exist yet.
 
     The suffix chooses the format. .jsonl, .jsonl.zst and .jsonl.lz4 are lossless, and `shoal import` reads them. .csv
-    and .parquet have a column for each field of the data. System streams (`$...`) are left out, and so are events that
-    are appended during the export.
+    and .parquet have a column for each field of the data. System streams (`$...`) are left out, and so are roll-ups
+    and the events that are appended during the export.
 
     With --json it prints one document: {"file", "events", "bytes", "signature"?, "public_key"?}.
     """
@@ -148,9 +148,9 @@ def _write(
 ) -> tuple[int, list[str]]:
     """Write the selected events in the format of `suffix`. Return their number, and notes for the user."""
     if suffix in SUFFIXES:
-        return run_until_signalled(_write_lines(target, selection, SUFFIXES[suffix], file)), []
+        return run_until_signalled(_write_lines(target, selection, SUFFIXES[suffix], file))
     with closing(EventTable()) as table:
-        events = run_until_signalled(_fill_table(target, selection, table))
+        events, left_out = run_until_signalled(_fill_table(target, selection, table))
         with ProgressBar("writing the table", total=events) as work:
             if suffix == ".csv":
                 notes = table.write(lambda text: file.write(text.encode()), work.advance, bom=bom)
@@ -162,27 +162,35 @@ def _write(
             notes.append(
                 f"some rows stand for lost events and have no data: the column {LOST_COLUMN} marks them"
             )
-        return events, notes
+        return events, notes + left_out
 
 
 async def _write_lines(
     target: Target, selection: EventFilter, compression: Compression | None, file: BinaryIO
-) -> int:
+) -> tuple[int, list[str]]:
     async with environment().connect(target) as store:
         source = Export(store, selection)
         writer = Writer(await source.start(), compression)
         await _read(source, lambda items: file.write(writer.encode(items)))
     await asyncio.to_thread(file.write, writer.end())
-    return writer.events
+    return writer.events, _left_out(source)
 
 
-async def _fill_table(target: Target, selection: EventFilter, table: EventTable) -> int:
+async def _fill_table(target: Target, selection: EventFilter, table: EventTable) -> tuple[int, list[str]]:
     async with environment().connect(target) as store:
         source = Export(store, selection)
         await source.start()
-        return await _read(
+        events = await _read(
             source, lambda items: table.take(item for item in items if isinstance(item, Event))
         )
+    return events, _left_out(source)
+
+
+def _left_out(source: Export) -> list[str]:
+    if not (streams := source.roll_ups_left_out):
+        return []
+    which = "1 stream" if streams == 1 else f"{streams:,} streams"
+    return [f"the export leaves out the roll-ups of {which}: `shoal backup` keeps them"]
 
 
 async def _read(source: Export, take: Callable[[list[Event | Beginning]], object]) -> int:

@@ -32,7 +32,7 @@ from shoal_host.terminal.output import print_json
 def delete(
     target: Target, stream_id: str, *, hard: bool, expected_version: int, yes: bool, as_json: bool
 ) -> None:
-    """Delete STREAM and all its events.
+    """Delete STREAM with all its events and roll-ups.
 
     The events cannot be brought back. Unless --hard is given, a later append creates the stream again and
     continues its version numbers. Deleting a stream that does not exist is not an error.
@@ -46,15 +46,17 @@ def delete(
     if hard and not yes:
         if not sys.stdin.isatty():
             raise click.UsageError("--hard cannot be undone: pass --yes as well")
-        if not click.confirm(f"Delete {visible(stream_id)} permanently?", err=True):
+        also = with_store(target, lambda store: _and_roll_ups(store, stream_id))
+        if not click.confirm(f"Delete {visible(stream_id)}{also} permanently?", err=True):
             sys.exit(ERROR)
 
-    async def delete_it(store: Store) -> tuple[bool, bool]:
+    async def delete_it(store: Store) -> tuple[bool, bool, str]:
         existed = await store.streams.exists(stream_id)
+        also = await _and_roll_ups(store, stream_id) if existed else ""
         await store.streams.delete(stream_id, hard=hard, expected_version=expected_version)
-        return existed, hard or await _is_tombstoned(store, stream_id)
+        return existed, hard or await _is_tombstoned(store, stream_id), also
 
-    existed, is_permanent = with_store(target, delete_it)
+    existed, is_permanent, also = with_store(target, delete_it)
     if as_json:
         print_json(
             {"stream_id": stream_id, "deleted": "hard" if is_permanent else "soft", "existed": existed}
@@ -64,7 +66,14 @@ def delete(
     elif not existed and not hard:
         click.echo(f"there is no stream {visible(stream_id)}: nothing was deleted")
     else:
-        click.echo(f"deleted {visible(stream_id)}{' permanently' if hard else ''}")
+        click.echo(f"deleted {visible(stream_id)}{also}{' permanently' if hard else ''}")
+
+
+async def _and_roll_ups(store: Store, stream_id: str) -> str:
+    """Return the words that mention the stream's roll-ups after its name, or "" if it has none."""
+    listed = (await store.streams.list_page(stream_id, count=1)).streams
+    has_some = any(each.stream_id == stream_id and each.has_roll_ups for each in listed)
+    return " and its roll-ups" if has_some else ""
 
 
 async def _is_tombstoned(store: Store, stream_id: str) -> bool:

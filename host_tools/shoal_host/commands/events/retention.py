@@ -5,14 +5,15 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Any
 
 import click
 
 from shoal.errors import NotFound
-from shoal.model.machine.retention_policies import overrules, with_archive
+from shoal.model.machine.retention_policies import DAY_MS, overrules, with_archive, with_roll_up
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
-from shoal_host.arguments.amounts import DURATIONS_MS, SIZES_BYTES, Age, Amount, WarnOfMinutes
+from shoal_host.arguments.amounts import DURATIONS_MS, SIZES_BYTES, Age, Amount, WarnOfMinutes, duration_us
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import Failure, visible
 from shoal_host.terminal.output import note, print_json, print_result, print_table
@@ -27,6 +28,25 @@ archive_option = click.option(
 )
 
 
+class _Interval(click.ParamType[int]):
+    """The interval of roll-ups in milliseconds, or 0 for `off`."""
+
+    name = "interval"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        if value in {"off", "0"}:
+            return 0
+        interval_us = duration_us(str(value))
+        if not interval_us or interval_us % 1_000_000 or DAY_MS * 1_000 % interval_us:
+            self.fail(
+                f"{value!r} is not an interval that divides a day: write for example 5m (minutes), 1h, 1d or off. "
+                "Series of weeks and months are computed from these",
+                param,
+                ctx,
+            )
+        return interval_us // 1_000
+
+
 @click.group()
 def retention() -> None:
     """Remove old events automatically, so that the disk does not fill up."""
@@ -38,6 +58,7 @@ def retention() -> None:
         "shoal retention set 'board-*' --max-age 90d --max-bytes 2G",
         "shoal retention set 'log-*' --max-count 100000",
         "shoal retention set 'freezer-*' --max-age 30d --archive usb",
+        "shoal retention set 'air-*' --max-age 30d --roll-up 1h",
     ),
 )
 @click.argument("pattern", metavar="PATTERN", type=NAME)
@@ -53,6 +74,13 @@ def retention() -> None:
     help="How much disk space the events may take: 500M, 2G.",
 )
 @archive_option
+@click.option(
+    "--roll-up",
+    "roll_up_ms",
+    type=_Interval(),
+    help="Keep roll-ups of the removed events for charts, one for each interval: 5m, 1h, 1d. `off` ends them. Without "
+    "this option, a policy keeps the interval that it has.",
+)
 @click.option("--name", type=NAME, help="Name of the policy; by default its pattern.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @target_options
@@ -64,6 +92,7 @@ def set_(
     max_count: int | None,
     max_bytes: int | None,
     archive: str | None,
+    roll_up_ms: int | None,
     name: str | None,
     yes: bool,
     as_json: bool,
@@ -83,20 +112,11 @@ def set_(
         raise click.UsageError("set a limit with --max-age, --max-count or --max-bytes")
     age_ms = None if max_age is None else max_age.value
     wanted = RetentionPolicy(pattern if name is None else name, pattern, age_ms, max_count, max_bytes)
-    wanted = with_archive(wanted, archive)
     others: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
+    kept_ms = next((other.roll_up_ms for other in others if other.name == wanted.name), None)
+    wanted = with_roll_up(with_archive(wanted, archive), kept_ms if roll_up_ms is None else roll_up_ms)
     warnings = [] if max_age is None or max_age.warning is None else [max_age.warning]
-    warnings += [
-        f"this policy overrules {_described(other)}: it can remove events that the other policy keeps"
-        for other in others
-        if overrules(wanted, other)
-    ]
-    warnings += [
-        f"this policy replaces one with the archive '{other.archive}', so removed events are lost: to keep archiving "
-        f"them, add --archive {other.archive}"
-        for other in others
-        if other.name == wanted.name and other.archive is not None and archive is None
-    ]
+    warnings += _losses(wanted, others)
     for warning in warnings:
         note(f"warning: {warning}")
     _note_others(wanted, others)
@@ -105,7 +125,13 @@ def set_(
     plan: RetentionPlan = with_store(
         target,
         lambda store: store.retention.set(
-            pattern, name=name, max_age_ms=age_ms, max_count=max_count, max_bytes=max_bytes, archive=archive
+            pattern,
+            name=name,
+            max_age_ms=age_ms,
+            max_count=max_count,
+            max_bytes=max_bytes,
+            archive=archive,
+            roll_up_ms=roll_up_ms,
         ),
     )
     if as_json:
@@ -113,8 +139,26 @@ def set_(
         return
     verb = "removes" if plan.archive is None else "archives and removes"
     click.echo(f"{verb} {plan.events:,} events of {plan.streams:,} streams now ({human_bytes(plan.bytes)})")
+    if plan.roll_up_ms is not None:
+        click.echo(f"keeps roll-ups of the removed events, with an interval of {_age(plan.roll_up_ms)}")
+    elif kept_ms is not None:
+        note("the policy makes no more roll-ups; the existing ones stay until `shoal scavenge --roll-ups`")
     for text in _delays(plan):
         note(text)
+
+
+def _losses(wanted: RetentionPolicy, others: Sequence[RetentionPolicy]) -> list[str]:
+    """Return a warning for each way in which the new policy `wanted` loses events that `others` keep."""
+    return [
+        f"this policy overrules {_described(other)}: it can remove events that the other policy keeps"
+        for other in others
+        if overrules(wanted, other)
+    ] + [
+        f"this policy replaces one with the archive '{other.archive}', so removed events are lost: to keep archiving "
+        f"them, add --archive {other.archive}"
+        for other in others
+        if other.name == wanted.name and other.archive is not None and wanted.archive is None
+    ]
 
 
 def _note_others(wanted: RetentionPolicy, others: Sequence[RetentionPolicy]) -> None:
@@ -152,15 +196,16 @@ def _age(age_ms: int) -> str:
     return f"{number:g} {units[unit]}{'' if number == 1 else 's'}"
 
 
+def _roll_up(policy: RetentionPolicy) -> str:
+    return "" if policy.roll_up_ms is None else _age(policy.roll_up_ms)
+
+
 def _described(policy: RetentionPolicy) -> str:
     age, count, size = _limits(policy)
     streams = "" if policy.pattern == policy.name else f"streams {policy.pattern}"
-    facts = ", ".join(
-        filter(
-            None,
-            (streams, age, count and f"{count} events", size, policy.archive and f"archive {policy.archive}"),
-        )
-    )
+    archive = policy.archive and f"archive {policy.archive}"
+    roll_ups = _roll_up(policy) and f"roll-ups of {_roll_up(policy)}"
+    facts = ", ".join(filter(None, (streams, age, count and f"{count} events", size, archive, roll_ups)))
     return visible(f"'{policy.name}' ({facts})")
 
 
@@ -169,16 +214,20 @@ def _described(policy: RetentionPolicy) -> str:
 def list_(target: Target, *, as_json: bool) -> None:
     """List the policies of the store.
 
-    The command also says which policies overrule others. If an age limit does not apply yet, or an archive
-    cannot be written, it says why. With --json these reasons are in "notes", if there are any.
+    The command also says which policies overrule others. If an age limit does not apply yet, an archive
+    cannot be written or roll-ups are incomplete, it says why.
+    With --json these reasons are in "notes", if there are any.
     """
     found: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
     delays = with_store(target, lambda store: _all_delays(store, found))
     if as_json:
         print_json({"policies": found, "notes": delays} if delays else {"policies": found})
         return
-    rows = [(visible(each.name), visible(each.pattern), *_limits(each), each.archive or "") for each in found]
-    print_table(("name", "streams", "age", "events", "size", "archive"), rows)
+    rows = [
+        (visible(each.name), visible(each.pattern), *_limits(each), each.archive or "", _roll_up(each))
+        for each in found
+    ]
+    print_table(("name", "streams", "age", "events", "size", "archive", "roll-up"), rows)
     for policy in found:
         if names := [f"'{other.name}'" for other in found if overrules(policy, other)]:
             note(visible(f"'{policy.name}' overrules {', '.join(names)}"))
@@ -189,7 +238,7 @@ def list_(target: Target, *, as_json: bool) -> None:
 async def _all_delays(store: Store, policies: Sequence[RetentionPolicy]) -> list[str]:
     delays: list[str] = []
     for policy in policies:
-        if policy.max_age_ms is not None or policy.archive is not None:
+        if policy.max_age_ms is not None or policy.archive is not None or policy.roll_up_ms is not None:
             with suppress(NotFound):  # the policy may have been removed since it was listed
                 delays += _delays(await store.retention.get(policy.name))
     return [*dict.fromkeys(delays)]
@@ -200,5 +249,8 @@ async def _all_delays(store: Store, policies: Sequence[RetentionPolicy]) -> list
 @target_options
 def remove(target: Target, name: str, *, as_json: bool) -> None:
     """Remove the policy NAME: its streams keep their events from now on."""
+    found: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
     with_store(target, lambda store: store.retention.remove(name))
     print_result({"name": name, "removed": True}, f"removed {visible(name)}", as_json=as_json)
+    if any(each.name == name and each.roll_up_ms is not None for each in found):
+        note("its roll-ups stay, but it no longer rolls up what other policies or `shoal scavenge` remove")

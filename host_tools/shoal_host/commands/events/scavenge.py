@@ -32,6 +32,7 @@ _MAX_STREAMS_NAMED = 5
         "shoal scavenge board-kitchen --before-version 100000 --dry-run",
         "shoal scavenge board-kitchen --before 90d --archive usb",
         "shoal scavenge --pattern 'board-*' --keep-versions 5000 --yes",
+        "shoal scavenge --pattern 'air-*' --roll-ups --before 10y",
     )
 )
 @click.argument("stream_id", metavar="[STREAM]", type=NAME, required=False)
@@ -51,8 +52,15 @@ _MAX_STREAMS_NAMED = 5
     help="Keep at least this many of the newest events.",
 )
 @click.option("--no-snapshot", is_flag=True, help="Remove events even if no snapshot covers them.")
-@click.option("--force", is_flag=True, help="Remove events even if a subscription has not processed them.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Remove events even if a subscription has not processed them, or their roll-ups cannot be written.",
+)
 @archive_option
+@click.option(
+    "--roll-ups", is_flag=True, help="Remove no events, but the roll-ups that have ended by --before."
+)
 @click.option("--dry-run", is_flag=True, help="Only show what would be removed.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @target_options
@@ -67,6 +75,7 @@ def scavenge(
     no_snapshot: bool,
     force: bool,
     archive: str | None,
+    roll_ups: bool,
     dry_run: bool,
     yes: bool,
     as_json: bool,
@@ -80,15 +89,12 @@ def scavenge(
     Events that a subscription has not processed are kept for its retention_hold_max_ms (30 days by default),
     unless --force is given.
 
-    With --json it prints one document: {"stream_id", "first_version", "events", "bytes", "left", "dry_run", "held_by"};
-    with --pattern {"streams": [such documents], "uncovered": [streams that lack a snapshot], "next"}.
+    With --json it prints one document: {"stream_id", "first_version", "events", "bytes", "left", "dry_run", "held_by",
+    "roll_ups", "notes"}; with --pattern {"streams": [such documents], "uncovered": [streams without snapshot], "next"}.
     """
     if (stream_id is None) == (pattern is None):
         raise click.UsageError("select the streams with either STREAM or --pattern")
-    if before_version is None and before is None and keep_versions is None:
-        raise click.UsageError(
-            "select the events to remove with --before, --before-version or --keep-versions"
-        )
+    _check_bounds(before, (before_version, keep_versions), archive, roll_ups=roll_ups)
 
     def remove(store: Store, *, preview: bool) -> Awaitable[Scavenged | ScavengedStreams]:
         call = (
@@ -104,27 +110,56 @@ def scavenge(
             force=force,
             dry_run=preview,
             archive=archive,
+            roll_ups=roll_ups,
         )
 
     if before is not None and before.warning is not None:
         note(f"warning: {before.warning}")
     if not (dry_run or yes):
         if not sys.stdin.isatty():
-            raise click.UsageError("removed events cannot be brought back: pass --yes as well, or --dry-run")
-        planned = _streams(with_store(target, partial(remove, preview=True)))
-        how = "permanently" if archive is None else f"after writing them to the archive '{archive}'"
-        if _events(planned) and not click.confirm(f"Remove {_what(planned)} {how}?", err=True):
-            sys.exit(ERROR)
+            what = "roll-ups" if roll_ups else "events"
+            raise click.UsageError(f"removed {what} cannot be brought back: pass --yes as well, or --dry-run")
+        _confirm(_streams(with_store(target, partial(remove, preview=True))), archive)
     done: Scavenged | ScavengedStreams = with_store(target, partial(remove, preview=dry_run))
     if as_json:
         print_json(done)
     else:
-        click.echo(_result(done, archive, dry_run=dry_run))
+        click.echo(_result(done, archive, dry_run=dry_run, roll_ups=roll_ups))
     _explain_rest(done)
-    if before is not None and before_version is None and keep_versions is None:
+    if before is not None and before_version is None and keep_versions is None and not roll_ups:
         stopped = _streams(done)[:_MAX_STREAMS_NAMED]
         for text in with_store(target, lambda store: _old_events_left(store, stopped, before.value)):
             note(text)
+
+
+def _check_bounds(
+    before: Age | None, versions: tuple[int | None, int | None], archive: str | None, *, roll_ups: bool
+) -> None:
+    by_version = versions != (None, None)
+    if roll_ups and (before is None or by_version or archive is not None):
+        raise click.UsageError(
+            "--roll-ups needs --before, and takes no --before-version, --keep-versions or --archive"
+        )
+    if before is None and not by_version:
+        raise click.UsageError(
+            "select the events to remove with --before, --before-version or --keep-versions"
+        )
+
+
+def _confirm(planned: Sequence[Scavenged], archive: str | None) -> None:
+    """Exit unless the user agrees to the removal, or it removes nothing."""
+    _note_roll_ups(planned)
+    how = "permanently" if archive is None else f"after writing them to the archive '{archive}'"
+    if _removes(planned) and not click.confirm(f"Remove {_what(planned)} {how}?", err=True):
+        sys.exit(ERROR)
+
+
+def _note_roll_ups(removed: Sequence[Scavenged]) -> None:
+    notes = [text for each in removed for text in each.notes]
+    for text in notes[:_MAX_STREAMS_NAMED]:
+        note(f"warning: {visible(text)}")
+    if len(notes) > _MAX_STREAMS_NAMED:
+        note(f"--json shows {len(notes) - _MAX_STREAMS_NAMED:,} more such warnings")
 
 
 async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us: int) -> list[str]:
@@ -158,21 +193,30 @@ def _events(removed: Sequence[Scavenged]) -> int:
     return sum(each.events for each in removed)
 
 
-def _result(done: Scavenged | ScavengedStreams, archive: str | None, *, dry_run: bool) -> str:
+def _removes(removed: Sequence[Scavenged]) -> bool:
+    return any(each.events or each.roll_ups for each in removed)
+
+
+def _result(done: Scavenged | ScavengedStreams, archive: str | None, *, dry_run: bool, roll_ups: bool) -> str:
     removed = _streams(done)
-    if _events(removed):
+    if _removes(removed):
         if archive is not None:
             return f"{'would move' if dry_run else 'moved'} {_what(removed)} to the archive '{archive}'"
         return f"{'would remove' if dry_run else 'removed'} {_what(removed)}"
+    if roll_ups:
+        return "there is nothing to remove: no roll-up has ended by that time"
     if isinstance(done, Scavenged):
         return f"there is nothing to remove: {visible(done.stream_id)} begins at version {done.first_version}"
     return "there is nothing to remove"
 
 
 def _what(removed: Sequence[Scavenged]) -> str:
-    """Describes the removed events."""
-    losing = [each for each in removed if each.events]
+    """Describes the removed events or roll-ups."""
+    losing = [each for each in removed if each.events or each.roll_ups]
     size = human_bytes(sum(each.bytes for each in losing))
+    if intervals := sum(each.roll_ups for each in losing):
+        streams = f"{len(losing):,} streams" if len(losing) > 1 else visible(losing[0].stream_id)
+        return f"{intervals:,} roll-ups of {streams} ({size})"
     if len(losing) > 1:
         return f"{_events(losing):,} events of {len(losing):,} streams ({size})"
     (one,) = losing
@@ -181,7 +225,8 @@ def _what(removed: Sequence[Scavenged]) -> str:
 
 
 def _explain_rest(done: Scavenged | ScavengedStreams) -> None:
-    """Explain why fewer events were removed than requested."""
+    """Explain why fewer events were removed than requested, and what their roll-ups leave out."""
+    _note_roll_ups(_streams(done))
     if holders := {name for each in _streams(done) for name in each.held_by}:
         names = ", ".join(map(visible, sorted(holders)))
         note(

@@ -41,7 +41,7 @@ def streams(
 ) -> None:
     """List the streams, sorted by id, with their current versions.
 
-    With --json it prints one document: {"streams": [{"stream_id", "version"}], "next"}.
+    With --json it prints one document: {"streams": [{"stream_id", "version", "has_roll_ups"?}], "next"}.
     """
 
     async def listed(store: Store) -> StreamsPage:
@@ -57,9 +57,11 @@ def streams(
     if as_json:
         print_json(page)
         return
-    print_table(
-        ("stream", "version"), [(visible(stream.stream_id), stream.version) for stream in page.streams]
-    )
+    columns = 3 if any(stream.has_roll_ups for stream in page.streams) else 2
+    rows = [
+        (visible(each.stream_id), each.version, "yes" if each.has_roll_ups else "") for each in page.streams
+    ]
+    print_table(("stream", "version", "roll-ups")[:columns], [row[:columns] for row in rows])
     if page.next is not None:
         note(f"there are more: --after {visible(page.next)}")
     elif not page.streams:

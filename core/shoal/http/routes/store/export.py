@@ -34,7 +34,8 @@ _MEDIA: Final = {
 class ExportQuery(ReadQuery, frozen=True, kw_only=True):
     """Returns the same file as `shoal export`. The file is complete only if it has its closing line.
 
-    Without `format`, the `Accept` header chooses the compression.
+    It has no roll-ups. If selected streams have some, `origin.roll_ups_left_out` in the first line counts those
+    streams. Without `format`, the `Accept` header chooses the compression.
     """
 
     format: Literal["jsonl", "jsonl.zst", "jsonl.lz4"] | None = None

@@ -12,13 +12,23 @@ from shoal.errors import NotFound
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery, Pattern, ReadQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
-from shoal.model.machine.retention_policies import with_archive
+from shoal.model.machine.retention_policies import DAY_MS, with_archive
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
 
 _Limit = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
 ArchiveName = Annotated[
     str,
     Meta(description="The name of an archive in the node's configuration, never a path.", examples=["usb"]),
+]
+_RollUp = Annotated[
+    int,
+    Meta(
+        ge=0,
+        le=DAY_MS,
+        description="Keep roll-ups of the removed events, with this interval: whole seconds that divide a day. 0 ends "
+        "them. If it is absent or null, the policy keeps the interval that it has.",
+        examples=[3_600_000],
+    ),
 ]
 
 
@@ -33,16 +43,19 @@ class SentPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_count: _Limit | None = None
     max_bytes: _Limit | None = None
     archive: ArchiveName | None = None
+    roll_up_ms: _RollUp | None = None
 
 
 class PolicyList(msgspec.Struct, frozen=True):
     """All retention policies, sorted by name.
 
-    For each policy that archives events, `archives` maps the policy's name to the archive's name.
+    For each policy that archives events, `archives` maps the policy's name to the archive's name. For each policy
+    that keeps roll-ups, `roll_ups` maps its name to its `roll_up_ms`.
     """
 
     policies: list[RetentionPolicy]
     archives: dict[str, str]
+    roll_ups: dict[str, int]
 
 
 _ONE: Final = "/retention/{name}"
@@ -79,9 +92,12 @@ async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with all policies."""
     policies = await call.store.retention.list()
-    # Older clients refuse a policy that has an `archive` field, so the archive settings go in a separate map.
+    # Older clients refuse a policy that has an `archive` or `roll_up_ms` field, so these go in separate maps.
     archives = {each.name: each.archive for each in policies if each.archive is not None}
-    return call.respond_with_data(PolicyList([with_archive(each, None) for each in policies], archives))
+    roll_ups = {each.name: each.roll_up_ms for each in policies if each.roll_up_ms is not None}
+    return call.respond_with_data(
+        PolicyList([with_archive(each, None) for each in policies], archives, roll_ups)
+    )
 
 
 @ROUTES.add(

@@ -42,6 +42,7 @@ class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `require_snapshot`: unless false, remove only events that a snapshot covers.
     - `limit`: remove at most this many events. `left` in the response counts the rest.
     - `archive`: first store the events in this archive.
+    - `roll_ups`: remove no events, but the roll-ups of the intervals that have ended by `before`.
     """
 
     before_version: Version | None = None
@@ -49,13 +50,17 @@ class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     keep_versions: _Count | None = None
     require_snapshot: bool = True
     force: Annotated[
-        bool, Meta(description="Remove events even if subscriptions have not processed them.")
+        bool,
+        Meta(
+            description="Remove events even if subscriptions still need them, or their roll-ups cannot be written."
+        ),
     ] = False
     limit: _Count | None = None
     dry_run: Annotated[bool, Meta(description="Remove nothing, and only report what would be removed.")] = (
         False
     )
     archive: ArchiveName | None = None
+    roll_ups: bool = False
 
 
 class Matching(msgspec.Struct, frozen=True, kw_only=True):

@@ -238,7 +238,7 @@ async def listing(call: Call, query: StreamListing) -> web.StreamResponse:
         }
         kept |= {"system": "true"} if query.system else {}
         headers["Link"] = _next_link(call, kept)
-    streams = [responses.StreamHead(info.stream_id, info.version) for info in page.streams]
+    streams = [responses.StreamHead(info.stream_id, info.version, info.has_roll_ups) for info in page.streams]
     return call.respond_with_data(responses.StreamList(streams, page.next), headers=headers)
 
 
