@@ -185,6 +185,20 @@ def test_the_board_shows_its_state_and_why_an_update_fell_back(board_after_a_fal
     check_view(page, "board")
 
 
+def test_a_disk_that_fills_up_is_shown_above_every_view(page, visit):
+    problem = "the disk is full in about 12 days at its present growth. Run `shoal retention set '<b>-*'`"
+
+    def filling(route):
+        route.fulfill(json=route.fetch().json() | {"days_until_full": 12.2, "problems": [problem]})
+
+    page.route("**/v1/health", filling)
+    visit("streams")
+    expect(page.get_by_text(problem)).to_be_visible()
+    visit("board")
+    expect(card(page, "Disk")).to_contain_text("about 12 days")
+    page.unroute_all(behavior="ignoreErrors")
+
+
 def test_damage_is_shown_above_every_view(page, visit):
     def with_damage(route):
         info = route.fetch().json()

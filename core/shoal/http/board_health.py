@@ -99,6 +99,9 @@ class Health(msgspec.Struct, frozen=True):
     `conflict` describes a node identity conflict, as in `GET /v1/cluster`. `problems` lists what the board's firmware
     reports, trouble with NATS, why archives cannot be written, and on the leader the failing connectors. With a
     conflict or a problem, `level` is at least `elevated`. `nats` is null unless the node runs on JetStream.
+
+    `days_until_full` says when appends will be refused, by the growth of the last week and the retention policies. It
+    is null if the disk is not filling up, or in the first two days. Below 30 it is also a problem.
     """
 
     level: Level
@@ -112,6 +115,7 @@ class Health(msgspec.Struct, frozen=True):
     conflict: str = ""
     problems: tuple[str, ...] = ()
     nats: NatsReplicas | None = None
+    days_until_full: float | None = None
 
 
 def read_health(data_dir: Path, now_s: float) -> Health:

@@ -21,11 +21,13 @@ from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
+from shoal.model.machine.feature_levels import ROLL_UPS
 from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.node.archives import NodeArchives
 from shoal.node.clock_watch import ClockWatch
 from shoal.node.erasure import Erasure
 from shoal.node.feature_level import FeatureLevel
+from shoal.node.forecast.watch import GrowthWatch, NodeState, StoreState
 from shoal.node.journal_only import JournalOnly
 from shoal.node.journal_retention import JournalRetention
 from shoal.node.leadership import NodeLeadership
@@ -98,6 +100,15 @@ class Node:
         )
         self.archives = NodeArchives(config.archives, dependencies)
         self._clock_watch = ClockWatch(dependencies.clock, config.data_dir, self.helper)
+        self._growth = GrowthWatch(
+            config,
+            dependencies,
+            helper=self.helper,
+            readers=self._readers,
+            state=self._growth_state,
+            commit=self.hold,
+            failed=self.fail,
+        )
 
     # -- opening ---------------------------------------------------------------------------------
 
@@ -179,6 +190,7 @@ class Node:
         await self._scrub.start()
         try:
             await self._start_log()
+            await self._growth.start()
         except BaseException:
             await self._scrub.close()
             raise
@@ -397,6 +409,7 @@ class Node:
             self.sequencer.committed(report.index, report.positions)
             self._retention.committed(report)
             self._damage.save()
+            self._growth.measure_if_due()
             if not self._damage.known:
                 self._compaction.committed()
 
@@ -523,6 +536,24 @@ class Node:
         )
         return await self.archives.problems({each.archive for each in policies if each.archive is not None})
 
+    async def forecast(self, *, names: bool) -> tuple[float | None, list[str]]:
+        """Return the days until the disk is full, and a warning if they are few. It names streams only with `names`."""
+        return await self._growth.forecast(names=names)
+
+    def _growth_state(self) -> NodeState:
+        stores = {}
+        for name, memory in self.sequencer.decider.stores.items():
+            if (opened := self._engine.stores.get(name)) is not None:
+                file, state = opened.db, memory.state
+                used_bytes = file.size_bytes - file.free_bytes
+                stores[name] = StoreState(state.position, used_bytes, file.free_bytes, state.policies)
+        return NodeState(
+            stores,
+            self._clock_watch.state(),
+            is_full=self.sequencer.disk_full is not None,
+            can_roll_up=self.consensus.configuration.feature_level >= ROLL_UPS,
+        )
+
     async def count_lags(self) -> None:
         """Recompute the subscription lags that `stats` reports."""
         await asyncio.gather(*(store.subscriptions.count_lags() for store in self.stores.values()))
@@ -619,6 +650,7 @@ class Node:
             return
         self._closed = self._retention.closed = True
         self._free_space.close()
+        await self._growth.close()
         self._clock_watch.close()
         await self._compaction.close()
         await self._scrub.close()

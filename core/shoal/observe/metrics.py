@@ -97,6 +97,9 @@ _FROM_NODE: Final = {
     "database_free_bytes": Metric(
         "gauge", "Unused space in a store's database, which new events reuse or a vacuum releases.", _STORE
     ),
+    "disk_full_in_seconds": Metric(
+        "gauge", "Forecast of the time until the disk is full. Infinite if it is not known to fill up."
+    ),
     "http_answers_total": Metric("counter", "HTTP responses sent, by status.", ("status",)),
     "appends_waiting": Metric("gauge", "Appends waiting in the queue."),
     "writer_backlog_rows": Metric("gauge", "Rows waiting to be written to SQLite."),

@@ -80,6 +80,10 @@ class MemoryNode:
         """Return no problems, because this node has no archives."""
         return []
 
+    async def forecast(self, *, names: bool) -> tuple[float | None, list[str]]:
+        """Return no forecast, because this node has no disk."""
+        return None, []
+
     async def verify(self) -> Verification:
         """Count the stores, streams and events. No problems are reported, because there is no disk to check."""
         stores = self.stores.values()

@@ -127,6 +127,9 @@ class ServedNode(Protocol):
     async def archive_problems(self) -> list[str]:
         """Returns a message for each archive directory of this node that cannot be written."""
 
+    async def forecast(self, *, names: bool) -> tuple[float | None, list[str]]:
+        """Returns the days until the disk is full, and a warning if they are few, with stream names if `names`."""
+
     @property
     def leads(self) -> bool:
         """Whether this node is the leader."""

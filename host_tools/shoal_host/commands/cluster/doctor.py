@@ -254,6 +254,8 @@ def acceleration(info: dict[str, Any]) -> Check:
 def _disk(health: dict[str, Any]) -> Check:
     disk = health["disk"]
     seen = f"{disk['available_bytes'] / 2**20:,.0f} MiB of {disk['total_bytes'] / 2**20:,.0f} are free"
+    if (days := health.get("days_until_full")) is not None:
+        seen += f", enough for about {int(days):,} days" if days >= 2 else ", enough for less than two days"
     if disk["level"] == "ok":
         return Check("disk", "ok", seen)
     return Check("disk", "warning", seen, "free some space: a full disk refuses appends; reads still work")

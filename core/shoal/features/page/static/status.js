@@ -1,4 +1,4 @@
-// Polls the cluster, the clock, damage, the alarms and the connectors, and shows warnings above every view.
+// Polls the cluster, the clock, damage, the disk, the alarms and the connectors, and shows warnings above every view.
 
 import { hasGlobalRole, inStore, request } from "./api.js";
 import { patch } from "./dom.js";
@@ -20,6 +20,7 @@ export function watchStatus(parent) {
 	watch(parent, 500, clusterWarnings);
 	watch(parent, 30_000, clockWarning);
 	if (hasGlobalRole("read")) watch(parent, 5000, damageWarnings);
+	watch(parent, 60_000, diskWarning);
 	if (hasGlobalRole("read")) watch(parent, 3000, alarmWarnings);
 	if (hasGlobalRole("read")) watch(parent, 5000, connectorWarnings);
 }
@@ -84,6 +85,12 @@ async function clockWarning() {
 async function damageWarnings() {
 	const { node } = await request("GET", "v1/info");
 	return (node.damage ?? []).map((problem) => warning("Critical: ", text(problem, 600)));
+}
+
+async function diskWarning() {
+	const { problems } = await request("GET", "v1/health");
+	const found = problems.find((problem) => problem.startsWith("the disk is full"));
+	return found !== undefined && warning(link("board", {}, "Disk"), ": ", text(found, 2000));
 }
 
 async function alarmWarnings() {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import platform
 import time
 from functools import partial
@@ -139,9 +140,11 @@ async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
     context = call.context
     await context.node.count_lags()
     of_features = [Source(each.metrics, await each.stats(call.access)) for each in context.reporters]
+    days, _ = await context.node.forecast(names=False)
     render = partial(
         context.metrics.render,
-        context.stats(),  # read on the event loop, so that the values are consistent
+        # The values are read on the event loop, so that they are consistent.
+        {**context.stats(), "disk_full_in_seconds": math.inf if days is None else days * 86_400},
         *of_features,
         open_metrics=call.media == negotiation.OPEN_METRICS,
         names=not call.access.patterns,
@@ -186,13 +189,15 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     )
     reported = (text for each in reporters for text in each.problems(call.access))
     erasure = of_node.get("erasure", ())
-    problems = (*damage, *erasure, *chain(*of_board), *call.context.problems(), *of_archives, *reported)
+    days, filling = await call.context.node.forecast(names=not call.access.patterns)
+    of_storage = (*call.context.problems(), *of_archives, *filling)
+    problems = (*damage, *erasure, *chain(*of_board), *of_storage, *reported)
     level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
     if damage:
         level = "critical"
     return call.respond(
         msgspec.structs.replace(
-            found, level=level, clock=clock, conflict=conflict, problems=problems, nats=nats
+            found, level=level, clock=clock, conflict=conflict, problems=problems, nats=nats, days_until_full=days
         )
     )
 

@@ -46,11 +46,11 @@ export function boardView(_parameters, signal) {
 		const firmware = board?.firmware && hasGlobalRole("admin") && (await get("v1/device").then(firmwareCard, problem));
 		return [
 			stack(
-				health.problems.map((each) => warning(text(each, 500))),
+				health.problems.map((each) => warning(text(each, 2000))),
 				firmware,
 			),
 			cards(
-				diskCard(health.disk, board),
+				diskCard(health, board),
 				board && wearCard(board.wear, health.disk),
 				timeCard(clock, state.refresh),
 				softwareCard(info, health),
@@ -70,12 +70,13 @@ export function boardView(_parameters, signal) {
 const usage = ({ used_ratio, total_bytes, level }) =>
 	badge(level === "ok", `${(used_ratio * 100).toFixed(1)} % of ${bytes(total_bytes)}`);
 
-function diskCard(disk, board) {
+function diskCard({ disk, days_until_full: days = null }, board) {
 	return card(
 		"Disk",
 		facts({
 			Used: usage(disk),
 			Free: bytes(disk.available_bytes),
+			"Full in": days !== null && badge(days >= 30, `about ${duration(days * DAY_S)}`),
 			"Files of shoal": board && bytes(board.data_bytes),
 			"Last checked for damage": board && (board.verified_at ? time(board.verified_at) : "not yet"),
 		}),

@@ -1,0 +1,1 @@
+"""Forecasts when a node's disk will be full. `watch` measures, and the other modules are pure."""

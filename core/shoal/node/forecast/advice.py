@@ -1,0 +1,158 @@
+"""Words the warning about a disk that is filling up, and finds retention policies that would help."""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+from collections import defaultdict
+from collections.abc import Sequence
+from os.path import commonprefix
+from typing import Final, NamedTuple
+
+import msgspec
+
+from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.machine.retention_policies import with_archive
+from shoal.node.forecast.estimate import Disk, Growing, Rules, days_of_growth, days_until_full
+from shoal.node.forecast.history import DAY_MS
+from shoal.types import RetentionPolicy
+
+WARNING_DAYS: Final = 30
+AGES_DAYS: Final = (365, 180, 90, 60, 30, 21, 14, 10, 7, 5, 3, 2, 1)
+NAMED: Final = 3
+"""The most streams, and the most commands, in a warning."""
+NAME_BYTES: Final = 120
+"""Longer names are shortened, because a pattern is also the name of its policy."""
+OTHERWISE: Final = "Free some space, or move the data to a larger disk"
+
+_FAMILY: Final = re.compile(r"\$?[^\W\d_]*[-_/:. ]?")
+
+
+class _Family(NamedTuple):
+    """Streams of one store whose names begin alike, and a pattern that matches them."""
+
+    store: str
+    pattern: str
+    streams: Sequence[Growing]
+
+
+def summary(days: float) -> str:
+    """Return the first sentence of the warning. It holds no text from users, and the web page knows its beginning."""
+    if days < 1:
+        return "the disk is full, or will be within a day"
+    return f"the disk is full in about {int(days)} day{'s' if days >= 2 else ''} at its present growth"
+
+
+def remedy(disk: Disk, rules: Rules, *, can_roll_up: bool) -> str:
+    """Say what fills the disk and what to do. The text names streams."""
+    sentences = []
+    if disk.foreign_per_day > disk.own_per_day / 10:
+        sentences.append(f"Files other than the databases grow by {_size(disk.foreign_per_day)}B a day")
+    growing = [each for each in disk.streams if days_of_growth(each, rules) > 1]
+    if growing:
+        largest = sorted(growing, key=_rank, reverse=True)[:NAMED]
+        names = ", ".join(shlex.quote(_pattern(each.stream_id)) for each in largest)
+        sentences.append(
+            f"The data grows by {_size(disk.own_per_day)}B a day, and the streams that grow most are {names}"
+        )
+    commands = [
+        f"`{_command(store, policy, can_roll_up=can_roll_up)}`"
+        for store, policy in _proposals(disk, rules, _families(growing))
+    ]
+    if commands:
+        sentences.append(f"To remove their older events, run {' and '.join(commands)}")
+    elif any(rules.policies.get(each.store) for each in growing):
+        sentences += ["See with `shoal retention list` whether the policies work", OTHERWISE]
+    else:
+        sentences.append(OTHERWISE)
+    return ". ".join(sentences)
+
+
+def _rank(stream: Growing) -> float:
+    return stream.events_per_day * stream.event_bytes if not stream.has_ended else 0.0
+
+
+def _pattern(name: str) -> str:
+    """Return a pattern for `name` that is safe to show and to paste. Patterns have no escapes, so `?` stands in."""
+    safe = "".join(each if each.isprintable() and each not in "*`" else "?" for each in name)
+    encoded = safe.encode()
+    return safe if len(encoded) <= NAME_BYTES else encoded[:NAME_BYTES].decode(errors="ignore") + "*"
+
+
+def _families(streams: Sequence[Growing]) -> list[_Family]:
+    """Group the streams by the first word of their names, the fastest group first."""
+    groups: dict[tuple[str, str], list[Growing]] = defaultdict(list)
+    for stream in streams:
+        if not stream.stream_id.startswith(SYSTEM_PREFIX):
+            word = _FAMILY.match(stream.stream_id)
+            groups[stream.store, word[0] if word else ""].append(stream)
+    families = []
+    for (store, _), members in groups.items():
+        names = [each.stream_id for each in members]
+        # The sample may have missed the streams with other numbers.
+        pattern = _pattern(commonprefix(names).rstrip("0123456789")).rstrip("*") + "*"
+        families.append(_Family(store, pattern if len(names) > 1 else _pattern(names[0]), members))
+    return sorted(families, key=lambda family: -sum(each.bytes_per_day for each in family.streams))
+
+
+def _proposals(disk: Disk, rules: Rules, families: Sequence[_Family]) -> list[tuple[str, RetentionPolicy]]:
+    """Return the fewest policies, with the longest age, that end the warning. Empty if there are none."""
+    # Prefer a lasting remedy that leaves half of the room, and settle for one that only ends the warning.
+    for share, wanted_days in ((0.5, 3 * WARNING_DAYS), (0.9, WARNING_DAYS)):
+        smaller = disk._replace(room_bytes=int(disk.room_bytes * share))
+        for count in range(1, min(NAMED, len(families)) + 1):
+            chosen = families[:count]
+            for age_days in AGES_DAYS:
+                proposed = [(each.store, _policy(each, age_days, rules)) for each in chosen]
+                limits = [
+                    days_of_growth(each, rules, [policy for store, policy in proposed if store == each.store])
+                    for each in disk.streams
+                ]
+                days = days_until_full(smaller, limits)
+                if days is None or (days >= wanted_days and _fit(smaller, limits)):
+                    return proposed
+    return []
+
+
+def _fit(disk: Disk, limits: Sequence[float]) -> bool:
+    """Whether the streams that have a limit reach it before the disk is full."""
+    pairs = zip(disk.streams, limits, strict=True)
+    growth = sum(each.bytes_per_day * days for each, days in pairs if days <= 2 * AGES_DAYS[0])
+    return growth <= disk.room_bytes
+
+
+def _policy(family: _Family, age_days: int, rules: Rules) -> RetentionPolicy:
+    """Return a policy for `family`. It keeps the archive and the stricter limits of a policy that it replaces."""
+    max_bytes = None
+    if math.isinf(rules.age_wait_days):  # an age limit alone would remove nothing on this board
+        max_bytes = 1000 * max(1, round(age_days * max(map(_rank, family.streams)) / 1000))
+    policy = RetentionPolicy(family.pattern, family.pattern, age_days * DAY_MS, None, max_bytes)
+    for old in rules.policies.get(family.store, ()):
+        if old.name == policy.name:
+            limits = {
+                name: min(filter(None, (getattr(old, name), getattr(policy, name))), default=None)
+                for name in ("max_age_ms", "max_count", "max_bytes")
+            }
+            return with_archive(msgspec.structs.replace(policy, **limits), old.archive)
+    return policy
+
+
+def _command(store: str, policy: RetentionPolicy, *, can_roll_up: bool) -> str:
+    age_ms = policy.max_age_ms or 0
+    options = {
+        "--max-age": f"{age_ms // DAY_MS}d" if age_ms % DAY_MS == 0 else f"{age_ms / 1000:.3f}s",
+        "--max-count": policy.max_count,
+        "--max-bytes": policy.max_bytes,
+        "--roll-up": "1h" if can_roll_up else None,
+        "--archive": policy.archive,
+        "--store": None if store == "main" else store,
+    }
+    words = [word for name, value in options.items() if value is not None for word in (name, str(value))]
+    words = [*words, "--", policy.pattern] if policy.pattern.startswith("-") else [policy.pattern, *words]
+    return shlex.join(["shoal", "retention", "set", *words])
+
+
+def _size(count: float) -> str:
+    power = min(3, max(1, int(math.log10(max(1, count))) // 3))
+    return f"{count / 1000**power:,.1f} {'kMG'[power - 1]}"

@@ -1,0 +1,168 @@
+"""Estimates when a disk is full, from its growth and from the retention policies that will end that growth.
+
+A sample of recent events tells which streams grow, so the cost does not depend on the number of streams.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from shoal.base.wildcard import compile_wildcard
+from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.node.forecast.history import DAY_MS
+from shoal.storage.queries.growth import SampledEvent
+from shoal.store.retention import MIN_EVENTS, MIN_FRACTION
+from shoal.types import RetentionPolicy
+
+HORIZON_DAYS: Final = 1e8
+FOREIGN_DAYS: Final = 365
+"""Other programs count only if they alone would fill the disk within this time. Less is the noise of any system."""
+OVERDUE_DAYS: Final = 3
+"""A policy does not work, for example because a subscription holds events, if it is this far behind."""
+PACKING: Final = 2
+"""Events take at most this many times their size, because they do not fill the pages of the database."""
+INTACT: Final = 0.9
+"""A day is typical if this share of its sampled events is still stored."""
+
+
+class Growing(NamedTuple):
+    """A stream of the sample. `bytes_per_day` includes the streams like it that the sample has missed.
+
+    The other fields are those of this stream alone. `has_ended` says that the sample met only its last event, which
+    retention never removes.
+    """
+
+    store: str
+    stream_id: str
+    bytes_per_day: float
+    events_per_day: float
+    event_bytes: float
+    events: int
+    age_days: float
+    has_ended: bool
+
+
+class Rules(NamedTuple):
+    """The retention policies of each store.
+
+    Age limits apply in `age_wait_days`, which is infinite without a synchronised clock. `are_new` says that the
+    policies have had no time to act yet.
+    """
+
+    policies: Mapping[str, Sequence[RetentionPolicy]]
+    age_wait_days: float = 0.0
+    are_new: bool = False
+
+
+class Disk(NamedTuple):
+    """A disk with `room_bytes` left for events, and by how much the databases and other programs fill it each day.
+
+    `has_policies` says that retention may be why `streams` account for less than `own_per_day`.
+    """
+
+    room_bytes: int
+    own_per_day: float
+    foreign_per_day: float = 0.0
+    streams: Sequence[Growing] = ()
+    has_policies: bool = False
+
+
+def growing_streams(
+    store: str, days: Sequence[Sequence[SampledEvent | None]], events_per_day: float, now_us: int
+) -> list[Growing]:
+    """Return the streams that grow, from a sample of each day's events. None stands for a removed event."""
+    days = [day for day in days if day.count(None) <= (1 - INTACT) * len(day)] or days
+    # What was written on one day only is an import. Streams of a few events each are new every day, and stay.
+    seen = Counter(name for day in days for name in {each.stream_id for each in day if each})
+    by_stream: dict[str, list[SampledEvent]] = defaultdict(list)
+    for event in (each for day in days for each in day if each):
+        by_stream[event.stream_id].append(event)
+    imported = {
+        name
+        for name, events in by_stream.items()
+        if seen[name] == 1 < max(seen.values()) and len(events) > len(days[0]) // 8
+    }
+    count = sum(map(len, days)) - sum(len(by_stream.pop(name)) for name in imported)
+    found = []
+    for name, events in by_stream.items():
+        first, size = min(events, key=lambda each: each.version), sum(each.bytes for each in events)
+        found.append(
+            Growing(
+                store,
+                name,
+                bytes_per_day=events_per_day * size / count,
+                events_per_day=events_per_day * first.share,
+                event_bytes=size / len(events),
+                events=first.stream_events,
+                age_days=max(0, now_us - first.oldest_us) / 1000 / DAY_MS,
+                has_ended=first.is_last,
+            )
+        )
+    return found
+
+
+def calibrated(streams: Sequence[Growing], own_per_day: float) -> list[Growing]:
+    """Raise the growth of `streams` to what was measured, as far as half-empty pages can explain the difference."""
+    total = sum(each.bytes_per_day for each in streams)
+    factor = min(PACKING, max(1, own_per_day / total)) if total else 1
+    return [each._replace(bytes_per_day=each.bytes_per_day * factor) for each in streams]
+
+
+def days_to_limit(stream: Growing, policy: RetentionPolicy, age_wait_days: float) -> float:
+    """Return for how many days a stream grows until `policy` removes events. It is negative if that is overdue."""
+    if (
+        stream.has_ended
+        or policy.pattern.startswith(SYSTEM_PREFIX) != stream.stream_id.startswith(SYSTEM_PREFIX)
+        or not compile_wildcard(policy.pattern)(stream.stream_id)
+    ):
+        return math.inf
+
+    def with_batch(kept_days: float) -> float:
+        return kept_days + min(kept_days / (MIN_FRACTION - 1), MIN_EVENTS / stream.events_per_day)
+
+    counts = (policy.max_count, policy.max_bytes and policy.max_bytes / stream.event_bytes)
+    days = [
+        with_batch(count / stream.events_per_day) - stream.events / stream.events_per_day
+        for count in counts
+        if count
+    ]
+    if policy.max_age_ms is not None:
+        by_age = with_batch(policy.max_age_ms / DAY_MS) - stream.age_days
+        days.append(max(by_age, age_wait_days) if age_wait_days else by_age)
+    return min(days, default=math.inf)
+
+
+def days_of_growth(stream: Growing, rules: Rules, proposed: Sequence[RetentionPolicy] = ()) -> float:
+    """Return for how many more days a stream grows, if its store also gets the `proposed` policies."""
+
+    def soonest(policies: Sequence[RetentionPolicy]) -> float:
+        return min((days_to_limit(stream, each, rules.age_wait_days) for each in policies), default=math.inf)
+
+    days = soonest(rules.policies.get(stream.store, ()))
+    if days < -OVERDUE_DAYS and not rules.are_new:
+        return math.inf  # whatever holds the events back would hold another policy back too
+    return max(0.0, min(days, soonest(proposed)))
+
+
+def days_until_full(disk: Disk, growth_days: Sequence[float]) -> float | None:
+    """Return the days until `disk` is full, or None if it never is. `growth_days` has a value for each stream."""
+    foreign = disk.foreign_per_day if disk.foreign_per_day * FOREIGN_DAYS >= disk.room_bytes else 0.0
+    is_limited = disk.has_policies or any(map(math.isfinite, growth_days))
+
+    def growth(days: float) -> float:
+        own = disk.own_per_day * days
+        if is_limited:
+            pairs = zip(disk.streams, growth_days, strict=True)
+            own = min(own, sum(stream.bytes_per_day * min(days, limit) for stream, limit in pairs))
+        return own + foreign * days
+
+    low, high = 0.0, HORIZON_DAYS
+    if growth(high) <= max(0, disk.room_bytes):
+        return None
+    while high - low > 0.01:
+        middle = (low + high) / 2
+        low, high = (middle, high) if growth(middle) < disk.room_bytes else (low, middle)
+    return round(high, 1)

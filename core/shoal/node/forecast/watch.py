@@ -1,0 +1,357 @@
+"""Measures a node's disks every hour, and forecasts when the first of them is full.
+
+The measurements are saved in a small file, which applies only to this board and is neither replicated nor backed up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from random import Random
+from typing import Final, NamedTuple
+
+import msgspec
+
+from shoal.config import Config
+from shoal.errors import ShoalError
+from shoal.model.time.steady_time import ClockState
+from shoal.node.forecast import advice
+from shoal.node.forecast.estimate import (
+    Disk,
+    Growing,
+    Rules,
+    calibrated,
+    days_of_growth,
+    days_until_full,
+    growing_streams,
+)
+from shoal.node.forecast.history import (
+    DAY_MS,
+    HOUR_MS,
+    Curve,
+    Measurement,
+    Timeline,
+    daily_values,
+    growth_per_day,
+    with_measurement,
+)
+from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.files import Files
+from shoal.storage.disk.generation import DataLayout, layout_of
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.engine.readers import StoreReaders
+from shoal.storage.queries.growth import sample_events
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.system.durable import write_durably
+from shoal.types import RetentionPolicy
+
+GROWTH_FILE: Final = "growth.history"
+LOOK_S: Final = 60.0
+"""How often an idle node looks whether a measurement is due."""
+SAVE_MS: Final = (5 * 60_000, 6 * HOUR_MS)
+"""The first and the longest interval between saves. It doubles, for boards that lose power after a short run."""
+FRESH_S: Final = 2.0
+"""For how long the streams of a sample are reused, and for how long a request waits for a new forecast."""
+SAMPLED_PER_DAY: Final = 64
+SAMPLED_STORES: Final = 8
+
+_log: Final = logging.getLogger("shoal.node")
+
+
+class StoreState(NamedTuple):
+    """A store's last position, the used and the free pages of its database, and its retention policies."""
+
+    head: int
+    used_bytes: int
+    reusable_bytes: int
+    policies: Sequence[RetentionPolicy]
+
+
+class NodeState(NamedTuple):
+    """What a forecast needs to know of its node. `is_full` says that appends are refused."""
+
+    stores: Mapping[str, StoreState]
+    clock: ClockState
+    is_full: bool
+    can_roll_up: bool
+
+
+class _Saved(msgspec.Struct):
+    timeline: Timeline = msgspec.field(default_factory=Timeline)
+    history: list[Measurement] = []
+
+
+class _Space(NamedTuple):
+    """The node's directories on one disk, the disk's free space, and the size of the node's own files on it."""
+
+    directories: list[Path]
+    free_bytes: int
+    own_bytes: int
+
+
+class GrowthWatch:
+    """The forecast of one node. `commit` brings the databases up to date, so that their size can be measured."""
+
+    def __init__(
+        self,
+        config: Config,
+        dependencies: Dependencies,
+        *,
+        helper: Worker,
+        readers: Mapping[str, StoreReaders],
+        state: Callable[[], NodeState],
+        commit: Callable[[], Awaitable[None]],
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        self._config = config
+        self._path = config.data_dir / GROWTH_FILE
+        self._clock = dependencies.clock
+        self._read_spaces = partial(_read_spaces, dependencies.files, layout_of(config))
+        self._helper = helper
+        self._readers = readers
+        self._state = state
+        self._commit = commit
+        self._failed = failed
+        self._loop = asyncio.get_running_loop()
+        self._saved = _Saved()
+        self._started_ms = self._observed_ms = self._written_ms = self._clock.monotonic_ms()
+        self._after_pause = True
+        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._policies: Mapping[str, Sequence[RetentionPolicy]] = {}
+        self._policies_ms = self._started_ms
+        self._streams: dict[str, list[Growing]] = {}
+        self._sampled_s = -math.inf
+        self._days: float | None = None
+        self._remedy: Callable[[], str] = str
+
+    async def start(self) -> None:
+        """Load the saved measurements, and continue in the background."""
+        self._saved = await run_job(self._helper, partial(_read, self._path))
+        self._look()
+
+    async def close(self) -> None:
+        """Stop, and save the measurements. The `helper` thread must still be running."""
+        if self._timer is None:
+            return
+        self._timer.cancel()
+        self._timer = None
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
+        self._observe()
+        if self._observed_ms - self._written_ms >= LOOK_S * 1000:
+            self._save()
+
+    async def forecast(self, *, names: bool) -> tuple[float | None, list[str]]:
+        """Return the days until the disk is full, and a warning if they are few. It names streams only with `names`.
+
+        If the disk is slow to respond, the result is that of the previous call.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FRESH_S):
+                if self._task is not None:  # it may have read the node's state before this call
+                    await asyncio.wait({self._task})
+                if self._timer is not None:
+                    await asyncio.wait({self._refresh()})
+        days = self._days
+        if days is None or days >= advice.WARNING_DAYS:
+            return days, []
+        remedy = "With a token for all streams, `shoal doctor` shows what grows and what to do"
+        if names:
+            remedy = await asyncio.to_thread(self._remedy)
+        return days, [f"{advice.summary(days)}. {remedy}"]
+
+    # -- measuring -------------------------------------------------------------------------------
+
+    def _look(self) -> None:
+        self._timer = self._loop.call_later(LOOK_S, self._look)
+        self.measure_if_due()
+        ran_ms = self._written_ms - self._started_ms
+        if self._observed_ms - self._written_ms >= min(max(SAVE_MS[0], ran_ms), SAVE_MS[1]):
+            self._save()
+
+    def measure_if_due(self) -> None:
+        """Begin a measurement in the background, if the last one is an hour old."""
+        if self._timer is not None and self._is_due():
+            self._refresh()
+
+    def _is_due(self) -> bool:
+        self._observe()
+        history = self._saved.history
+        return not history or self._saved.timeline.now_ms - history[-1].at_ms >= HOUR_MS
+
+    def _observe(self) -> None:
+        now_ms, wall = self._clock.monotonic_ms(), self._clock.wall()
+        self._saved.timeline.advance(now_ms - self._observed_ms, wall, after_pause=self._after_pause)
+        self._observed_ms = now_ms
+        self._after_pause &= wall.quality == "unknown"
+
+    def _refresh(self) -> asyncio.Task[None]:
+        if self._task is None or self._task.done():
+            self._task = self._loop.create_task(self._update())
+        return self._task
+
+    async def _update(self) -> None:
+        try:
+            is_due = self._is_due()
+            if is_due and self._observed_ms - self._started_ms >= LOOK_S * 1000 and not self._state().is_full:
+                await self._commit()
+            spaces = await run_job(self._helper, self._read_spaces)
+            if is_due:
+                self._measure(spaces)
+            await self._estimate(spaces)
+        except (OSError, ShoalError) as error:
+            _log.warning("the forecast of the disk's free space cannot be updated now: %s", error)
+        except Exception as error:  # noqa: BLE001 - reported to the node, which stops
+            self._failed(error)
+
+    def _measure(self, spaces: Mapping[str, _Space]) -> None:
+        stores, saved = self._state().stores, self._saved
+        latest = Measurement(
+            saved.timeline.now_ms,
+            {
+                disk: sum(each.used_bytes for each in self._stores_on(space, stores).values())
+                for disk, space in spaces.items()
+            },
+            {disk: -space.free_bytes - space.own_bytes for disk, space in spaces.items()},
+            {name: store.head for name, store in stores.items()},
+        )
+        saved.history = with_measurement(saved.history, latest)
+        self._sampled_s = -math.inf
+        if self._written_ms == self._started_ms:  # this process may end before the next regular save
+            self._save()
+
+    def _stores_on(self, space: _Space, stores: Mapping[str, StoreState]) -> dict[str, StoreState]:
+        return {
+            name: store
+            for name, store in stores.items()
+            if self._config.store(name).data_dir in space.directories
+        }
+
+    def _save(self) -> None:
+        self._written_ms = self._observed_ms
+        self._helper.submit(partial(_write, self._path, msgspec.msgpack.encode(self._saved)))
+
+    # -- estimating ------------------------------------------------------------------------------
+
+    async def _estimate(self, spaces: Mapping[str, _Space]) -> None:
+        state = self._state()
+        rules = self._rules(state)
+        if self._loop.time() - self._sampled_s >= FRESH_S:
+            self._streams, self._sampled_s = {}, self._loop.time()
+        found: list[tuple[float, Disk]] = []
+        for name, space in spaces.items():
+            disk = await self._disk(name, space, state)
+            days = await asyncio.to_thread(_days_until_full, disk, rules)
+            if days is not None or state.is_full:
+                found.append((math.inf if days is None else days, disk))
+        before, self._days = self._days, None
+        if not found:
+            return
+        days, disk = min(found, key=lambda each: each[0])
+        self._days = days = 0.0 if state.is_full else days
+        self._remedy = partial(advice.remedy, disk, rules, can_roll_up=state.can_roll_up)
+        if not state.is_full and days < advice.WARNING_DAYS <= (math.inf if before is None else before):
+            _log.warning("%s: `shoal doctor` shows what grows and what to do", advice.summary(days))
+
+    def _rules(self, state: NodeState) -> Rules:
+        policies = {name: store.policies for name, store in state.stores.items() if store.policies}
+        if policies != self._policies:
+            self._policies, self._policies_ms, self._sampled_s = policies, self._observed_ms, -math.inf
+        wait_days = state.clock.wait_ms / DAY_MS if state.clock.reading.quality == "ntp" else math.inf
+        return Rules(policies, wait_days, are_new=self._observed_ms - self._policies_ms < HOUR_MS)
+
+    async def _disk(self, name: str, space: _Space, state: NodeState) -> Disk:
+        stores, history = self._stores_on(space, state.stores), self._saved.history
+        # The reserve is already allocated, and appends stop while half as much again is still free.
+        floor_bytes = 0 if name else self._config.storage.reserve_bytes // 2
+        room_bytes = space.free_bytes + sum(each.reusable_bytes for each in stores.values()) - floor_bytes
+        known = [each for each in history if name in each.used_bytes]
+        own = growth_per_day([(each.at_ms, each.used_bytes[name]) for each in known])
+        foreign = growth_per_day([(each.at_ms, each.foreign_bytes[name]) for each in known])
+        disk = Disk(max(0, room_bytes), own, foreign)
+        is_near = state.is_full or (own + foreign) * (advice.WARNING_DAYS + 1) > room_bytes
+        has_policies = any(each.policies for each in stores.values())
+        if not own or not (is_near or has_policies):
+            return disk
+        if name not in self._streams:
+            try:
+                streams = await self._sample(stores, state.clock.reading.epoch_us)
+            except ShoalError:  # a store that is damaged or busy must not prevent the warning
+                return disk
+            self._streams[name] = calibrated(streams, own)
+        # Snapshots and subscriptions grow without events, and no policy ends that.
+        return disk._replace(streams=self._streams[name], has_policies=has_policies and known[0].heads != known[-1].heads)
+
+    async def _sample(self, stores: Mapping[str, StoreState], now_us: int) -> list[Growing]:
+        """Find the growing streams of the busiest stores."""
+        history = self._saved.history
+        curves = {name: [(each.at_ms, each.heads.get(name, 0)) for each in history] for name in stores}
+        rates = await asyncio.to_thread(lambda: {name: growth_per_day(each) for name, each in curves.items()})
+        streams: list[Growing] = []
+        for name in sorted(rates, key=lambda name: -rates[name])[:SAMPLED_STORES]:
+            if rates[name] and (readers := self._readers.get(name)) is not None:
+                days = await readers.run(sample_events, _positions(curves[name]))
+                streams += growing_streams(name, days, rates[name], now_us)
+        return streams
+
+
+def _days_until_full(disk: Disk, rules: Rules) -> float | None:
+    return days_until_full(disk, [days_of_growth(each, rules) for each in disk.streams])
+
+
+def _positions(heads: Curve) -> list[list[int]]:
+    """Choose positions of each day. Even steps could meet the same one of several sensors that report in turn."""
+    random = Random(0)  # noqa: S311 - the same sample keeps the warning steady
+    days = (range(int(before) + 1, int(after) + 1) for before, after in pairwise(daily_values(heads)))
+    return [
+        [day[int((step + random.random()) * len(day) / SAMPLED_PER_DAY)] for step in range(SAMPLED_PER_DAY)]
+        for day in days
+        if day
+    ]
+
+
+def _read_spaces(files: Files, layout: DataLayout) -> dict[str, _Space]:
+    """Measure each disk. That of the data directory has the empty name, so that the directory can be moved."""
+    devices: dict[int, list[Path]] = {}
+    for directory in layout.data_dirs:
+        devices.setdefault(directory.stat().st_dev, []).append(directory)
+    spaces = {}
+    for directories in devices.values():
+        first, own_bytes = directories[0], 0
+        for pattern in ("db/**/*", "journal/*", "summaries/*", "reserve"):
+            for path in (path for directory in directories for path in directory.glob(pattern)):
+                with suppress(FileNotFoundError):
+                    own_bytes += path.stat().st_size
+        name = "" if first == layout.data_dir else str(first)
+        spaces[name] = _Space(directories, files.free_bytes(first), own_bytes)
+    return spaces
+
+
+def _read(path: Path) -> _Saved:
+    try:
+        content, digest = msgspec.msgpack.decode(path.read_bytes(), type=tuple[bytes, bytes])
+        if row_digest([content]) == digest:
+            saved: _Saved = msgspec.msgpack.decode(content, type=_Saved)
+            return saved
+        reason = "it does not match its digest"
+    except FileNotFoundError:
+        return _Saved()
+    except (OSError, ValueError) as error:
+        reason = str(error)
+    _log.warning("%s cannot be read, so there is no forecast of a full disk for two days: %s", path, reason)
+    return _Saved()
+
+
+def _write(path: Path, content: bytes) -> None:
+    try:
+        write_durably(path, msgspec.msgpack.encode((content, row_digest([content]))))
+    except OSError as error:
+        _log.warning("%s cannot be saved, so a restart loses the latest measurements: %s", path, error)
