@@ -21,7 +21,6 @@ from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
-from shoal.model.machine.feature_levels import ROLL_UPS
 from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.node.archives import NodeArchives
 from shoal.node.clock_watch import ClockWatch
@@ -551,7 +550,7 @@ class Node:
             stores,
             self._clock_watch.state(),
             is_full=self.sequencer.disk_full is not None,
-            can_roll_up=self.consensus.configuration.feature_level >= ROLL_UPS,
+            can_roll_up=self.consensus.configuration.feature_level >= 4,
         )
 
     async def count_lags(self) -> None:

@@ -91,7 +91,8 @@ def _families(streams: Sequence[Growing]) -> list[_Family]:
     for (store, _), members in groups.items():
         names = [each.stream_id for each in members]
         # The sample may have missed the streams with other numbers.
-        pattern = _pattern(commonprefix(names).rstrip("0123456789")).rstrip("*") + "*"
+        prefix = commonprefix(names)  # noqa: RUF071 - the names are not paths
+        pattern = _pattern(prefix.rstrip("0123456789")).rstrip("*") + "*"
         families.append(_Family(store, pattern if len(names) > 1 else _pattern(names[0]), members))
     return sorted(families, key=lambda family: -sum(each.bytes_per_day for each in family.streams))
 

@@ -69,16 +69,16 @@ def with_measurement(history: Sequence[Measurement], latest: Measurement) -> lis
 
 def growth_per_day(curve: Curve) -> float:
     """Return by how much a quantity usually grows in a day. That is 0 if it does not, or if too little is known."""
-    hours = _changes(curve, HOUR_MS)
-    if len(hours) < 2 * 24:
+    hours, days = _changes(curve, HOUR_MS), _changes(curve, DAY_MS)
+    if len(days) < 2 or max(days[-RECENT_DAYS:]) <= 0:
         return 0.0
     usual, recent = _usual_day(hours), _usual_day(hours[-RECENT_DAYS * 24 :])
     # Between the regular removals of a saw-tooth, a rise is no news.
-    has_risen = recent > 2 * usual and min(_changes(curve, DAY_MS)) >= 0
-    return max(0.0, recent if has_risen or recent <= 0 else usual)
+    has_risen = recent > 2 * usual and min(days) >= 0
+    return max(0.0, recent if has_risen else usual)
 
 
-def daily_values(curve: Curve, step_ms: int = DAY_MS) -> list[float]:
+def values_at_steps(curve: Curve, step_ms: int) -> list[float]:
     """Return the value at every `step_ms` of the whole days that end with the curve, oldest first."""
     if not curve:
         return []
@@ -88,7 +88,7 @@ def daily_values(curve: Curve, step_ms: int = DAY_MS) -> list[float]:
 
 
 def _changes(curve: Curve, step_ms: int) -> list[float]:
-    return [after - before for before, after in pairwise(daily_values(curve, step_ms))]
+    return [after - before for before, after in pairwise(values_at_steps(curve, step_ms))]
 
 
 def _value_at(curve: Curve, at_ms: int) -> float:

@@ -37,8 +37,8 @@ from shoal.node.forecast.history import (
     Curve,
     Measurement,
     Timeline,
-    daily_values,
     growth_per_day,
+    values_at_steps,
     with_measurement,
 )
 from shoal.storage.dependencies import Dependencies
@@ -288,7 +288,9 @@ class GrowthWatch:
                 return disk
             self._streams[name] = calibrated(streams, own)
         # Snapshots and subscriptions grow without events, and no policy ends that.
-        return disk._replace(streams=self._streams[name], has_policies=has_policies and known[0].heads != known[-1].heads)
+        return disk._replace(
+            streams=self._streams[name], has_policies=has_policies and known[0].heads != known[-1].heads
+        )
 
     async def _sample(self, stores: Mapping[str, StoreState], now_us: int) -> list[Growing]:
         """Find the growing streams of the busiest stores."""
@@ -310,7 +312,9 @@ def _days_until_full(disk: Disk, rules: Rules) -> float | None:
 def _positions(heads: Curve) -> list[list[int]]:
     """Choose positions of each day. Even steps could meet the same one of several sensors that report in turn."""
     random = Random(0)  # noqa: S311 - the same sample keeps the warning steady
-    days = (range(int(before) + 1, int(after) + 1) for before, after in pairwise(daily_values(heads)))
+    days = (
+        range(int(before) + 1, int(after) + 1) for before, after in pairwise(values_at_steps(heads, DAY_MS))
+    )
     return [
         [day[int((step + random.random()) * len(day) / SAMPLED_PER_DAY)] for step in range(SAMPLED_PER_DAY)]
         for day in days

@@ -197,7 +197,13 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
         level = "critical"
     return call.respond(
         msgspec.structs.replace(
-            found, level=level, clock=clock, conflict=conflict, problems=problems, nats=nats, days_until_full=days
+            found,
+            level=level,
+            clock=clock,
+            conflict=conflict,
+            problems=problems,
+            nats=nats,
+            days_until_full=days,
         )
     )
 
