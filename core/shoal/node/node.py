@@ -21,6 +21,7 @@ from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
+from shoal.model.machine.feature_levels import ROLL_UPS
 from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.node.archives import NodeArchives
 from shoal.node.clock_watch import ClockWatch
@@ -189,7 +190,6 @@ class Node:
         await self._scrub.start()
         try:
             await self._start_log()
-            await self._growth.start()
         except BaseException:
             await self._scrub.close()
             raise
@@ -201,6 +201,7 @@ class Node:
             for future in (self.failed, self.leadership.made):
                 if future.done():
                     future.result()
+        await self._growth.start()
         self._retention.prepare()
         self._free_space.keep()
         self.erasure.start()
@@ -550,7 +551,7 @@ class Node:
             stores,
             self._clock_watch.state(),
             is_full=self.sequencer.disk_full is not None,
-            can_roll_up=self.consensus.configuration.feature_level >= 4,
+            can_roll_up=self.consensus.configuration.feature_level >= ROLL_UPS,
         )
 
     async def count_lags(self) -> None:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from shoal.errors import ConfigError
 from shoal.model.machine.shared_tokens import SharedTokens
+from shoal.node.forecast.watch import GROWTH_FILE
 from shoal.salvage.directory import DamagedDirectory, read_small
 from shoal.salvage.losses import listed
 from shoal.salvage.report import Tokens
@@ -71,7 +72,7 @@ def carry_files(directory: DamagedDirectory, target: Path, *, same_node: bool) -
     """Copy the node's records about its clock and its cluster, and return notes about what was left behind."""
     left, notes = [], []
     for path in sorted(directory.path.iterdir()):
-        if path.name in (*_REBUILT, TOKENS_FILE, RECORD_FILE) or path.name.startswith("."):
+        if path.name in (*_REBUILT, TOKENS_FILE, RECORD_FILE, GROWTH_FILE) or path.name.startswith("."):
             continue
         if path.suffix != ".json" or not path.is_file():
             left.append(path.name)

@@ -122,6 +122,7 @@ class GrowthWatch:
         self._saved = _Saved()
         self._started_ms = self._observed_ms = self._written_ms = self._clock.monotonic_ms()
         self._after_pause = True
+        self._is_unsaved = False
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._policies: Mapping[str, Sequence[RetentionPolicy]] = {}
@@ -132,9 +133,13 @@ class GrowthWatch:
         self._remedy: Callable[[], str] = str
 
     async def start(self) -> None:
-        """Load the saved measurements, and continue in the background."""
+        """Load the saved measurements, add one if it is due, and continue in the background."""
         self._saved = await run_job(self._helper, partial(_read, self._path))
-        self._look()
+        if self._is_due():
+            with suppress(OSError):  # the next measurement reports it
+                self._measure(await run_job(self._helper, self._read_spaces))
+                await run_job(self._helper, self._writing())  # this process may end within seconds
+        self._timer = self._loop.call_later(LOOK_S, self._look)
 
     async def close(self) -> None:
         """Stop, and save the measurements. The `helper` thread must still be running."""
@@ -146,7 +151,7 @@ class GrowthWatch:
             self._task.cancel()
             await asyncio.wait({self._task})
         self._observe()
-        if self._observed_ms - self._written_ms >= LOOK_S * 1000:
+        if self._is_unsaved or self._observed_ms - self._written_ms >= LOOK_S * 1000:
             self._save()
 
     async def forecast(self, *, names: bool) -> tuple[float | None, list[str]]:
@@ -224,9 +229,7 @@ class GrowthWatch:
             {name: store.head for name, store in stores.items()},
         )
         saved.history = with_measurement(saved.history, latest)
-        self._sampled_s = -math.inf
-        if self._written_ms == self._started_ms:  # this process may end before the next regular save
-            self._save()
+        self._sampled_s, self._is_unsaved = -math.inf, True
 
     def _stores_on(self, space: _Space, stores: Mapping[str, StoreState]) -> dict[str, StoreState]:
         return {
@@ -236,8 +239,11 @@ class GrowthWatch:
         }
 
     def _save(self) -> None:
-        self._written_ms = self._observed_ms
-        self._helper.submit(partial(_write, self._path, msgspec.msgpack.encode(self._saved)))
+        self._helper.submit(self._writing())
+
+    def _writing(self) -> Callable[[], None]:
+        self._written_ms, self._is_unsaved = self._observed_ms, False
+        return partial(_write, self._path, msgspec.msgpack.encode(self._saved))
 
     # -- estimating ------------------------------------------------------------------------------
 
