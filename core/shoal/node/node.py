@@ -546,7 +546,9 @@ class Node:
             if (opened := self._engine.stores.get(name)) is not None:
                 file, state = opened.db, memory.state
                 used_bytes = file.size_bytes - file.free_bytes
-                stores[name] = StoreState(state.position, used_bytes, file.free_bytes, state.policies)
+                stores[name] = StoreState(
+                    state.position, used_bytes, file.free_bytes, state.policies, state.roll_up_ms
+                )
         return NodeState(
             stores,
             self._clock_watch.state(),

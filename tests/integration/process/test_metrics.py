@@ -57,6 +57,7 @@ GROWTH = {
 """By how much `use_the_store` raises each series. A histogram stands for its count."""
 
 GAUGES = {
+    "disk_full_in_seconds": float("inf"),
     "head_position:main": 7,
     "stores": 1,
     "journal_segments": 1,

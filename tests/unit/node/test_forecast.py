@@ -149,13 +149,15 @@ def test_the_advice_has_the_longest_age_that_leaves_half_of_the_room() -> None:
     assert "--max-bytes 14000000" in commands(disk, Rules({}, math.inf))[0]
 
 
-def test_the_advice_keeps_the_archive_of_the_policy_that_it_replaces() -> None:
-    rules = Rules({"main": [with_archive(by_age(90)["main"][0], "usb")]})
-    assert commands(disk_of(stream("air-1"), stream("air-2")), rules)[0].endswith("--archive usb")
+def test_the_advice_keeps_the_archive_and_roll_ups_of_the_policy_that_it_replaces() -> None:
+    rules = Rules({"main": [with_archive(by_age(90)["main"][0], "usb")]}, rolling_up={("main", "air-*")})
+    assert commands(disk_of(stream("air-1"), stream("air-2")), rules)[0].endswith("14d --archive usb")
 
 
 def test_no_policy_is_advised_for_streams_of_single_events() -> None:
-    assert not commands(disk_of(stream("order-1", has_ended=True)), Rules({}))
+    disk = disk_of(stream("order-1", has_ended=True), stream("order-2", has_ended=True))
+    assert not commands(disk, Rules({}))
+    assert "'order-*'" in remedy(disk, Rules({}), can_roll_up=True)
 
 
 @pytest.mark.parametrize("name", ["it's $(x); y", "a\n\x1b[2J\u202e", "`shoal salvage`", "-5", "é" * 250])

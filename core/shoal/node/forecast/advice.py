@@ -51,13 +51,13 @@ def remedy(disk: Disk, rules: Rules, *, can_roll_up: bool) -> str:
         sentences.append(f"Files other than the databases grow by {_size(disk.foreign_per_day)}B a day")
     growing = [each for each in disk.streams if days_of_growth(each, rules) > 1]
     if growing:
-        largest = sorted(growing, key=_rank, reverse=True)[:NAMED]
-        names = ", ".join(shlex.quote(_pattern(each.stream_id)) for each in largest)
+        names = ", ".join(map(shlex.quote, _fastest(growing)))
         sentences.append(
             f"The data grows by {_size(disk.own_per_day)}B a day, and the streams that grow most are {names}"
         )
+    # A policy that is set again without an interval keeps the one that it has.
     commands = [
-        f"`{_command(store, policy, can_roll_up=can_roll_up)}`"
+        _command(store, policy, roll_up=can_roll_up and (store, policy.name) not in rules.rolling_up)
         for store, policy in _proposals(disk, rules, _families(growing))
     ]
     if commands:
@@ -69,8 +69,12 @@ def remedy(disk: Disk, rules: Rules, *, can_roll_up: bool) -> str:
     return ". ".join(sentences)
 
 
-def _rank(stream: Growing) -> float:
-    return stream.events_per_day * stream.event_bytes if not stream.has_ended else 0.0
+def _fastest(streams: Sequence[Growing]) -> list[str]:
+    """Name the streams that grow most. Short streams matter only together, so a pattern stands for them."""
+    rates = {_pattern(each.stream_id): each.bytes_per_day for each in streams if not each.has_ended}
+    for family in _families([each for each in streams if each.has_ended]):
+        rates[family.pattern] = sum(each.bytes_per_day for each in family.streams)
+    return sorted(rates, key=lambda name: -rates[name])[:NAMED]
 
 
 def _pattern(name: str) -> str:
@@ -127,7 +131,8 @@ def _policy(family: _Family, age_days: int, rules: Rules) -> RetentionPolicy:
     """Return a policy for `family`. It keeps the archive and the stricter limits of a policy that it replaces."""
     max_bytes = None
     if math.isinf(rules.age_wait_days):  # an age limit alone would remove nothing on this board
-        max_bytes = 1000 * max(1, round(age_days * max(map(_rank, family.streams)) / 1000))
+        per_day = max(each.events_per_day * each.event_bytes for each in family.streams)
+        max_bytes = 1000 * max(1, round(age_days * per_day / 1000))
     policy = RetentionPolicy(family.pattern, family.pattern, age_days * DAY_MS, None, max_bytes)
     for old in rules.policies.get(family.store, ()):
         if old.name == policy.name:
@@ -139,19 +144,19 @@ def _policy(family: _Family, age_days: int, rules: Rules) -> RetentionPolicy:
     return policy
 
 
-def _command(store: str, policy: RetentionPolicy, *, can_roll_up: bool) -> str:
+def _command(store: str, policy: RetentionPolicy, *, roll_up: bool) -> str:
     age_ms = policy.max_age_ms or 0
     options = {
         "--max-age": f"{age_ms // DAY_MS}d" if age_ms % DAY_MS == 0 else f"{age_ms / 1000:.3f}s",
         "--max-count": policy.max_count,
         "--max-bytes": policy.max_bytes,
-        "--roll-up": "1h" if can_roll_up else None,
+        "--roll-up": "1h" if roll_up else None,
         "--archive": policy.archive,
         "--store": None if store == "main" else store,
     }
     words = [word for name, value in options.items() if value is not None for word in (name, str(value))]
     words = [*words, "--", policy.pattern] if policy.pattern.startswith("-") else [policy.pattern, *words]
-    return shlex.join(["shoal", "retention", "set", *words])
+    return f"`shoal retention set {shlex.join(words)}`"
 
 
 def _size(count: float) -> str:

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from shoal.base.wildcard import compile_wildcard
-from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.machine.retention_policies import governs
 from shoal.node.forecast.history import DAY_MS
 from shoal.storage.queries.growth import SampledEvent
 from shoal.store.retention import MIN_EVENTS, MIN_FRACTION
@@ -49,12 +48,13 @@ class Rules(NamedTuple):
     """The retention policies of each store.
 
     Age limits apply in `age_wait_days`, which is infinite without a synchronised clock. `are_new` says that the
-    policies have had no time to act yet.
+    policies have had no time to act yet. `rolling_up` has the store and name of each policy that keeps roll-ups.
     """
 
     policies: Mapping[str, Sequence[RetentionPolicy]]
     age_wait_days: float = 0.0
     are_new: bool = False
+    rolling_up: Collection[tuple[str, str]] = ()
 
 
 class Disk(NamedTuple):
@@ -113,11 +113,7 @@ def calibrated(streams: Sequence[Growing], own_per_day: float) -> list[Growing]:
 
 def days_to_limit(stream: Growing, policy: RetentionPolicy, age_wait_days: float) -> float:
     """Return for how many days a stream grows until `policy` removes events. It is negative if that is overdue."""
-    if (
-        stream.has_ended
-        or policy.pattern.startswith(SYSTEM_PREFIX) != stream.stream_id.startswith(SYSTEM_PREFIX)
-        or not compile_wildcard(policy.pattern)(stream.stream_id)
-    ):
+    if stream.has_ended or not governs(policy, stream.stream_id):
         return math.inf
 
     def with_batch(kept_days: float) -> float:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -43,12 +43,11 @@ from shoal.node.forecast.history import (
 )
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files
-from shoal.storage.disk.generation import DataLayout, layout_of
+from shoal.storage.disk.generation import DataLayout, layout_of, write_atomically
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.readers import StoreReaders
 from shoal.storage.queries.growth import sample_events
 from shoal.storage.tables.hash_chain import row_digest
-from shoal.system.durable import write_durably
 from shoal.types import RetentionPolicy
 
 GROWTH_FILE: Final = "growth.history"
@@ -65,12 +64,16 @@ _log: Final = logging.getLogger("shoal.node")
 
 
 class StoreState(NamedTuple):
-    """A store's last position, the used and the free pages of its database, and its retention policies."""
+    """A store's last position, the used and the free pages of its database, and its retention policies.
+
+    `rolling_up` names the policies that keep roll-ups.
+    """
 
     head: int
     used_bytes: int
     reusable_bytes: int
     policies: Sequence[RetentionPolicy]
+    rolling_up: Collection[str]
 
 
 class NodeState(NamedTuple):
@@ -111,7 +114,7 @@ class GrowthWatch:
     ) -> None:
         self._config = config
         self._path = config.data_dir / GROWTH_FILE
-        self._clock = dependencies.clock
+        self._clock, self._files = dependencies.clock, dependencies.files
         self._read_spaces = partial(_read_spaces, dependencies.files, layout_of(config))
         self._helper = helper
         self._readers = readers
@@ -243,7 +246,7 @@ class GrowthWatch:
 
     def _writing(self) -> Callable[[], None]:
         self._written_ms, self._is_unsaved = self._observed_ms, False
-        return partial(_write, self._path, msgspec.msgpack.encode(self._saved))
+        return partial(_write, self._files, self._path, msgspec.msgpack.encode(self._saved))
 
     # -- estimating ------------------------------------------------------------------------------
 
@@ -272,7 +275,8 @@ class GrowthWatch:
         if policies != self._policies:
             self._policies, self._policies_ms, self._sampled_s = policies, self._observed_ms, -math.inf
         wait_days = state.clock.wait_ms / DAY_MS if state.clock.reading.quality == "ntp" else math.inf
-        return Rules(policies, wait_days, are_new=self._observed_ms - self._policies_ms < HOUR_MS)
+        rolling_up = {(name, policy) for name, store in state.stores.items() for policy in store.rolling_up}
+        return Rules(policies, wait_days, self._observed_ms - self._policies_ms < HOUR_MS, rolling_up)
 
     async def _disk(self, name: str, space: _Space, state: NodeState) -> Disk:
         stores, history = self._stores_on(space, state.stores), self._saved.history
@@ -360,8 +364,8 @@ def _read(path: Path) -> _Saved:
     return _Saved()
 
 
-def _write(path: Path, content: bytes) -> None:
+def _write(files: Files, path: Path, content: bytes) -> None:
     try:
-        write_durably(path, msgspec.msgpack.encode((content, row_digest([content]))))
+        write_atomically(files, path, msgspec.msgpack.encode((content, row_digest([content]))))
     except OSError as error:
         _log.warning("%s cannot be saved, so a restart loses the latest measurements: %s", path, error)

@@ -132,8 +132,10 @@ def write_atomically(files: Files, path: Path, content: bytes) -> None:
     if temporary.name in files.names(path.parent):
         files.unlink(temporary)
     fd = files.create(temporary)
-    files.write(fd, content, 0)
-    files.sync_data(fd)
-    files.close(fd)
+    try:
+        files.write(fd, content, 0)
+        files.sync_data(fd)
+    finally:
+        files.close(fd)
     files.replace(temporary, path)
     files.sync_dir(path.parent)
