@@ -107,7 +107,6 @@ class Node:
             readers=self._readers,
             state=self._growth_state,
             commit=self.hold,
-            failed=self.fail,
         )
 
     # -- opening ---------------------------------------------------------------------------------

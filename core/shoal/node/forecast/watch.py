@@ -16,6 +16,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
+import apsw
 import msgspec
 
 from shoal.config import Config
@@ -110,7 +111,6 @@ class GrowthWatch:
         readers: Mapping[str, StoreReaders],
         state: Callable[[], NodeState],
         commit: Callable[[], Awaitable[None]],
-        failed: Callable[[BaseException], None],
     ) -> None:
         self._config = config
         self._path = config.data_dir / GROWTH_FILE
@@ -120,7 +120,6 @@ class GrowthWatch:
         self._readers = readers
         self._state = state
         self._commit = commit
-        self._failed = failed
         self._loop = asyncio.get_running_loop()
         self._saved = _Saved()
         self._started_ms = self._observed_ms = self._written_ms = self._clock.monotonic_ms()
@@ -208,8 +207,8 @@ class GrowthWatch:
 
     async def _update(self) -> None:
         try:
-            is_due = self._is_due()
-            if is_due and self._observed_ms - self._started_ms >= LOOK_S * 1000 and not self._state().is_full:
+            is_due, state = self._is_due(), self._state()
+            if is_due and state.stores and not state.is_full:
                 await self._commit()
             spaces = await run_job(self._helper, self._read_spaces)
             if is_due:
@@ -217,8 +216,8 @@ class GrowthWatch:
             await self._estimate(spaces)
         except (OSError, ShoalError) as error:
             _log.warning("the forecast of the disk's free space cannot be updated now: %s", error)
-        except Exception as error:  # noqa: BLE001 - reported to the node, which stops
-            self._failed(error)
+        except Exception:  # a node that stores events must not stop for the sake of a forecast
+            _log.exception("the forecast of the disk's free space failed")
 
     def _measure(self, spaces: Mapping[str, _Space]) -> None:
         stores, saved = self._state().stores, self._saved
@@ -294,7 +293,7 @@ class GrowthWatch:
         if name not in self._streams:
             try:
                 streams = await self._sample(stores, state.clock.reading.epoch_us)
-            except ShoalError:  # a store that is damaged or busy must not prevent the warning
+            except (ShoalError, apsw.Error):  # a store that is damaged or busy must not prevent the warning
                 return disk
             self._streams[name] = calibrated(streams, own)
         # Snapshots and subscriptions grow without events, and no policy ends that.
