@@ -216,7 +216,7 @@ class GrowthWatch:
             await self._estimate(spaces)
         except (OSError, ShoalError) as error:
             _log.warning("the forecast of the disk's free space cannot be updated now: %s", error)
-        except Exception:  # a node that stores events must not stop for the sake of a forecast
+        except Exception:  # noqa: BLE001 - a node must not stop for the sake of a forecast
             _log.exception("the forecast of the disk's free space failed")
 
     def _measure(self, spaces: Mapping[str, _Space]) -> None:
