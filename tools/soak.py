@@ -95,8 +95,14 @@ SETS: Final = (
     LongSet(
         "salvage",
         4,
-        "1,000 salvages of damaged directories and 3,000 reads of damaged files",
-        ("tests/property/test_salvage.py", "tests/unit/salvage", "-k", "damage_costs_only"),
+        "1,300 salvages of damaged directories and 3,000 reads of damaged files",
+        (
+            "tests/property/test_salvage.py",
+            "tests/unit/salvage",
+            "tests/damage/test_salvage_of_roll_ups.py",
+            "-k",
+            "damage_costs_only",
+        ),
         expected_s=420,
     ),
     LongSet(

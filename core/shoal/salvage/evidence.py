@@ -54,6 +54,15 @@ _SCRATCH: Final = """
     CREATE TABLE first_size (stream INTEGER PRIMARY KEY, bytes INTEGER);
     CREATE TABLE other (tree TEXT, source INTEGER, fields BLOB);
     CREATE INDEX other_by_tree ON other (tree, source);
+    CREATE TABLE roll_up (source INTEGER, stream, life, start_us, interval_us, end_us, data);
+    CREATE INDEX roll_up_by_key ON roll_up (stream, life, start_us, interval_us, source);
+    CREATE TABLE roll_up_key (
+        stream, life, start_us, interval_us, PRIMARY KEY (stream, start_us, interval_us, life)
+    ) WITHOUT ROWID;
+    CREATE TABLE rolled_up (source INTEGER, stream, life, count, checksum);
+    CREATE INDEX rolled_up_by_life ON rolled_up (stream, life);
+    CREATE TABLE logged_delete (name TEXT PRIMARY KEY);
+    CREATE TABLE kept_roll_up (name TEXT, life INTEGER, copy INTEGER);
     CREATE TABLE kept (
         position INTEGER PRIMARY KEY, stream INTEGER, version INTEGER, candidate INTEGER, verified INTEGER,
         UNIQUE (stream, version)
@@ -74,6 +83,9 @@ _SCRATCH: Final = """
 - `head` and `deletion` have the copies of these rows that match their digests, however old they are.
 - `removal` has how far each stream was deleted or cut in any state of the file, even a later one than can be read.
 - `other` has the rows of the tables that are copied as they are.
+- `roll_up` has every intact copy of a roll-up, `roll_up_key` the entries of their index, and `rolled_up` the copies of
+  their checksums. `logged_delete` has the streams that the journal's entries up to the file's state tried to delete.
+  `kept_roll_up` has the copies that the new store gets.
 - `kept` has the events of the new store. One without a candidate is lost, and gets a placeholder. It is
   `verified` if its position is known.
 - `stream` has the streams of the new store, whose rows begin at version `first`, chained to `chain`.
@@ -82,6 +94,7 @@ _SCRATCH: Final = """
 COPIED: Final = {"snapshot": 2, "subscription": 1, "parked": 2, "removed": 2, "deleted_id": 2}
 """The tables that are copied as they are, and the number of columns in the key of each."""
 EVENT_TREES: Final = ("event", "event_by_stream", "event_by_id", "event_by_type")
+ROLL_UP_TREES: Final = ("roll_up", "roll_up_by_time", "rolled_up")
 _NAME_INDEXES: Final = {f"sqlite_autoindex_{kind}_1": kind for kind in ("stream", "type", "tag")}
 _PLAIN: Final = {
     "event_by_stream": "INSERT OR IGNORE INTO by_stream VALUES (?1, ?2, ?3)",
@@ -90,7 +103,17 @@ _PLAIN: Final = {
     "reclaim": "INSERT OR IGNORE INTO reclaim VALUES (?1)",
     "stream_size": "INSERT OR IGNORE INTO first_size SELECT ?1, ?3 WHERE ?2 = 0",
 }
-_READ: Final = ("stream", "type", "tag", "deletion", "event", *COPIED, *_NAME_INDEXES, *_PLAIN)
+_READ: Final = (
+    "stream",
+    "type",
+    "tag",
+    "deletion",
+    "event",
+    *COPIED,
+    *_NAME_INDEXES,
+    *_PLAIN,
+    *ROLL_UP_TREES,
+)
 _EVENT_COLUMNS: Final = 15
 _LACKS_ROWS: Final = "it lacks rows, so a page is outdated"
 
@@ -233,9 +256,10 @@ class Evidence:
             *COPIED,
             *_NAME_INDEXES,
             "type",
+            "roll_up",
         ):
             return
-        if source is Source.FREE and (tree in COPIED or tree in _PLAIN):
+        if source is Source.FREE and (tree in COPIED or tree in _PLAIN or tree in ROLL_UP_TREES):
             return
         if not self.add(tree, source, item.values, item.page) and source is Source.TREE:
             self.gaps[tree].append(Gap(tree, item.page, None, None, "a row is altered", item.values))
@@ -255,6 +279,8 @@ class Evidence:
             self.claim(tree, values[0], values[1], "backup" if source is Source.BACKUP else "row")
         elif tree == "stream":
             return self._add_head(source, values, page)
+        elif tree in ROLL_UP_TREES:
+            return self._add_of_roll_ups(tree, source, values)
         else:
             return self._add_other(tree, source, values)
         return True
@@ -271,6 +297,21 @@ class Evidence:
             return False
         self.claim("stream", number, fields[0], "backup" if source is Source.BACKUP else "row")
         self.execute("INSERT INTO head VALUES (?,?,?,?,?,?,?)", (fields[0], source, page, *fields[1:]))
+        return True
+
+    def add_roll_up(self, source: Source, fields: Sequence[Any]) -> None:
+        """Add a row of the table `roll_up` that is known to be intact, without its digest."""
+        self.execute("INSERT INTO roll_up VALUES (?,?,?,?,?,?,?)", (source, *fields))
+
+    def _add_of_roll_ups(self, tree: str, source: Source, values: Sequence[Any]) -> bool:
+        if tree == "roll_up_by_time":
+            self.execute("INSERT OR IGNORE INTO roll_up_key VALUES (?,?,?,?)", values[:4])
+        elif tree == "rolled_up":
+            self.execute("INSERT INTO rolled_up VALUES (?,?,?,?,?)", (source, *values))
+        elif fields := mended(values[:-1], values[-1]):
+            self.add_roll_up(source, fields)
+        else:
+            return False
         return True
 
     def _add_other(self, tree: str, source: Source, values: Sequence[Any]) -> bool:

@@ -12,12 +12,14 @@ from shoal.model.machine.feature_levels import CUTS
 from shoal.model.machine.machine import StoreState
 from shoal.salvage.backups import Backup, add_copied, add_names, add_rows, chain_of, shared_through
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
-from shoal.salvage.evidence import COPIED, Evidence, Source
+from shoal.salvage.evidence import COPIED, ROLL_UP_TREES, Evidence, Source
 from shoal.salvage.gaps import Gaps
 from shoal.salvage.logged import Matcher, Reached, add_logged_names, commands_of
 from shoal.salvage.losses import Losses, listed
 from shoal.salvage.names import Names
 from shoal.salvage.replay import Start
+from shoal.salvage.roll_ups.choice import RollUpChooser
+from shoal.salvage.roll_ups.copies import add_backed_up, add_logged
 from shoal.salvage.sqlite_pages import Found, open_database
 from shoal.salvage.streams import Streams
 from shoal.storage.tables.hash_chain import row_digest
@@ -29,6 +31,7 @@ Step = Callable[[str, int], Callable[[], None]]
 
 WITHHELD: Final = "withheld"
 """A store's `meta` key. It says that placeholders may stand for deleted events, so no backup may replace them."""
+_SETTINGS: Final = ("policies", "roll_up_ms", "roll_up_removals", CORRECTIONS, WITHHELD)
 _WITH_CREDENTIALS: Final = tuple(PRIVATE_PREFIX + name for name in WITH_CREDENTIALS)
 _PARTS: Final = {
     "snapshot": "Some snapshots, alarms, connectors or records of devices",
@@ -94,6 +97,7 @@ class Examination:
                     self.evidence.add(table, Source.TREE, (*whole, row_digest(whole)))
             self.evidence.add(table, source, row)
         self._decide(chain[0].meta(self._store.name), None, level, current_backup=True)
+        self._choose_roll_ups(chain[0], current=True)
 
     def of_file(self, backups: Sequence[Backup], level: int, progress: Callable[[int, int], None]) -> None:
         """Take the store from its damaged file, and fill the gaps from `backups`, of which the newest is first."""
@@ -128,6 +132,7 @@ class Examination:
                 f"{listed(left_out)}."
             )
         self._decide(meta, reached, level, current_backup=current)
+        self._choose_roll_ups(newest, current=current)
         if meta is None and newest is not None and CORRECTIONS in (older := newest.meta(store.name)):
             self.settings[CORRECTIONS] = older[CORRECTIONS]
         unused = [str(each.file.path) for each in backups if each not in self._used]
@@ -143,6 +148,25 @@ class Examination:
             for tree, what in _PARTS.items()
             if not evidence.is_whole(tree)
         ]
+
+    def _choose_roll_ups(self, backup: Backup | None, *, current: bool) -> None:
+        evidence, store, applied = self.evidence, self._store, self.start.after
+        if backup is not None:
+            add_backed_up(evidence, self.names, backup, store.name, store.meta, current=current)
+        dropped = self.losses.report.dropped
+        seen = evidence.one(
+            "SELECT 1 FROM roll_up UNION ALL SELECT 1 FROM roll_up_key UNION ALL SELECT 1 FROM rolled_up"
+        )
+        if seen:
+            add_logged(evidence, self.names, self._directory, store, applied)
+            tick = self._step(
+                f"checking the roll-ups of {store.name}", evidence.one("SELECT count(*) FROM roll_up")
+            )
+            chooser = RollUpChooser(evidence, has_last_entries=self._directory.covers(applied, applied))
+            dropped += chooser.choose(tick)
+        in_use = seen or "roll_up_ms" in (store.meta or {})
+        if in_use and not current and not any(map(evidence.is_whole, ROLL_UP_TREES)):
+            dropped.append("All roll-ups of some streams may be lost, because their tables are damaged.")
 
     def vacate(self, first_left: Callable[[str], int]) -> bool:
         """Correct the evidence if a replay has removed placeholders that may stand for events of unknown streams.
@@ -248,14 +272,13 @@ class Examination:
         directory, report, end = self._directory, self.losses.report, self.state.position
         index = int((meta or {}).get("applied_index", self._store.created_index - 1))
         current = meta is not None and meta.get("position") == self.state.position
-        self.settings = {
-            key: value for key, value in (meta or {}).items() if key in ("policies", CORRECTIONS, WITHHELD)
-        }
+        self.settings = {key: value for key, value in (meta or {}).items() if key in _SETTINGS}
         if current:
             self.start = Start(index, index, 0, heads_known)
             return
         if meta is None or not directory.covers(index):
             self.settings.pop("policies", None)  # an outdated policy could remove events that must stay
+            self.settings.pop("roll_up_ms", None)
             report.dropped.append(
                 "Retention policies and corrections of times may be lost: check and set them again."
             )
@@ -268,7 +291,7 @@ class Examination:
             after, exact = directory.catalog_index, False
         else:  # the replay then reports the entries that are not in the journal as lost
             after, exact = index, False
-        self.start = Start(after, index, directory.catalog_index, heads_known, exact)
+        self.start = Start(after, index, directory.catalog_index, heads_known, exact, meta_current=False)
         if not exact:
             self.losses.new_history = True
             report.unknown.append(f"The last position is not recorded, so events may be lost after {end}.")

@@ -10,9 +10,11 @@ import msgspec
 
 from shoal.model.encoding.names import COLLECTIONS, PRIVATE_PREFIX
 from shoal.model.lost import is_lost, placeholder
+from shoal.model.machine.commands import RollUpRow
 from shoal.model.machine.deleted_ids import Deletion
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import RowsAppended, StoreState
+from shoal.model.machine.roll_ups import RollUpsChanged
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.machine.stored_ids import stored_digest
 from shoal.model.rows import DATA, EPOCH_US, Row
@@ -20,6 +22,7 @@ from shoal.salvage.evidence import Candidate, Evidence, Source
 from shoal.salvage.names import Names
 from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.queries import queries
+from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.deletions_db import has_deletions, save_deletion, short_id
 from shoal.storage.tables.hash_chain import row_digest, stream_digest
 from shoal.storage.tables.sizes_db import BLOCK
@@ -66,6 +69,7 @@ class Rebuilder:
         self._write_subscriptions(state.position)
         if has_deletions(self._connection):
             self._write_removed(state.position)
+        self._write_roll_ups(tick)
         self._commit()
 
     def _write_streams(self) -> None:
@@ -151,6 +155,25 @@ class Rebuilder:
         for _, values in self._evidence.others("parked"):
             if values[1] <= end and self._execute(readable, values[:2]).fetchall():
                 self._insert("parked", values)
+
+    def _write_roll_ups(self, tick: Callable[[], None]) -> None:
+        sql = (
+            "SELECT name, k.life, start_us, interval_us, end_us, data FROM kept_roll_up k "
+            "CROSS JOIN roll_up r ON r.rowid = k.copy"
+        )
+        size = 0
+        for name, life, *fields in self._evidence.execute(sql):
+            row, number = (
+                RollUpRow(*fields),
+                self._execute("SELECT id FROM stream WHERE name = ?", (name,)).get,
+            )
+            self._store.db.begin()
+            roll_ups_db.save(self._connection, number, RollUpsChanged(name, life, [row]))
+            size += len(row.data)
+            if size >= BATCH_BYTES:
+                self._commit()
+                size = 0
+            tick()
 
     def _write_removed(self, end: int) -> None:
         for _, values in self._evidence.others("deleted_id"):

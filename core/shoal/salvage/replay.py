@@ -21,24 +21,30 @@ from shoal.model.machine.commands import (
     AppendAndSave,
     CatalogCommand,
     CorrectTimes,
+    CutSkippingRollUps,
     CutStream,
     DeleteStream,
     Proposal,
+    RemoveRollUps,
     ResetSubscription,
+    RollUpAndCut,
     Settle,
 )
 from shoal.model.machine.deleted_ids import Deletion
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import (
+    Change,
     PolicyCommand,
     RowsAppended,
     StoreCommand,
+    StoreState,
     StreamCut,
     StreamDeleted,
     decide,
     simple_changes,
 )
 from shoal.model.machine.removed_positions import Removed
+from shoal.model.machine.roll_ups import RollUpsOutdated, change_of, roll_up_ms_of
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.rows import POSITION, STREAM_ID, VERSION
 from shoal.raft.log import Kind
@@ -66,6 +72,7 @@ class Start(msgspec.Struct, frozen=True):
     - It probably also has those up to `probably`, in which case they change nothing when they are applied again.
     - `heads_known` says that the last version of every stream is known.
     - `exact` says that the next event gets its original position.
+    - `meta_current` says that the meta table had the policies and counters that the next entry met.
     """
 
     after: int
@@ -73,6 +80,7 @@ class Start(msgspec.Struct, frozen=True):
     probably: int = 0
     heads_known: bool = True
     exact: bool = True
+    meta_current: bool = True
 
 
 class _View(SqlView):
@@ -135,6 +143,8 @@ class Replayer:
         """How many events of each stream were stored although they may originally have been refused."""
         self._first_unsure: dict[str, int] = {}
         """For each stream, the first replayed event that may originally have had a later version."""
+        self._not_rolled_up: dict[str, None] = {}
+        """The streams that the replay has not rolled up as far as the damaged store may have."""
         self._shifted = not start.exact
         """Whether entries were skipped, so that later events may not get their original versions and positions."""
         # If a whole table of streams does not add up to the last position, any of its pages may be outdated.
@@ -169,6 +179,11 @@ class Replayer:
                 commit(record.index)
                 size = 0
         self._repeat_lost_removals()
+        if names := [name for name in self._not_rolled_up if (self._view.head(name) or Head(-1)).live]:
+            self._losses.report.unknown.append(
+                "Some roll-ups of these streams could not be made again. Their events are either still in the "
+                f"stream, or missing from its charts: {listed(names)}."
+            )
         return last
 
     def _repeat_lost_removals(self) -> None:
@@ -184,6 +199,8 @@ class Replayer:
             if head.tombstoned or not (tombstoned or before > head.visible_from):
                 continue
             repeated.append(name)
+            if self._interval_of(name):
+                self._not_rolled_up[name] = None
             if tombstoned:
                 self._store.apply(
                     [StreamDeleted(name, Head(head.version, end, tombstoned=True))], self._store.state
@@ -262,10 +279,12 @@ class Replayer:
         view.unchecked = {write.stream_id for write in writes if write.expected_version < 0}
         state = self._store.state
         try:
-            change = decide(state, view, command, proposal.clock_us, proposal.reading_us, level=level).change
+            change = self._decide(state, command, proposal, level)
         except ShoalError:
             if (self._shifted or self._doubted) and isinstance(command, Append):
                 self._losses.refused += 1
+            if isinstance(command, RollUpAndCut) and self._may_have_been_accepted(command):
+                self._not_rolled_up[command.stream_id] = None
             return  # otherwise the command also failed when it was first applied
         if change is None:
             return
@@ -282,6 +301,41 @@ class Replayer:
                     if self._shifted or not self._knows_head(row[STREAM_ID]):
                         self._losses.distrust(row[STREAM_ID], row[VERSION])
                         self._first_unsure.setdefault(row[STREAM_ID], row[VERSION])
+
+    def _decide(
+        self, state: StoreState, command: StoreCommand, proposal: Proposal, level: int
+    ) -> Change | None:
+        """Return the effect of a command, and update `state`. Raises ShoalError if it is refused.
+
+        To refuse a `RollUpAndCut` is always safe: its events stay, and the later ones for that stream are refused too.
+        """
+        roll_ups = None
+        if isinstance(command, RollUpAndCut | RemoveRollUps) and not self._start.meta_current:
+            command = replace(command, removals=state.roll_up_removals)
+        if isinstance(command, RollUpAndCut):
+            if (
+                command.stream_id in self._doubted
+            ):  # Its versions may have moved, so it would cut too few events.
+                raise RollUpsOutdated(command.stream_id)
+            if not (self._start.meta_current or self._interval_of(command.stream_id)):  # Its policy is lost.
+                roll_ups = change_of(
+                    command, self._view.head(command.stream_id) or Head(-1), command.removals
+                )
+                command = CutSkippingRollUps(
+                    command.store, command.stream_id, command.before_version, command.removed
+                )
+        change = decide(
+            state, self._view, command, proposal.clock_us, proposal.reading_us, level=level
+        ).change
+        return replace(change, roll_ups=roll_ups) if roll_ups and isinstance(change, StreamCut) else change
+
+    def _interval_of(self, stream_id: str) -> int | None:
+        return roll_up_ms_of(self._store.state.policies, self._store.state.roll_up_ms, stream_id)
+
+    def _may_have_been_accepted(self, command: RollUpAndCut) -> bool:
+        first = (self._view.head(command.stream_id) or Head(-1)).visible_from
+        unsure = self._shifted or command.stream_id in self._doubted or command.first_version > first
+        return unsure and command.before_version > first
 
     def _knows_head(self, stream_id: str) -> bool:
         sql = "SELECT certain FROM stream WHERE name = ?"

@@ -29,6 +29,7 @@ from shoal.storage.disk.generation import FIRST_GENERATION, DataLayout
 from shoal.storage.engine.engine import CHECKPOINT_BYTES, store_file
 from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.queries import queries
+from shoal.storage.tables.roll_ups_db import LIFE, has_roll_ups
 from shoal.storage.tables.schema import SCHEMAS
 from shoal.types import LOST_MARK
 
@@ -160,7 +161,7 @@ class StoreSalvage:
         rebuilder = Rebuilder(evidence, examination.names, new, partial(_commit, new))
         new.db.begin()
         new.db.put_meta(**examination.settings)
-        total = evidence.one("SELECT count(*) FROM kept")
+        total = evidence.one("SELECT count(*) + (SELECT count(*) FROM kept_roll_up) FROM kept")
         rebuilder.write(examination.state, self._step(f"writing {examination.losses.report.name}", total))
         return rebuilder.from_backup
 
@@ -192,6 +193,9 @@ class StoreSalvage:
             "subscriptions": len(new.subscriptions()),
             "policies": len(new.state.policies),
         }
+        rolled_up = f"SELECT count(*) FROM rolled_up r JOIN stream s ON s.id = r.stream WHERE life = {LIFE}"
+        if has_roll_ups(new.connection) and (streams := execute(rolled_up).get):
+            report.kept["streams with roll-ups"] = streams
         for name in COLLECTIONS:
             sql = f"SELECT data, max(version) FROM snapshot WHERE {private} GROUP BY stream"
             documents = execute(sql, (PRIVATE_PREFIX + name,))

@@ -1,0 +1,1 @@
+"""Salvages roll-ups: `copies` collects their rows, and `choice` decides which of them the new store gets."""

@@ -1,0 +1,172 @@
+"""Decides which roll-ups a salvaged store gets, and says what is lost or in doubt.
+
+A row is left out if it may belong to a deleted stream, or if it holds an event that is still in its stream.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from enum import Enum
+from itertools import groupby
+from typing import Any, Final
+
+import msgspec
+
+from shoal.errors import DatabaseCorrupt
+from shoal.model.machine.commands import RollUpRow
+from shoal.model.machine.deleted_ids import Deletion
+from shoal.model.machine.head import Head
+from shoal.model.reads.roll_ups_codec import Reader, RollUp
+from shoal.salvage.evidence import Evidence, Source
+from shoal.salvage.losses import listed
+from shoal.storage.tables import roll_ups_db
+from shoal.storage.tables.hash_chain import row_digest
+
+_OF_LIFE: Final = "stream = ? AND life = ?"
+
+
+class _Fate(Enum):
+    """What the user must be told about the roll-ups of a stream."""
+
+    MISSING = "Some roll-ups of these streams are lost, so their charts have gaps"
+    DOUBTFUL = "Some roll-ups of these streams may be lost, or lack the events that were removed last"
+    WITHHELD = "It cannot be known whether these streams were deleted, so their roll-ups are left out"
+    OVERLAPPING = "Some roll-ups of these streams are left out, because their events are back in the stream"
+
+
+class RollUpChooser:
+    """Fills the table `kept_roll_up`, after the streams are decided.
+
+    `has_last_entries` says that the journal reaches back to the file's last entry.
+    """
+
+    def __init__(self, evidence: Evidence, *, has_last_entries: bool) -> None:
+        self._evidence, self._one = evidence, evidence.one
+        self._has_last_entries = has_last_entries
+
+    def choose(self, tick: Callable[[], None]) -> list[str]:
+        """Choose the rows of every stream, and return sentences that say what is lost."""
+        evidence, fates, nameless = self._evidence, dict[_Fate, list[str]](), False
+        tables = ["roll_up", "rolled_up"]
+        if not all(
+            map(evidence.is_whole, tables)
+        ):  # The index has no digests, so it is asked only if needed.
+            tables.append("roll_up_key")
+        known = " UNION ".join(f"SELECT stream, life FROM {table}" for table in tables)
+        lives = evidence.execute(f"SELECT stream, max(life) FROM ({known}) GROUP BY stream").fetchall()
+        for number, life in lives:
+            name = self._one("SELECT name FROM stream WHERE id = ?", number)
+            if name is None:
+                nameless = True
+            elif fate := self._choose(number, name, life, tick):
+                fates.setdefault(fate, []).append(name)
+        lost = [f"{fate.value}: {listed(sorted(names))}." for fate, names in fates.items()]
+        return lost + ["Some roll-ups are left out, because their streams are not known."] * nameless
+
+    def _choose(self, number: int, name: str, last_life: int, tick: Callable[[], None]) -> _Fate | None:
+        sql = "SELECT version, visible_from, tombstoned, deletion FROM stream WHERE id = ?"
+        version, visible_from, tombstoned, deletion = self._evidence.execute(sql, (number,)).get
+        head = Head(
+            version,
+            visible_from,
+            bool(tombstoned),
+            deletion and msgspec.msgpack.decode(deletion, type=Deletion),
+        )
+        if not head.live:
+            return None
+        if last_life < head.recreated_from and self._knows_life(number, head):
+            return None  # The rows are from before a delete.
+        proven = self._one("SELECT max(life) FROM roll_up WHERE stream = ?", number)
+        if proven is not None and proven >= head.visible_from:
+            return _Fate.OVERLAPPING
+        life = max(proven or 0, head.recreated_from)
+        if not self._is_alive(number, name, life, head):
+            return _Fate.WITHHELD
+        first_position = self._one(
+            "SELECT position FROM kept WHERE stream = ? AND version >= ? AND candidate NOT NULL "
+            "ORDER BY version",
+            number,
+            head.visible_from,
+        )
+        count, checksum, overlaps, from_tree = 0, roll_ups_db.NO_CHECKSUM, False, True
+        for source, copy, row in self._rows(number, life):
+            if first_position is not None and _last_position(row) >= first_position:
+                overlaps = True
+            else:
+                self._evidence.execute(
+                    "INSERT INTO kept_roll_up VALUES (?,?,?)", (name, head.recreated_from, copy)
+                )
+            count, from_tree = count + 1, from_tree and source == Source.TREE
+            checksum = roll_ups_db.toggled(
+                checksum, [row_digest((number, life, *row.key, row.end_us, row.data))]
+            )
+            tick()
+        return (
+            _Fate.OVERLAPPING
+            if overlaps
+            else self._compare(number, life, count, checksum, from_tree=from_tree)
+        )
+
+    def _knows_life(self, number: int, head: Head) -> bool:
+        """Whether the record of the stream's last removal is left, which says when the stream was last deleted."""
+        sql = "SELECT 1 FROM deletion WHERE stream = ? AND version = ?"
+        return bool(self._one(sql, number, head.visible_from - 1))
+
+    def _is_alive(self, number: int, name: str, life: int, head: Head) -> bool:
+        """Whether a delete of the stream since `life` began can be ruled out."""
+        first_kept = "SELECT 1 FROM kept WHERE stream = ? AND version = ? AND candidate NOT NULL"
+        certain = self._one("SELECT certain FROM stream WHERE id = ?", number)
+        if not certain and not self._one(first_kept, number, head.visible_from):
+            return False
+        if self._knows_life(number, head):
+            return life == head.recreated_from
+        # The commits after a delete remove the stream's rows and their record, and the journal has the latest deletes.
+        recorded = self._one(
+            f"SELECT 1 FROM rolled_up WHERE {_OF_LIFE} AND source = ?", number, life, Source.TREE
+        )
+        in_file = self._one(
+            f"SELECT 1 FROM roll_up WHERE {_OF_LIFE} AND source = ?", number, life, Source.TREE
+        )
+        logged = self._one("SELECT 1 FROM logged_delete WHERE name = ?", name)
+        return bool(certain and recorded and in_file and not logged and self._has_last_entries)
+
+    def _rows(self, number: int, life: int) -> Iterator[tuple[int, int, RollUpRow]]:
+        """Yield the best copy of each row with its source and row id. The journal's last one beats a backup's."""
+        sql = f"SELECT start_us, interval_us, source, rowid FROM roll_up WHERE {_OF_LIFE} ORDER BY 1, 2"
+        for _, copies in groupby(self._evidence.execute(sql, (number, life)), key=lambda copy: copy[:2]):
+            *_, source, rowid = min(copies, key=lambda copy: (copy[2] == Source.BACKUP, copy[2], -copy[3]))
+            fields = "SELECT start_us, interval_us, end_us, data FROM roll_up WHERE rowid = ?"
+            yield source, rowid, RollUpRow(*self._evidence.execute(fields, (rowid,)).get)
+
+    def _compare(
+        self, number: int, life: int, count: int, checksum: bytes, *, from_tree: bool
+    ) -> _Fate | None:
+        """Compare the rows of a life with the file's record of them, or with the index if that record is lost."""
+        evidence = self._evidence
+        sql = f"SELECT count, checksum FROM rolled_up WHERE {_OF_LIFE} AND source <= ? ORDER BY source"
+        recorded: list[Any] = evidence.execute(sql, (number, life, Source.ORPHAN)).fetchall()
+        if (count, checksum) in recorded:
+            return None
+        keys = self._one(f"SELECT count(*) FROM roll_up_key WHERE {_OF_LIFE}", number, life)
+        if count < min((each[0] for each in recorded), default=keys):
+            return _Fate.MISSING
+        agree = (
+            from_tree
+            and keys == count
+            and evidence.is_whole("roll_up")
+            and evidence.is_whole("roll_up_by_time")
+        )
+        return (
+            None
+            if agree and not recorded and not (count and evidence.is_whole("rolled_up"))
+            else _Fate.DOUBTFUL
+        )
+
+
+def _last_position(row: RollUpRow) -> int:
+    """Return the highest position that a row names, or 0. Each field names its last value in each interval."""
+    try:
+        reader = Reader(RollUp(row.start_us, row.interval_us, row.end_us, row.data))
+        return max((max(reader.timing(key).last_positions) for key in reader.column_keys()), default=0)
+    except DatabaseCorrupt:
+        return 0  # The row is as it was stored, and no series can count its events.
