@@ -224,10 +224,20 @@ export class Chart {
 			alarmNames(this.#view.firings),
 			this.#view.rules.map(({ name, value }) => h("span", {}, "Alarm ", text(name), " watches for ", text(value), ".")),
 			this.lost > 0 && badge(false, `Values may be missing: ${count(this.lost, "event")} lost to damage`),
+			this.#rollUpNote(),
 			this.sampled && " This is a sample, so short peaks may be missing. The exact values follow.",
 			this.series.some(({ response }) => response.next) && " More streams match. Narrow the pattern to see them.",
 		];
 		return notes.some(Boolean) && hint(notes);
+	}
+
+	#rollUpNote() {
+		const coarse = this.series.map(({ response }) => response).filter((each) => each.rolled_up_until);
+		if (!coarse.length) return null;
+		const until = new Date(Math.max(...coarse.map((each) => Date.parse(each.rolled_up_until))));
+		const minutes = Math.max(...coarse.map((each) => each.roll_up_us)) / 60e6;
+		const length = minutes % 60 ? count(minutes, "minute") : count(minutes / 60, "hour");
+		return ` Before ${dateTime(until)}, the readings are rolled up into intervals of ${length}.`;
 	}
 
 	#drawCursor() {

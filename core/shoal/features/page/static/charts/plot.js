@@ -23,8 +23,11 @@ export function lineShapes(line, until, x, y) {
 	const runs = line.runs(until);
 	const steps = (point, key, before) =>
 		`${x(point.start)},${y(before?.last ?? point[key])}V${y(point[key])}H${x(point.ms)}V${y(point.last)}`;
+	// A roll-up does not tell how the value moved within its interval, so it is drawn level.
+	const corners = (point, key) =>
+		(point.rolledUp ? [point.start, point.ms] : [point.ms]).map((ms) => `${x(ms)},${y(point[key])}`);
 	const along = (run, key) =>
-		run.map((point, index) => (line.stepped ? steps(point, key, run[index - 1]) : `${x(point.ms)},${y(point[key])}`));
+		run.flatMap((point, index) => (line.stepped ? steps(point, key, run[index - 1]) : corners(point, key)));
 	const band = (run) =>
 		line.stepped
 			? run.map(({ start, ms, min, max }) => (min < max ? box(x(start), x(ms), y(min), y(max)) : "")).join("")

@@ -67,6 +67,6 @@ export function fittingRange(streams) {
 		);
 	}
 	const needed = streams.map(neededMs).sort((a, b) => a - b)[streams.length >> 1] ?? 0;
-	// A week and a few minutes of data still fits a week.
-	return [...RANGES].find(([, ms]) => ms * 1.05 >= needed)[0];
+	// A week and a few minutes of data still fits a week. Beyond a year, the next range would be mostly empty.
+	return [...RANGES].find(([, ms]) => ms * 1.05 >= needed && ms <= RANGES.get("Year"))?.[0] ?? "All";
 }

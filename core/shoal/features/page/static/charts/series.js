@@ -2,6 +2,7 @@
 
 import { getLocal, inStore } from "../api.js";
 import { eventMs, keysOf, numberAt, pointer, valueAt } from "../fields.js";
+import { alignedIntervals, widened } from "./ranges.js";
 
 const GAP_INTERVALS = 3.5;
 const MAX_LINES = 50;
@@ -72,6 +73,7 @@ export class Series {
 	response = {};
 	stale = true;
 	#pending = null;
+	#inUtc = false;
 
 	/** `query` has parameters of /v1/series. All numbers are multiplied by `factor`. */
 	constructor({ query, label = "", factor = 1, info }) {
@@ -96,8 +98,7 @@ export class Series {
 					.streams)
 					if (each.fields.some(isShown)) fields.set(each.stream_id, each.fields.find(isShown));
 			}
-			const read = (states) =>
-				getLocal(inStore("series"), { ...this.query, ...range, points, states, limit, previous: Boolean(range.from) });
+			const read = (states) => this.#read({ ...this.query, states, limit }, range, points);
 			let states = fields.size > 0 && [...fields.values()].every(({ kind }) => kind !== "number");
 			let response = await read(states);
 			// /v1/latest leaves out a text that has not changed lately.
@@ -108,6 +109,8 @@ export class Series {
 			Object.assign(this, { states, response });
 			this.lines = (response.series ?? [response]).map(({ stream_id = stream, points, previous }) => {
 				const all = points.map((point) => this.#point(point));
+				const rolledUpUntil = Date.parse(response.rolled_up_until);
+				for (const point of all) point.rolledUp = point.start < rolledUpUntil;
 				if (previous) all.unshift(single(previous.epoch_us / 1000, this.#scaled(previous.value)));
 				return new Line(stream_id, stream ? this.label : stream_id, all, fields.get(stream_id));
 			});
@@ -138,6 +141,31 @@ export class Series {
 		else line.merge(point, this.response.interval_us / 1000);
 		this.stale ||= line.points.length > 1000;
 		return true;
+	}
+
+	/** Read `range` in about `points` intervals. Long ranges get intervals that are aligned, as roll-ups are. */
+	async #read(query, range, points) {
+		const read = (more) => getLocal(inStore("series"), { ...query, ...more, previous: Boolean(range.from) });
+		// Without a range, the first response tells how long the series is.
+		const all = range.from ? null : await read({ points });
+		const lengthMs = all ? (all.interval_us / 1000) * points : Date.parse(range.until) - Date.parse(range.from);
+		const { every, zone, ms } = alignedIntervals(lengthMs, points);
+		if (all && !every) return all;
+		const asked = every ? { ...widened(range, ms), every } : { ...range, points };
+		if (zone && !this.#inUtc) {
+			// UTC serves if the node does not know the zone, or if roll-ups span the zone's midnight.
+			try {
+				const response = await read({ ...asked, zone });
+				if (!response.rolled_up_until) return response;
+			} catch (error) {
+				if (error.fields?.pointer !== "zone") throw error;
+			}
+			this.#inUtc = true;
+		}
+		const response = await read(asked);
+		// The node leaves out a roll-up that begins before the range, which would look like an outage.
+		const { from } = response.roll_up_us ? widened(range, response.roll_up_us / 1000) : asked;
+		return from < asked.from ? read({ ...asked, from }) : response;
 	}
 
 	#scaled(value) {
