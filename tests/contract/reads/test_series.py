@@ -74,6 +74,19 @@ async def test_the_range_is_given_as_in_other_reads(store):
     assert len((await store.series("meter", "kwh", since=datetime(1970, 1, 2, tzinfo=UTC))).points) == 1
 
 
+async def test_roll_ups_stand_in_for_removed_events_and_say_when_they_are_too_coarse(store):
+    await record(store, range(120), step=HOUR / 4)
+    days = {"every": "1d", "zone": "Europe/Berlin", "increase": True}
+    before = await store.series("meter", "kwh", **days)
+    await store.retention.set("meter", max_count=1_000, roll_up_ms=3_600_000)
+    assert (await store.streams.scavenge("meter", keep_versions=8, require_snapshot=False)).events == 112
+    assert await store.series("meter", "kwh", **days) == before
+    for unfit in ({"every": "15m"}, {"every": "1d", "zone": "Asia/Kolkata"}):
+        found = await store.series("meter", "kwh", **unfit)
+        assert (found.rolled_up_until, found.roll_up_us) == (MIDNIGHT + 28 * HOUR, 3_600 * 10**6)
+        assert sum(each.count for each in found.points) == 120
+
+
 async def test_an_empty_series_names_the_fields_that_have_numbers(store):
     assert (await store.series("meter", "kwh")).points == []
     await record(store, [1, 2])
