@@ -24,7 +24,7 @@ def parse_zone(name: str, pointer: str) -> tzinfo:
         if name[0] in "+-" and (fixed := datetime.strptime(name, "%z").tzinfo):
             return fixed
     raise InvalidRequest(
-        f"the node does not know the time zone {name!r:.80}: use a name such as Europe/Berlin, which needs the "
+        f"the time zone {name!r:.80} is not known: use a name such as Europe/Berlin, which needs the "
         "package tzdata, or an offset such as +01:00",
         pointer=pointer,
     )
