@@ -64,6 +64,7 @@ class Timeline:
             query.every.check(span)
         self.intervals = Intervals(query.whole or span, query.points, query.every, step)
         self._query = query
+        self._length_us = self.intervals.length_us
         self._points: dict[int, Summary] = {}
         self._runs: dict[int, Run] = {}
         self._interval = Span(0, -1)
@@ -102,7 +103,7 @@ class Timeline:
         whole, step = self.intervals.whole, self.intervals.span
         return Series(
             dict(sorted(self._points.items())),
-            self.intervals.length_us,
+            self._length_us,
             sampled,
             span=whole,
             rest_us=step.until_us + 1 if step.until_us < whole.until_us else None,
@@ -129,7 +130,7 @@ class Timeline:
         part: RolledUp | None = whole
         last_us, looks_back = whole.summary.last.clock_us, self._query.looks_back
         if last_us < since_us or whole.first_us > until_us:
-            part, fits = None, looks_back or whole.length_us <= self.intervals.length_us
+            part, fits = None, True
         elif whole.start_us == until_us < last_us:
             # A range includes its end, so an aligned one has the values at the very start of the next roll-up.
             part, fits = next((each for each in whole.openings() if each.start_us == until_us), None), True
@@ -148,7 +149,7 @@ class Timeline:
                 and start_us <= max(whole.start_us, since_us)
                 and end_us >= min(whole.start_us + whole.length_us - 1, until_us)
             )
-        if not fits:
+        if not fits or (whole.length_us > self._length_us and not looks_back):
             self._roll_up_us = max(self._roll_up_us, whole.length_us)
         if part is not None:
             self._add(part.first_us, part.summary)
