@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 
 import pytest
 
-from shoal.errors import DatabaseCorrupt, DiskFull, Timeout
+from shoal.errors import DatabaseCorrupt, DiskFull, NoLeader, Timeout
 from shoal.model.machine.commands import RollUpAndCut, RollUpRow
 from shoal.model.reads.roll_ups import RollUp, column
 from shoal.model.reads.series import Fields
@@ -44,6 +45,13 @@ async def fill(store, stream_id="s", count=100, every_us=HOUR_US // 4, data=lamb
 
 async def cut(store, stream_id="s", keep=1, **options):
     return await store.streams.scavenge(stream_id, keep_versions=keep, require_snapshot=False, **options)
+
+
+async def cut_despite_elections(store):
+    while True:
+        with suppress(NoLeader):
+            return await cut(store)
+        await asyncio.sleep(0.01)
 
 
 async def rolled(store, stream_id="s"):
@@ -106,7 +114,7 @@ async def test_removals_on_several_nodes_and_a_new_leader_count_each_event_once(
         await stores[1].retention.set("s", max_count=MANY, roll_up_ms=HOUR_MS)
         await fill(stores[0], count=300)
         await asyncio.gather(*(cut(each, keep=150) for each in 2 * stores))
-        await asyncio.gather(*map(cut, stores), cluster.restore_leader("n2"))
+        await asyncio.gather(*map(cut_despite_elections, stores), cluster.restore_leader("n2"))
         assert [await rolled(each) for each in stores] == 2 * [first_values(299)]
 
 
@@ -135,6 +143,27 @@ async def test_a_removal_can_be_repeated_after_a_lost_response(store, monkeypatc
         await cut(store)
     assert (await cut(store)).events == 89
     assert await rolled(store) == first_values(99)
+
+
+@pytest.mark.usefixtures("_small_steps")
+@pytest.mark.parametrize("count", [100, 5], ids=["in a stream", "in the next stream"])
+async def test_a_refusal_after_the_first_step_does_not_say_that_nothing_was_removed(
+    store, monkeypatch, count
+):
+    def refuse(*_):
+        raise NoLeader("an election has begun")
+
+    async def lose_leader():
+        monkeypatch.setattr(store._context, "submit", refuse)
+
+    for stream_id in "st":
+        await fill(store, stream_id, count)
+    await store.retention.set("*", max_count=MANY, roll_up_ms=HOUR_MS)
+    after_first_step(store, monkeypatch, lose_leader)
+    for outcome in ("unknown", "not-applied"):
+        with pytest.raises(NoLeader) as refused:
+            await store.streams.scavenge_matching("*", keep_versions=1, require_snapshot=False)
+        assert refused.value.outcome == outcome
 
 
 @pytest.mark.usefixtures("_small_steps")

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
-from shoal.errors import DatabaseCorrupt, DiskFull, StreamNotFound, Unavailable
+from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, Unavailable
 from shoal.model.lost import is_lost
 from shoal.model.machine.commands import CutSkippingRollUps, CutStream
 from shoal.model.machine.feature_levels import ARCHIVES, require_level
@@ -84,6 +85,17 @@ def require_archive(context: StoreContext, name: str, *, everywhere: bool = Fals
     context.archives.require(name, everywhere=everywhere)
 
 
+@contextmanager
+def unknown_outcome_if(has_removed: Callable[[], bool]) -> Iterator[None]:
+    """Keep an error from saying that nothing was changed, since a client would then repeat the call with its limit."""
+    try:
+        yield
+    except ShoalError as error:
+        if has_removed():
+            error.outcome = "unknown"
+        raise
+
+
 class Options(NamedTuple):
     """How events are removed, as in `Streams.scavenge`. Its `force` is `ignore_holds` together with `may_skip`."""
 
@@ -115,9 +127,11 @@ async def remove_before(
     removal = _Removal(
         context, reports, stream_id, head, archives=archives, unsettled=unsettled, may_skip=how.may_skip
     )
-    await (
-        removal.preview(stop) if how.dry_run else removal.run(stop, how.policy, limited=how.limit is not None)
-    )
+    if how.dry_run:
+        await removal.preview(stop)
+    else:
+        with unknown_outcome_if(lambda: removal.first > first):
+            await removal.run(stop, how.policy, limited=how.limit is not None)
     stop, held_by = removal.first, sorted(each.subscription for each in holding)
     return Scavenged(
         stream_id,

@@ -232,18 +232,19 @@ class LocalStreams(Streams):
                 return ScavengedStreams(done, uncovered, stream_id)
             visited += 1
             try:
-                result = await self.scavenge(
-                    stream_id,
-                    before_version=before_version,
-                    before=before,
-                    keep_versions=keep_versions,
-                    require_snapshot=require_snapshot,
-                    force=force,
-                    limit=None if limit is None or dry_run or roll_ups else limit - events,
-                    dry_run=dry_run,
-                    archive=archive,
-                    roll_ups=roll_ups,
-                )
+                with scavenging.unknown_outcome_if(lambda: bool(done) and not dry_run):
+                    result = await self.scavenge(
+                        stream_id,
+                        before_version=before_version,
+                        before=before,
+                        keep_versions=keep_versions,
+                        require_snapshot=require_snapshot,
+                        force=force,
+                        limit=None if limit is None or dry_run or roll_ups else limit - events,
+                        dry_run=dry_run,
+                        archive=archive,
+                        roll_ups=roll_ups,
+                    )
             except (StreamNotFound, StreamTombstoned):  # the stream was deleted during the call
                 continue
             except InvalidRequest as error:
