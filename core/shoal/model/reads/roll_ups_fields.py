@@ -26,6 +26,8 @@ TYPES_PER_FIELD: Final = 2
 """A row has room for this many times as many pairs of event type and field as it has for fields."""
 ARRAY_ITEMS: Final = 64
 """Only the beginning of a longer array is read."""
+_LONGEST_NAME: Final = 2 * FIELD_BYTES + 1
+"""No series can name a longer pointer. Each field below it would hold a copy of it in memory."""
 
 
 class Reading(NamedTuple):
@@ -77,6 +79,8 @@ def _walk(reading: Reading, parent: dict[Any, Any] | list[Any], prefix: str, lef
             left_out.add(f"{plain_name(f'{prefix}/{ARRAY_ITEMS}')} and the following items")
     for step, value in children:
         name = f"{prefix}/{step}"
+        if len(name) > _LONGEST_NAME:
+            continue
         if isinstance(value, dict | list):
             reading.add(name, value_at(value, ()))
             _walk(reading, value, name, left_out)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from base64 import b64decode
 from decimal import Decimal
 from functools import reduce
 from itertools import groupby, pairwise
@@ -16,7 +17,7 @@ from shoal.model.reads.increase import Run
 from shoal.model.reads.roll_ups import RollUp, check, column, field_names, intervals, lost_events
 from shoal.model.reads.roll_ups_fields import NUMBER_FIELDS
 from shoal.model.reads.roll_ups_merge import REPORTED_FIELDS, drop_before, merge, touched
-from shoal.model.reads.series import Fields, Summary, field_path, summary_of
+from shoal.model.reads.series import Fields, Summary, Value, field_path, summary_of
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, Row
 from shoal.model.time.timestamps import happened
 from shoal.types import decode_payload
@@ -202,3 +203,36 @@ def test_a_day_of_four_fields_of_pure_noise_leaves_room_for_the_database_within_
     ]
     [row], _ = rolled_up(*(events[start : start + 100] for start in range(0, len(events), 100)))
     assert len(row.data) / 24 < 222
+
+
+def test_fields_that_no_series_can_name_take_no_room() -> None:
+    data = {"k" * 3_000: [*range(70)], "l" * 1_025: 1, "deep": [[[[[1]]]]], "a": 1}
+    [row], left_out = rolled_up([event(0, 0, data)])
+    assert (field_names(row, None), left_out) == (["a"], set())
+
+
+FIRST_FORMAT = b64decode(
+    "AWIlVACYAAAAm3yHQURARkpZgJdTRkSGm1OEl5OXCUg0MjDeYRCefujAEv3s8oxDjEzMQPZi/fy8QyysbNMPLQ9KTUzJzEuHyLJzcCKE"
+    "4IoOQ9VzcU8/jCoJFAEZnJNffoiHl2/6oaX+JRmpRRCzePiRBOAqIM44zCLABnUGhIniDFQhuKLDUPXozjgMc0aiXtIhQSGQXxfDmQiD"
+    "MYRgigCbOombZxIH90TuydyCQhMAY2BkYmJg//2DkYkBDBYvZoCCyZNhrGvXGIgGAGNkYGBkoAlg4QBCBgYOBiDNwOAAAkAKxAAAmzRl"
+    "EgPjxNMOLAxgMImRYeJpBiiYMomJGSjFAZViZkJIAQBjYGQAgyUgYjKIuMaADQAAY2AgBnwAAQZ7EGAAAJs4ZSLDBCACAGNgZGRiYGf4"
+    "wcDMAAZLFjNAweTJMNa1awxEAwBjYGBgZKA24ABCMAmiHIAQTDoAAJs0ZSLDBCCaMomJeeJpBw4GMJjEzDTxNAMUAACbPHFJSVFpKjIJ"
+    "AJs4ZSLLBCACAGNgZP3NyMDAsBiIGSaDiGsM2AAAY2AgBvwAAQZ7EGAAAJs4ZSLjBCACAGNgIAawgACDAwgwAAADAGNkZP/JxMDAsBiI"
+    "GSaDiGsM2AAAY2AgBgiAAIMDCDAAAJs4ZSLzBCACAA=="
+)
+
+
+def test_a_stored_row_of_the_first_format_stays_readable() -> None:
+    row = RollUp(0, HOUR_US, 24 * HOUR_US, FIRST_FORMAT)
+    check(row)
+    assert read([row], fields("kwh", None, "low")) == [
+        Summary(0, 1.5, Value(5, 1, 2.5), 2, 2.5),
+        Summary(0, 3, Value(HOUR_US + 8, 3, 0), 2, 3),
+    ]
+    assert read([row], fields("kwh"), "Reading", opening=True) == [Summary(0, 0, Value(0, 0, 0), 1, 0)]
+    assert [each.last.number for each in read([row], fields("on", states=True))] == ["true"]
+    assert [each.total for each in read([row], fields("a.b"))] == [4]
+    assert lost_events(row) == {0: 1}
+    found = column(row, fields("kwh"), None)
+    assert found is not None
+    assert found.runs() == [Run.of([0, 2.5]), Run.of([3, 0])]
