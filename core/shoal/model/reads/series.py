@@ -112,8 +112,10 @@ class Summary(NamedTuple):
         """The mean of the values. None if the values are strings, or if their sum overflows a float."""
         if isinstance(self.minimum, str) or not math.isfinite(self.total):
             return None
-        # If all values are equal, return that value, to avoid the rounding error of the sum.
-        return self.last.number if self.minimum == self.maximum else self.total / self.events
+        # If all values are equal, return that value, to avoid the rounding error of the sum. Equal extremes alone do
+        # not show that, because they may come from other fields.
+        mean, last = self.total / self.events, self.last.number
+        return last if self.minimum == self.maximum and math.isclose(mean, last) else mean
 
     def merged(self, other: Summary) -> Summary:
         """Return a summary that covers the events of `self` and `other`."""

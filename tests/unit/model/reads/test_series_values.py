@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 
-from shoal.model.reads.series import field_path, number_at, number_in
+from shoal.model.reads.series import Summary, Value, field_path, number_at, number_in
 
 
 @pytest.mark.parametrize(
@@ -33,3 +33,8 @@ def test_a_name_with_a_dot_is_found_unless_the_nested_field_exists() -> None:
     assert number_at({"Temp., C": 3}, field_path("Temp., C", "field")) == 3
     assert number_at({"a.b": 1, "a": {"b": 2}}, field_path("a.b", "field")) == 2
     assert number_at({"a.b": 1}, field_path("/a/b", "field")) is None
+
+
+def test_the_mean_is_the_last_value_only_if_the_values_are_equal() -> None:
+    assert Summary(0.1, 0.1, Value(0, 0, 0.1), 3, 0.1 + 0.1 + 0.1).mean == 0.1
+    assert Summary(4, 4, Value(0, 0, 9), 2, 1 + 9).mean == 5
