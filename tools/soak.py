@@ -86,6 +86,13 @@ SETS: Final = (
         expected_s=60,
     ),
     LongSet(
+        "roll-ups",
+        1,
+        "40 nodes whose series must survive removals, power cuts and late events",
+        ("tests/property/test_roll_ups_in_a_store.py",),
+        expected_s=120,
+    ),
+    LongSet(
         "installs",
         1,
         "900 power cuts while a copy is installed",
