@@ -41,6 +41,7 @@ TINY = Sizes(
     slow_disk_s=2.0,
     sensor_events=5_000,
     idle_s=0.5,
+    year_days=3,
 )
 
 

@@ -24,6 +24,7 @@ from shoal_host.bench.scenarios import (
     reads,
     release,
     removal,
+    roll_ups,
     series,
     subscriptions,
     wear,
@@ -80,6 +81,8 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
             "interleaved", "50 interleaved streams: verification, new nodes, a pattern", interleaved.rows
         ),
         Scenario("idle", "wake-ups of an idle node", idle.wake_ups),
+        Scenario("roll-up-size", "bytes at rest for one rolled-up hour", roll_ups.size),
+        Scenario("roll-up-series", "a series of ten years of roll-ups, and of one", roll_ups.years),
         Scenario("accel", "the native and the pure versions of shoal.accel", acceleration.modules),
         Scenario("aggregate", "the aggregate of a long stream over HTTP", acceleration.long_aggregate),
         Scenario("causation", "a chain of causes in a small and a large store", causation.chain),

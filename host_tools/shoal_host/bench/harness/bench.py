@@ -46,6 +46,7 @@ class Sizes(msgspec.Struct, frozen=True):
     slow_disk_s: float = 300.0
     sensor_events: int = 300_000
     idle_s: float = 20.0
+    year_days: int = 365
 
 
 FULL: Final = Sizes()
@@ -73,6 +74,7 @@ QUICK: Final = Sizes(
     slow_disk_s=10.0,
     sensor_events=60_000,
     idle_s=10.0,
+    year_days=30,
 )
 
 
