@@ -17,8 +17,6 @@ MINUTES ?= 10
 ONLY ?=
 SEED ?=
 SEEDS ?=
-DAYS ?= 730
-INTERVAL ?= 1
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -145,8 +143,12 @@ mp-power-cut: $(DEV)  ## Cut the power of a microcontroller's flash log at every
 	$(BIN)/pytest -s -m soak tests/micropython/test_flash.py $(ARGS)
 
 .PHONY: years
-years: $(DEV)  ## DAYS=730 of one board on a fake clock, a reading every INTERVAL=1 seconds: sizes of files, bytes written.
-	$(BIN)/python -m tools.board_years --days $(DAYS) --interval $(INTERVAL) $(ARGS)
+years: $(DEV)  ## File sizes after ten years of 50 sensors. With DAYS=730 or INTERVAL=1 (seconds): of the agent's readings.
+ifeq ($(DAYS)$(INTERVAL)$(ARGS),)
+	$(BIN)/python -m tools.sensor_years
+else
+	$(BIN)/python -m tools.board_years --days $(or $(DAYS),730) --interval $(or $(INTERVAL),1) $(ARGS)
+endif
 
 .PHONY: mutants
 mutants: $(DEV)  ## Break every rule of consensus on purpose: its test must fail. ARGS selects rules by keyword.

@@ -1,6 +1,6 @@
 """Simulates years of one board on a fake clock, with the real store and the agent's readings and summaries.
 
-`make years` prints the size of the files and the bytes written per day, month by month. Readings are stored in
+`make years DAYS=730` prints the size of the files and the bytes written per day, month by month. Readings are stored in
 batches, because storing two years of them one by one would take days. The first hour of each month is stored one
 by one, as on a board. The bytes written in that hour (`/proc/self/io`), times 24, give the daily wear of the card.
 Two years at one reading a second take some hours. `INTERVAL=60` covers the same months with fewer readings.
@@ -151,12 +151,12 @@ async def _simulate(plan: Plan, data_dir: Path, clock: FakeClock, on_month: Call
                 await store.streams.append(STREAM, ANY_VERSION, readings.take(count))
                 while await summaries.poll():
                     pass
-                await _wait_for_background_tasks(lasting)
+                await wait_for_background_tasks(lasting)
             if (day + 1) % plan.month_days == 0 or day + 1 == plan.days:
                 on_month(await _month(store, readings, day + 1, data_dir, written_a_day))
 
 
-async def _wait_for_background_tasks(lasting: set[asyncio.Task[Any]]) -> None:
+async def wait_for_background_tasks(lasting: set[asyncio.Task[Any]]) -> None:
     """Wait for the store's background tasks to finish before the simulated clock advances."""
     while working := asyncio.all_tasks() - lasting:
         await asyncio.wait(working)

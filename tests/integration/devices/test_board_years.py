@@ -1,6 +1,6 @@
 """Tests that a node's files stay small and its totals stay correct over months of simulated readings.
 
-`make years` runs a longer simulation of two years.
+`make years DAYS=730` runs a longer simulation of two years.
 """
 
 from __future__ import annotations
