@@ -77,7 +77,7 @@ class Waiting:
 class Reclaimer:
     """Removes the rows of one store in steps. `remove` deletes the events that match an SQL condition."""
 
-    def __init__(self, connection: apsw.Connection, remove: Callable[..., None]) -> None:
+    def __init__(self, connection: apsw.Connection, remove: Callable[..., object]) -> None:
         self._connection = connection
         self._remove = remove
         self.waiting: Waiting | None = None

@@ -11,9 +11,9 @@ import apsw
 from shoal.model.machine.machine import StoreState
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.storage.engine.engine import CHECKPOINT_BYTES
-from shoal.storage.queries.queries import head
+from shoal.storage.engine.reclaim import Reclaimer
 from shoal.storage.tables.database import meta_digest, open_connection, read_meta, wal_bytes
-from shoal.storage.tables.deletions_db import has_deletions, save_ids
+from shoal.storage.tables.deletions_db import has_deletions
 from shoal.storage.tables.related_index import begin_backlog, has_backlog, has_related, index_older
 from shoal.storage.tables.schema import migrate, schema_of
 from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta
@@ -224,25 +224,21 @@ class IncomingStore(Incoming):
         self._begin()
 
     def _remove_deleted(self) -> None:
-        """Remove the received events that the sender deleted during the transfer, and record their ids as deleted."""
+        """Remove the received rows of deleted events in the order of the file, and record their ids as deleted."""
         meta = read_meta(self.connection)
         state = StoreState(0, int(meta.get("epoch_us", 0)), int(meta.get("deleted_ids", 0)))
         execute = self.connection.execute
-        with_rows = "SELECT 1 FROM event e WHERE e.stream = d.stream AND e.version <= d.version"
-        streams: list[Any] = execute(
-            "SELECT d.stream, d.version, s.name FROM deletion d JOIN stream s ON s.id = d.stream "  # noqa: S608 - constants
-            f"WHERE EXISTS ({with_rows})"
-        ).fetchall()
-        for number, through, name in streams:
-            deleted = head(self.connection, name)
-            sql = (
-                "SELECT max(version) FROM "
-                "(SELECT version FROM event WHERE stream = ? AND version <= ? ORDER BY version LIMIT ?)"
-            )
-            while (last := execute(sql, (number, through, SLICE_ROWS)).get) is not None:
-                save_ids(self.connection, number, deleted, state, last)
-                execute("DELETE FROM event WHERE stream = ? AND version <= ?", (number, last))
-                self._commit_step()
+        execute(
+            "DELETE FROM reclaim; INSERT INTO reclaim SELECT s.id FROM deletion d JOIN stream s ON s.id = d.stream "
+            "WHERE EXISTS (SELECT 1 FROM event e WHERE e.stream = d.stream AND e.version <= d.version)"
+        )
+        reclaimer = Reclaimer(
+            self.connection,
+            lambda condition, *values: execute(f"DELETE FROM event WHERE {condition}", values),  # noqa: S608 - constants
+        )
+        while execute("SELECT 1 FROM reclaim LIMIT 1").get:
+            reclaimer.step(state, SLICE_ROWS)
+            self._commit_step()
 
     def verify(self, found: Verification) -> None:
         """Verify the store's hash chains, digests, tags and counts, and add any problems to `found`."""
