@@ -37,7 +37,7 @@ from shoal.raft.reads import Reads
 from shoal.raft.replication import Replication
 from shoal.raft.state import NEVER_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, Own, RandomSource, State
 
-LONE_PAUSE_MS = 10_000
+LONE_PAUSE_MS = 30_000
 """How long a leader without other members sleeps."""
 
 

@@ -182,6 +182,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         self.evaluator = Evaluator(0, state.firing, overflow=state.overflow)
         self._fired_at = {name: incident.version for name, incident in state.firing.items()}
         self._silences: dict[str, _Silence] = {}
+        self._versions: dict[str, int] | None = None
+        self._listed_at: tuple[int, int] | None = None
         self._unmatched_since_ms = self._stored_since_ms.get(condition.stream)
         what = f"{' or '.join(condition.types)} event" if condition.types else "event"
         self._silence_text = f"has had no {short(what)}"
@@ -205,8 +207,10 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     async def poll(self) -> None:
         pattern, began_ms = self._condition.stream, self._now_ms()
-        versions = await self._list()
-        if versions is None:
+        # Listing the streams wakes another thread, so an unchanged store is not asked again.
+        if (changes := (self._store.head, self._store.deletes)) != self._listed_at:
+            self._versions, self._listed_at = await self._list(), changes
+        if (versions := self._versions) is None:
             self._observe_now(pattern, f"matches more than {MAX_SUBJECTS:,} streams: narrow it", holds=True)
             return
         self._silences = {name: each for name, each in self._silences.items() if name in versions}

@@ -11,6 +11,7 @@ from uuid import uuid4
 
 import msgspec
 
+from shoal.base.polling import sleep_in_step
 from shoal.errors import NotFound, ShoalError
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
 from shoal.features.alarms.event_probes import SilenceProbe, ValueProbe
@@ -154,7 +155,7 @@ class RunningAlarm:
             else:
                 self._error = None
             self._checked.set()
-            await asyncio.sleep(self._probe.interval_s)
+            await sleep_in_step(self._probe.interval_s)
 
     async def _evaluate(self) -> None:
         probe, state = self._probe, self.state

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from shoal.base.clock import Clock
+from shoal.base.polling import sleep_in_step
 from shoal.errors import InvalidRequest, NotFound
 from shoal.features.connectors.connector import Activity, ConnectorContext
 from shoal.features.connectors.definitions import (
@@ -218,8 +219,8 @@ class StoreConnectors:
 
         An idle connector would not notice either change, and would keep its connection open.
         """
-        while self.current:  # noqa: ASYNC110 - nothing signals a dropped store
-            await asyncio.sleep(WATCH_S)
+        while self.current:
+            await sleep_in_step(WATCH_S)
         self._on_outdated()
 
 
