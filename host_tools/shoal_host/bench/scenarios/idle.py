@@ -42,7 +42,7 @@ class Idle(NamedTuple):
 
 async def wake_ups(bench: Bench) -> list[Row]:
     """Count how often the threads of an idle `shoald` wake, without and with a retention policy."""
-    found = []
+    found: list[Row] = []
     with bench.scratch("idle") as directory:
         await call(int, fill_in_turn, str(directory / "data"), 100 * len(SENSORS))
         async with shoald(directory / "data") as node:

@@ -6,10 +6,9 @@ import asyncio
 import os
 import statistics
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, redirect_stdout
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
-from io import StringIO
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +19,6 @@ import shoal
 from shoal.security.certificates import make_ca
 from shoal.security.identity import issue
 from shoal.types import EventFilter
-from shoal_host import group
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import JobFailed, call, first_line_after_s, shoald
 from shoal_host.bench.harness.rows import Row, check_count, compared, timed
@@ -74,11 +72,10 @@ def _read(pid: int) -> int:
     return int(psutil.Process(pid).io_counters().read_chars)
 
 
-def verify(data_dir: str) -> int:
-    """Run `shoal verify`, and return the bytes read. Runs in a child process."""
+async def verify(data_dir: str) -> int:
+    """Run `shoal verify`, and return the bytes read, which Linux adds to the parent's. Runs in a child process."""
     before = _read(os.getpid())
-    with redirect_stdout(StringIO()):
-        group.main(["verify", "--data-dir", data_dir], standalone_mode=False)
+    await first_line_after_s(*_SHOAL, "verify", "--data-dir", data_dir)
     return _read(os.getpid()) - before
 
 
