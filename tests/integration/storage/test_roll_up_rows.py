@@ -267,13 +267,14 @@ def test_roll_ups_are_refused_at_a_level_that_has_no_table_for_them() -> None:
         decide(StoreState(), None, command, 0, 0, level=ROLL_UPS - 1)
 
 
-async def test_a_hard_delete_hides_the_rows_before_anything_is_removed(tmp_path: Path) -> None:
+async def test_a_hard_delete_hides_the_rows_before_anything_is_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(erasure.Erasure, "is_pending", False)  # closing would wait for the rows to go
     async with opened(small(tmp_path)) as node:
         await keep_roll_ups(store := node.store("main"))
         await roll_up(store, "a", [hour(1)])
         node.engine.stores["main"].damaged = True  # so that no rows are removed
         await store.streams.delete("a", hard=True)
         await commit(node)
-        found = await stored(store), await rows_in_file(node)
-        node.engine.stores["main"].damaged = False
-        assert found == ({}, 2)
+        assert (await stored(store), await rows_in_file(node)) == ({}, 2)
