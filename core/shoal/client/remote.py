@@ -48,7 +48,7 @@ from shoal.store.api import (
 )
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
-from shoal.store.streams.field_series import SeriesRequest, local_time, warned_if_sampled
+from shoal.store.streams.field_series import SeriesRequest, in_turns, local_time, warned_if_sampled
 from shoal.types import CBOR, AggregateResult, Consistency, Moment
 
 if TYPE_CHECKING:
@@ -200,7 +200,7 @@ async def _fetch_series(
         found = await _series_body(transport, request)
         now_ms = options.clock.monotonic_ms()
         if not found.sampled or now_ms + SAMPLE_PAUSE_MS + (now_ms - began_ms) >= deadline_ms:
-            return _typed_series(found, query)
+            return await _typed_series(found, query)
         await options.sleep(SAMPLE_PAUSE_MS / 1_000)
 
 
@@ -222,12 +222,12 @@ async def _series_body(transport: HttpTransport, request: Request) -> wire.Serie
         ) from error
 
 
-def _typed_series(found: wire.SeriesBody, query: SeriesQuery) -> Series:
+async def _typed_series(found: wire.SeriesBody, query: SeriesQuery) -> Series:
     fields = msgspec.structs.asdict(found)
-    fields["points"] = [
+    fields["points"] = await in_turns(
         SeriesPoint(time=local_time(each.epoch_us, query), **msgspec.structs.asdict(each))
         for each in found.points
-    ]
+    )
     if found.rolled_up_until is not None:
         fields["rolled_up_until"] = local_time(
             parse_timestamp(found.rolled_up_until, "rolled_up_until"), query

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from typing import Final, NamedTuple
 
@@ -20,6 +22,7 @@ from shoal.types import Limits, Moment
 POINTS: Final = 200
 """The number of intervals without `every`."""
 
+_TURN_POINTS: Final = 1_000
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNITS: Final = {
     "w": timedelta(weeks=1),
@@ -96,6 +99,16 @@ def local_time(epoch_us: int, query: SeriesQuery) -> datetime:
     return utc.astimezone(timezone(local.utcoffset() or timedelta()))
 
 
+async def in_turns(points: Iterable[SeriesPoint]) -> list[SeriesPoint]:
+    """Collect points, and let other tasks run meanwhile, because there may be 50,000."""
+    found = []
+    for point in points:
+        found.append(point)
+        if len(found) % _TURN_POINTS == 0:
+            await asyncio.sleep(0)
+    return found
+
+
 def warned_if_sampled(series: Series) -> Series:
     """Issue a SampledSeriesWarning if `series` is not exact, and return it."""
     if series.sampled:
@@ -114,7 +127,7 @@ async def read_series(scans: LocalScans, query: SeriesQuery) -> Series:
     lost = await scans.lost(scope, query.stream_id, None)
     found = await scans.awaited_series(query, scope)
     increases = {start_us: each for start_us, each in found.increases.items() if math.isfinite(each)}
-    points = [
+    points = await in_turns(
         SeriesPoint(
             time=local_time(start_us, query),
             epoch_us=start_us,
@@ -127,7 +140,7 @@ async def read_series(scans: LocalScans, query: SeriesQuery) -> Series:
             increase=increases.get(start_us),
         )
         for start_us, each in found.points.items()
-    ]
+    )
     until_us = found.rolled_up_until_us
     return Series(
         points=points,
