@@ -265,7 +265,7 @@ _VALUES = {
     "direction": ("forward", "backward", Name.backward),
     "since until before": _TIMES,
     "consistency": ("leader", "linearizable", Name.local),
-    "skip_known system force dry_run finalize exact increase": (True, False),
+    "skip_known system force dry_run finalize exact increase roll_ups": (True, False),
     "hard": (False, False, False, True),
     "require_snapshot": (False, False, True),
     "match": ("any", Name.all),
@@ -287,6 +287,7 @@ _VALUES = {
     "reason": ("broken", Name.a),
     # The policies remove nothing, because a timer decides when they do.
     "max_age_ms max_count max_bytes": (10**12,),
+    "roll_up_ms": (0, 3_600_000, 7),
 }
 
 
