@@ -68,6 +68,11 @@ class LocalStore:
         """The feature level that applies to commands proposed now."""
         return self._context.leadership.feature_level
 
+    @property
+    def leads(self) -> bool:
+        """Whether this node is the leader now."""
+        return self._context.leadership.serves
+
     def node_damage(self) -> dict[str, str]:
         """Map the leader's id to a description of its damaged stores. Empty on other nodes and without damage."""
         leadership, sentences = self._context.leadership, self._context.damage()

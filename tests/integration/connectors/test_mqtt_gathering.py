@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import time
+from collections import deque
+from contextlib import closing, suppress
+from functools import partial
 
 import pytest
 
@@ -12,6 +14,7 @@ from shoal.errors import NoLeader
 from shoal.features.connectors.definitions import MAX_GATHER_MS, InputDefinition
 from shoal.features.connectors.mqtt.inbox import USUAL_WINDOW, Inbox
 from tests.integration.connectors.test_mqtt import both_versions, broker, site, until  # noqa: F401 - fixtures
+from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import running_node
 
@@ -96,20 +99,38 @@ async def test_a_full_window_is_stored_at_once(site):
         assert await site.values() == [*range(300)]
 
 
+async def narrowed(port, window, reader, writer):
+    """Forward short packets to a broker, and enforce a window of messages in flight more strictly than Mosquitto."""
+    from_broker, to_broker = await asyncio.open_connection("127.0.0.1", port)
+    queued, free = deque(), window
+
+    async def copy(source, sink):
+        nonlocal free
+        with closing(sink), suppress(ConnectionError, asyncio.IncompleteReadError):
+            while packet := await source.readexactly(2):
+                packet += await source.readexactly(packet[1])
+                free += packet[0] == 0x40  # PUBACK
+                (queued.append if packet[0] == 0x32 else sink.write)(packet)  # PUBLISH at QoS 1
+                while queued and free:
+                    writer.write(queued.popleft())
+                    free -= 1
+
+    await asyncio.gather(copy(reader, to_broker), copy(from_broker, writer))
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("site", [4], indirect=True)
 @pytest.mark.parametrize("window", [1, 10])
 async def test_a_small_window_does_not_limit_the_rate(site, window):
-    await asyncio.to_thread(site.broker.start, f"max_inflight_messages {window}")
-    async with site.running("a", gather_ms=2_000):
-        began = time.monotonic()
-        await site.publish("a", *map(str, range(100 * window)))
-        await until(lambda: site.store.head == 100 * window)
-        assert time.monotonic() - began < 30
+    async with tcp_server(partial(narrowed, site.broker.port, window)) as port:
+        site.url = f"mqtt://127.0.0.1:{port}"
+        async with site.running("a", gather_ms=2_000):
+            await site.publish("a", *map(str, range(100 * window)))
+            async with asyncio.timeout(20):
+                await until(lambda: site.store.head == 100 * window)
     assert await stored(site.store) == [*range(100 * window)]
 
 
-async def test_a_former_leader_acknowledges_nothing_and_reports_what_it_drops(
+async def test_an_input_that_cannot_store_acknowledges_nothing_and_reports_what_it_drops(
     site, received, monkeypatch, caplog
 ):
     async def refused(*_, **__):
@@ -177,15 +198,23 @@ async def test_a_change_a_shutdown_and_a_removal_store_what_waits(tmp_path, brok
 
 
 @pytest.mark.slow
-async def test_a_transfer_of_leadership_stores_what_waits(tmp_path, monkeypatch, broker, received):
+@pytest.mark.parametrize("planned", [True, False])
+async def test_a_change_of_the_leader_stores_what_waits_once(
+    tmp_path, monkeypatch, broker, received, planned
+):
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         leader = await cluster.grow(2)
         async with shoal.connect(leader.http.url) as store:
             await connected(store, InputDefinition(broker.url, ("a",), gather_ms=MAX_GATHER_MS))
-            await asyncio.to_thread(broker.publish, "a", "1", 0)
-            await until(lambda: received)
-            await cluster.restore_leader("n2")
-            assert await stored(store) == [1]
+            await asyncio.to_thread(broker.publish, "a", "1")
+            await asyncio.to_thread(broker.publish, "a", "2", 0)
+            await until(lambda: len(received) == 2)
+            assert await stored(store) == []
+            await (leader.change("transfer-leader") if planned else leader.node.members.transfer(None))
+            await until(lambda: cluster.up["n2"].node.node.leads)
+            await connected(store, InputDefinition(broker.url, ("a",), gather_ms=MAX_GATHER_MS))
+            values = await stored(store)
+    assert (values if planned else sorted(values)) == [1, 2]
 
 
 @pytest.mark.parametrize("gather_ms", [-1, MAX_GATHER_MS + 1, "1s"])

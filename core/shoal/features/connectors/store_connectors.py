@@ -235,5 +235,5 @@ class ConnectorRunner(LeaderRunner[StoreConnectors]):
         super().__init__(node, lambda store, _failed: StoreConnectors(store, node.clock, self.wake))
 
     async def store_waiting(self) -> None:
-        """Store the messages that inputs are gathering, which only the leader can do."""
+        """Store the messages that inputs are gathering, so that the next leader need not get them again."""
         await asyncio.gather(*(each.store_waiting() for each in self.running()))

@@ -125,6 +125,10 @@ class Inbox:
         while self._taken or self._is_due():
             await self._change()
 
+    def drop_repeatable(self) -> None:
+        """Forget the waiting messages of QoS 1, which the broker repeats on the next connection. Call `close` next."""
+        self._waiting = [each for each in self._waiting if not each.packet_id]
+
     def close(self) -> None:
         """Make the waiting messages due, because no more will come."""
         self._closed = True

@@ -131,6 +131,8 @@ class MqttInput:
         self, reading: asyncio.Task[None], storing: asyncio.Task[None], inbox: Inbox
     ) -> None:
         self._recorder.retries = False
+        if not self._context.store.leads:
+            inbox.drop_repeatable()  # The next leader gets them too, and could not tell that they are stored.
         await cancel_and_wait(reading)
         inbox.close()
         await asyncio.wait([storing], timeout=STORE_WAITING_S)
