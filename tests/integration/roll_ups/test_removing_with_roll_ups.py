@@ -10,13 +10,15 @@ import pytest
 
 from shoal.errors import DatabaseCorrupt, DiskFull, NoLeader, Timeout
 from shoal.model.machine.commands import RollUpAndCut, RollUpRow
+from shoal.model.reads.query import scoped
 from shoal.model.reads.roll_ups import RollUp, column
 from shoal.model.reads.series import Fields
 from shoal.node.node import Dependencies
 from shoal.store.streams import roll_up_reports, rolling_up
+from shoal.store.transfer.exporting import Export
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
-from shoal.types import ANY_VERSION, NewEvent
+from shoal.types import ANY_VERSION, EventFilter, NewEvent
 from tests.support import roll_up_rows
 from tests.support.archives import archived, disk, first_version, with_archives
 from tests.support.fixtures.cluster import in_process_cluster
@@ -248,3 +250,20 @@ async def test_streams_that_are_nearly_due_are_shortened_with_one_that_is(store)
         await fill(store, "c", 600)
     await store.retention.enforce()
     assert (await first_version(store, "a"), await first_version(store, "b")) == (5, 0)
+
+
+async def test_an_export_counts_only_the_roll_ups_that_its_token_may_read(store):
+    await store.retention.set("*", max_count=MANY, roll_up_ms=HOUR_MS)
+    for stream_id in "abc":
+        await fill(store, stream_id, 2)
+        await cut(store, stream_id)
+    header = await Export(store, scoped(EventFilter(), ("a", "b*"))).start()
+    assert header.origin["roll_ups_left_out"] == 2
+
+
+async def test_a_consumer_of_everything_gets_only_the_remaining_event(store):
+    await store.retention.set("s", max_count=MANY, roll_up_ms=HOUR_MS)
+    await fill(store)
+    await cut(store)
+    await store.subscriptions.create("event_pattern", "*", "everything")
+    assert [each.version for each in await store.subscriptions.pull("everything", wait_ms=0)] == [99]
