@@ -32,7 +32,8 @@ class RemoteAlarms:
 
     async def list(self) -> AlarmList:
         """Return all alarms, each with the streams, nodes or subscriptions for which it is firing."""
-        found = await self._transport.fetch(Request("GET", "/alarms"), AlarmList)
+        # A plain read would get the parameter `wait_for` in a cluster, which this route of the leader refuses.
+        found = await self._transport.fetch(Request("GET", "/alarms", Effect.KEYED), AlarmList)
         return AlarmList(
             [
                 msgspec.structs.replace(

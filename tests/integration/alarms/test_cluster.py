@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+import shoal
 from shoal.errors import NoLeader
 from shoal.model.machine.commands import SaveSnapshot
 from tests.support.fixtures.alarms import HOT, accept_from_now_on, hurry, measure, set_alarm, shown, webhook
@@ -74,3 +75,15 @@ async def test_a_late_save_of_a_former_leader_replaces_nothing(tmp_path, monkeyp
         await first.snapshots.save_encoded(SaveSnapshot("main", former._id, former._version, b'"old"'))
         await second.read_barrier(None)
         assert await second.private_document("test").load() == (b'"new"', b"{}")
+
+
+async def test_a_client_of_several_nodes_lists_alarms_and_connectors_after_a_read(tmp_path, monkeypatch):
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
+        await cluster.grow(2)
+        await set_alarm(cluster.up["n1"].http, "hot", HOT)
+        await measure(cluster.up["n1"].http, "oven", 20)
+        async with shoal.connect(*(member.shoald.urls[0] for member in cluster.up.values())) as store:
+            await store.streams.read("oven")
+            assert [each.name for each in (await store.alarms.list()).alarms] == ["hot"]
+            assert (await store.inputs.list()).inputs == []
+            assert (await store.outputs.list()).outputs == []
