@@ -72,6 +72,7 @@ async def years(bench: Bench) -> list[Row]:
     with bench.scratch("roll-up-years") as directory:
         await call(type(None), fill_years, str(directory / "data"), days)
         async with shoald(directory / "data") as node, aiohttp.ClientSession(node.url) as session:
+            start_mb = _restart_peak(node.pid) / 1e6
             short = [await timed(_series(session, days)) for _ in range(_REPEATS)]
             short_mb = resident_bytes(node.pid, "VmHWM") / 1e6
             pairs = [
@@ -83,9 +84,21 @@ async def years(bench: Bench) -> list[Row]:
     return [
         compared("roll-up-series", what, "ms", pairs, against, first_ms=short[0] * 1000),
         compared(
-            "roll-up-memory", "peak RSS of shoald for that series", "MB", [(long_mb, short_mb)], against
+            "roll-up-memory",
+            "peak RSS of shoald during that series",
+            "MB",
+            [(long_mb, short_mb)],
+            against,
+            start_peak_mb=start_mb,
         ),
     ]
+
+
+def _restart_peak(pid: int) -> int:
+    """Return a process's peak RSS and reset it (see proc(5)). The start has a peak of its own, from the journal."""
+    peak = resident_bytes(pid, "VmHWM")
+    Path(f"/proc/{pid}/clear_refs").write_text("5", encoding="ascii")
+    return peak
 
 
 async def fill_years(data_dir: str, year_days: int) -> None:
