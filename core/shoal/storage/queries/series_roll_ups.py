@@ -8,7 +8,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import chain, count, islice
+from itertools import chain, islice
 from typing import Final
 
 import apsw
@@ -114,7 +114,6 @@ class RollUpReader:
 
     def _parts_of(self, name: str, timeline: Timeline) -> Iterator[RolledUp]:
         waiting: list[tuple[int, int, RolledUp]] = []
-        numbers = count()
         with closing(self._rows(name, self._span.since_us, self._span.until_us + 1)) as rows:
             for row in rows:
                 while waiting and waiting[0][0] < row.start_us:
@@ -125,7 +124,7 @@ class RollUpReader:
                 )
                 for part in self._parts_in(decodable, timeline, opening=False):
                     self._found_in.add(name)
-                    heapq.heappush(waiting, (part.first_us, next(numbers), part))
+                    heapq.heappush(waiting, (part.first_us, part.summary.last.position, part))
         yield from (part for _, _, part in sorted(waiting))
 
     def _touches(self, start_us: int, row: RollUpRow) -> bool:
