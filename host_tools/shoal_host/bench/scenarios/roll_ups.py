@@ -73,16 +73,17 @@ async def years(bench: Bench) -> list[Row]:
         await call(type(None), fill_years, str(directory / "data"), days)
         async with shoald(directory / "data") as node, aiohttp.ClientSession(node.url) as session:
             start_mb = _restart_peak(node.pid) / 1e6
-            short = [await timed(_series(session, days)) for _ in range(_REPEATS)]
+            first_ms = await _mean_ms(session, days, 1)
             short_mb = resident_bytes(node.pid, "VmHWM") / 1e6
+            # Ten short series take as long as the long one, so other processes disturb both alike.
             pairs = [
-                [await timed(_series(session, each)) * 1000 for each in (10 * days, days)]
+                (await _mean_ms(session, 10 * days, 1), await _mean_ms(session, days, 10))
                 for _ in range(_REPEATS)
             ]
             long_mb = resident_bytes(node.pid, "VmHWM") / 1e6
     what, against = f"a series of {10 * days:,} days of hourly roll-ups", f"{days:,} days"
     return [
-        compared("roll-up-series", what, "ms", pairs, against, first_ms=short[0] * 1000),
+        compared("roll-up-series", what, "ms", pairs, against, first_ms=first_ms),
         compared(
             "roll-up-memory",
             "peak RSS of shoald during that series",
@@ -110,6 +111,10 @@ async def fill_years(data_dir: str, year_days: int) -> None:
             for first in range(0, days * 24, _BATCH_HOURS):
                 step = range(first, min(days * 24, first + _BATCH_HOURS))
                 await _roll_up(store, f"air-{days}", _readings(random, step, _AN_HOUR_OF_YEARS))
+
+
+async def _mean_ms(session: aiohttp.ClientSession, days: int, repeats: int) -> float:
+    return sum([await timed(_series(session, days)) for _ in range(repeats)]) * 1000 / repeats
 
 
 async def _series(session: aiohttp.ClientSession, days: int) -> None:
