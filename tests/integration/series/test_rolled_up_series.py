@@ -185,6 +185,8 @@ async def test_responses_name_roll_ups_only_if_they_do_not_fit(tmp_path):
         for selection in ("stream=a", "stream_pattern=a*", "type=t"):
             path = f"/v1/series?{selection}&field=v"
             assert "roll_up_us" not in (await http.call("GET", f"{path}&every=1h")).json
+            one_hour = f"points=1&from={START_US}&until={START_US + HOUR_US - 1}"
+            assert "roll_up_us" not in (await http.call("GET", f"{path}&{one_hour}")).json
             found = (await http.call("GET", f"{path}&every=5m")).json
             assert (found["rolled_up_until"], found["roll_up_us"]) == ("2024-10-04T01:00:00.000000Z", HOUR_US)
         table = (await http.call("GET", "/v1/series?stream=a&field=v&every=5m&format=csv")).body.decode()

@@ -149,7 +149,8 @@ class Timeline:
                 and start_us <= max(whole.start_us, since_us)
                 and end_us >= min(whole.start_us + whole.length_us - 1, until_us)
             )
-        if not fits or (whole.length_us > self._length_us and not looks_back):
+        # The last interval includes its end, so a single one is a microsecond longer than its stated length.
+        if not fits or (whole.length_us > self._length_us + 1 and not looks_back):
             self._roll_up_us = max(self._roll_up_us, whole.length_us)
         if part is not None:
             self._add(part.first_us, part.summary)
