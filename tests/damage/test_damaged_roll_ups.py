@@ -56,7 +56,7 @@ def make_stale(connection: apsw.Connection) -> None:
     """Leave an intact row that is not the one that was stored last."""
     (row,) = connection.execute(f"SELECT * FROM roll_up {THIRD}")
     roll_ups_db.save(connection, 1, RollUpsChanged("a", 0, [hour(3, b"later")]))
-    connection.execute(f"DELETE FROM roll_up {THIRD}; INSERT INTO roll_up VALUES (?,?,?,?,?,?,?)", row)
+    connection.execute(f"DELETE FROM roll_up {THIRD}; INSERT INTO roll_up VALUES (?,?,?,?,?,?,?,?)", row)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,10 @@ def make_stale(connection: apsw.Connection) -> None:
         (f"UPDATE roll_up SET stream = 2 {THIRD}", "it has 11 rows of roll-ups, but 12 were stored"),
         (f"UPDATE roll_up SET life = -1 {THIRD}", "is not what was stored"),
         (f"DELETE FROM roll_up {THIRD}", "it has 11 rows of roll-ups, but 12 were stored"),
-        (f"INSERT INTO roll_up SELECT * FROM roll_up {THIRD}", "13 rows"),
+        (
+            f"INSERT INTO roll_up SELECT NULL, stream, life, start_us, interval_us, end_us, data, digest FROM roll_up {THIRD}",
+            "13 rows",
+        ),
         ("DELETE FROM roll_up WHERE stream = 1", "it has 0 rows of roll-ups, but 12 were stored"),
         ("DELETE FROM rolled_up WHERE stream = 1", "it has 12 rows of roll-ups, but 0 were stored"),
         (make_stale, "its roll-ups are not those that were stored"),

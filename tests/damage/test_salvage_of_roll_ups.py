@@ -22,7 +22,7 @@ from shoal.types import ANY_VERSION, NewEvent
 from tests.damage.test_salvage_cases import age, change, file_of, main_of, put_root, salvaged
 from tests.damage.test_salvage_of_removals import hide_in_log, wipe
 from tests.support.damage.contents import events_of
-from tests.support.fixtures.backups import back_up
+from tests.support.fixtures.backups import back_up, restored
 from tests.support.fixtures.nodes import commit, image, opened, small
 from tests.support.roll_up_rows import HOUR_MS, HOUR_US, keep_roll_ups, remove, stored, submit
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
@@ -199,6 +199,33 @@ async def test_a_current_backup_supplies_all_rows(past: Past, tmp_path: Path) ->
     wipe(past.config, "roll*")
     report, new = await salvaged(past.config, past.backup, backup)
     assert (await counted(new), said(report), report.complete) == (past.truth, "", True)
+
+
+async def test_an_increment_without_its_base_supplies_only_its_own_rows(past: Past, tmp_path: Path) -> None:
+    async with opened(past.config) as node:
+        backup = await back_up(node, tmp_path / "increment", past.backup)
+    wipe(past.config, "roll_up")
+    report, new = await salvaged(past.config, backup)
+    assert "have gaps: a, b." in said(report)
+    assert {name for name, _ in (await counted(new)).rolled_up} == {"a", "reborn"}
+
+
+async def test_a_chain_does_not_bring_back_a_row_that_an_increment_removed(
+    past: Past, tmp_path: Path
+) -> None:
+    _, truth = await go_on(past, tmp_path)
+    async with opened(past.config) as node:
+        backup = await back_up(node, tmp_path / "increment", past.backup)
+    wipe(past.config, "roll*")
+    report, new = await salvaged(past.config, past.backup, backup)
+    assert (await counted(new), report.complete) == (truth, True)
+
+
+async def test_a_chain_of_backups_continues_after_a_salvage(past: Past, tmp_path: Path) -> None:
+    _, new = await salvaged(past.config)
+    async with opened(new) as node:
+        backup = await back_up(node, tmp_path / "increment", past.backup)
+    assert await counted(await restored([past.backup, backup], tmp_path / "restored")) == past.truth
 
 
 async def test_a_backup_and_the_journal_after_it_supply_all_rows(past: Past, tmp_path: Path) -> None:

@@ -88,7 +88,7 @@ class Backups:
         cursor = None if before is None else encode_cursor(before.stores)
         # Start the export through `hold`, which first commits pending writes to SQLite so that the exporter sees them.
         # `hold` runs `begin` on the writer thread, so no store can be dropped at the same time.
-        await uninterrupted(node.hold(partial(exporter.begin, cursor)))
+        await uninterrupted(node.hold(partial(exporter.begin, cursor, 0 if before is None else before.index)))
         if before is not None:
             _require_continued(exporter.manifest, before, exporter.rechained_index)
         yield writer.head(head)

@@ -300,7 +300,7 @@ class Evidence:
         return True
 
     def add_roll_up(self, source: Source, fields: Sequence[Any]) -> None:
-        """Add a row of the table `roll_up` that is known to be intact, without its digest."""
+        """Add a row of the table `roll_up` that is known to be intact, without its id and digest."""
         self.execute("INSERT INTO roll_up VALUES (?,?,?,?,?,?,?)", (source, *fields))
 
     def _add_of_roll_ups(self, tree: str, source: Source, values: Sequence[Any]) -> bool:
@@ -308,7 +308,7 @@ class Evidence:
             self.execute("INSERT OR IGNORE INTO roll_up_key VALUES (?,?,?,?)", values[:4])
         elif tree == "rolled_up":
             self.execute("INSERT INTO rolled_up VALUES (?,?,?,?,?)", (source, *values))
-        elif fields := mended(values[:-1], values[-1]):
+        elif fields := mended(values[1:-1], values[-1]):
             self.add_roll_up(source, fields)
         else:
             return False

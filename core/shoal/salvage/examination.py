@@ -97,7 +97,7 @@ class Examination:
                     self.evidence.add(table, Source.TREE, (*whole, row_digest(whole)))
             self.evidence.add(table, source, row)
         self._decide(chain[0].meta(self._store.name), None, level, current_backup=True)
-        self._choose_roll_ups(chain[0], current=True)
+        self._choose_roll_ups(chain, current=True)
 
     def of_file(self, backups: Sequence[Backup], level: int, progress: Callable[[int, int], None]) -> None:
         """Take the store from its damaged file, and fill the gaps from `backups`, of which the newest is first."""
@@ -132,7 +132,7 @@ class Examination:
                 f"{listed(left_out)}."
             )
         self._decide(meta, reached, level, current_backup=current)
-        self._choose_roll_ups(newest, current=current)
+        self._choose_roll_ups(earlier, current=current)
         if meta is None and newest is not None and CORRECTIONS in (older := newest.meta(store.name)):
             self.settings[CORRECTIONS] = older[CORRECTIONS]
         unused = [str(each.file.path) for each in backups if each not in self._used]
@@ -149,10 +149,10 @@ class Examination:
             if not evidence.is_whole(tree)
         ]
 
-    def _choose_roll_ups(self, backup: Backup | None, *, current: bool) -> None:
+    def _choose_roll_ups(self, backups: Sequence[Backup], *, current: bool) -> None:
         evidence, store, applied = self.evidence, self._store, self.start.after
-        if backup is not None:
-            add_backed_up(evidence, self.names, backup, store.name, store.meta, current=current)
+        if backups:
+            add_backed_up(evidence, self.names, backups, store.name, store.meta, current=current)
         dropped = self.losses.report.dropped
         seen = evidence.one(
             "SELECT 1 FROM roll_up UNION ALL SELECT 1 FROM roll_up_key UNION ALL SELECT 1 FROM rolled_up"

@@ -13,7 +13,7 @@ import msgspec
 
 from shoal.config import Config
 from shoal.errors import ConfigError, DataDirLocked, DiskFull, StorageError
-from shoal.model.machine.feature_levels import FIRST_LEVEL, PLACEHOLDERS
+from shoal.model.machine.feature_levels import FIRST_LEVEL, PLACEHOLDERS, ROLL_UPS
 from shoal.model.machine.shared_tokens import encode_shared
 from shoal.node.restore import begin_restoring, claiming, make_journal
 from shoal.raft.history import history_id
@@ -34,7 +34,14 @@ from shoal.storage.journal.segment import Identity
 from shoal.storage.recovery import new_identity
 from shoal.storage.tables.database import Database
 from shoal.storage.tables.hash_chain import row_digest
-from shoal.storage.tables.schema import CATALOG_MIGRATIONS, RECHAINED, SCHEMAS, STORE_MIGRATIONS, TOKENS
+from shoal.storage.tables.schema import (
+    CATALOG_MIGRATIONS,
+    RECHAINED,
+    SALVAGED,
+    SCHEMAS,
+    STORE_MIGRATIONS,
+    TOKENS,
+)
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.storage.transfer.chunk_format import TransferState
 from shoal.storage.verify import Verification, verify_file
@@ -165,6 +172,8 @@ def _fill(
         RECHAINED in (each or {}) for each in (directory.catalog, *(s.meta for s in stores))
     ):
         meta[RECHAINED] = index
+    if report.level >= ROLL_UPS:
+        meta[SALVAGED] = index
     for store, saved in zip(stores, report.stores, strict=True):
         _seal(writer.path_of(store), identity, state, dependencies, meta)
         _verify(writer.path_of(store), saved, dependencies, progress)

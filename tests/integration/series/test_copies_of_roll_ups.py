@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from shoal.errors import DiskFull, ShoalError
+from shoal.model.machine.commands import RollUpRow
 from shoal.model.machine.roll_ups import ROWS_BYTES
 from shoal.node import erasure
 from shoal.node.node import Dependencies
@@ -20,8 +22,8 @@ from shoal.types import ANY_VERSION
 from tests.support.erasure import SECRET, erased, holders
 from tests.support.fixtures.backups import back_up, restored
 from tests.support.fixtures.cluster import in_process_cluster, until, voters
-from tests.support.fixtures.nodes import commit, events, opened, small
-from tests.support.roll_up_rows import hour, keep_roll_ups, prepare, remove, roll_up, stored, submit
+from tests.support.fixtures.nodes import commit, events, image, opened, small
+from tests.support.roll_up_rows import HOUR_US, hour, keep_roll_ups, prepare, remove, roll_up, stored, submit
 from tests.support.servers.nats import shared_nats
 
 LARGEST = bytes(range(256)) * (ROWS_BYTES // 256)
@@ -64,6 +66,48 @@ async def test_each_backup_of_a_chain_restores_its_own_rows_and_none_has_deleted
             await roll_up(node.store("main"), "a", [hour(5)])  # refused unless the policy has its interval
 
 
+async def test_an_increment_does_not_grow_with_the_rows_that_it_keeps(tmp_path: Path) -> None:
+    async with opened(small(tmp_path / "live")) as node:
+        await keep_roll_ups(store := node.store("main"))
+        await roll_up(store, "a", [hour(number, b"old" * 30) for number in range(2_000)])
+        chain = [await back_up(node, tmp_path / "whole")]
+        await remove(store, "a", [hour(number).key for number in (0, 1, 700, 1_999)])
+        await roll_up(store, "a", [hour(900, b"late"), hour(2_000)])
+        chain.append(await back_up(node, tmp_path / "increment", chain[0]))
+        content = await stored(store)
+    increment = (tmp_path / "increment").read_bytes()
+    assert (b"late" in increment, b"oldold" in increment, len(increment) < 5_000) == (True, False, True)
+    async with opened(await restored(chain, tmp_path / "restored")) as node:
+        assert await stored(node.store("main")) == content
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+async def test_a_chain_restores_the_rows_after_random_changes_and_crashes(tmp_path: Path, seed: int) -> None:
+    random, chain = Random(seed), []
+
+    def some_rows() -> list[RollUpRow]:
+        keys = {(random.randrange(-9, 9), random.choice((1, 1, 1, 2))) for _ in range(random.randrange(20))}
+        return [
+            RollUpRow(at * HOUR_US, n * HOUR_US, (at + n) * HOUR_US, random.randbytes(9)) for at, n in keys
+        ]
+
+    for night in range(5):
+        async with opened(small(tmp_path / f"live{night}")) as node:
+            await keep_roll_ups(store := node.store("main"))
+            await roll_up(store, "a", [])
+            chain.append(await back_up(node, tmp_path / f"backup{night}", chain[-1] if chain else None))
+            content = await stored(store)
+            for name in random.sample("abcd", 3):
+                await roll_up(store, name, some_rows())
+                await remove(store, name, [row.key for row in some_rows()])
+                if random.random() < 0.15:
+                    await store.streams.delete(name)
+            await asyncio.to_thread(image, node.config.data_dir, tmp_path / f"live{night + 1}")
+        async with opened(await restored(chain, tmp_path / f"restored{night}")) as node:
+            assert await stored(node.store("main")) == content
+
+
 @pytest.mark.slow
 def test_no_power_cut_separates_a_cut_from_its_roll_up(tmp_path: Path) -> None:
     async def start() -> None:
@@ -92,9 +136,9 @@ def test_no_power_cut_separates_a_cut_from_its_roll_up(tmp_path: Path) -> None:
     asyncio.run(record())
     disk.close()
     seen = set()
-    for image in images(disk.log, tmp_path / "image", 60, 1):
+    for each in images(disk.log, tmp_path / "image", 60, 1):
         seen.add(count := asyncio.run(recover()))
-        assert count >= 1 + 2 * len(image.marks), image.describe()
+        assert count >= 1 + 2 * len(each.marks), each.describe()
     assert len(seen) > 5
 
 

@@ -25,7 +25,9 @@ from shoal.storage.transfer import live_copy
 from shoal.storage.transfer.install import INSTALL, remove_replaced
 from shoal.storage.transfer.live_copy import Copy, CopyStopped
 from shoal.types import ANY_VERSION, NewEvent
+from tests.support.fixtures.backups import back_up, restored
 from tests.support.fixtures.nodes import commit, events, everything, image, opened, settle, small
+from tests.support.roll_up_rows import hour, keep_roll_ups, roll_up, stored
 
 PAD = 900
 EVENTS = 2_500
@@ -78,6 +80,27 @@ async def until(node: Node, condition: Callable[[], bool]) -> None:
         while not await asyncio.to_thread(condition):
             await asyncio.sleep(0.01)
             assert not node.failed.done(), node.failed.exception()
+
+
+async def test_roll_ups_survive_and_the_next_increment_has_only_the_new_ones(tmp_path: Path) -> None:
+    config = with_own_directory(tmp_path)
+    async with filled(config) as node:
+        await keep_roll_ups(store := node.store("main"))
+        await roll_up(store, "a", [hour(1, b"in the base")])
+        chain = [await back_up(node, tmp_path / "whole")]
+        await roll_up(store, "a", [hour(2)])
+        await store.streams.delete("gone", hard=True)
+        rows = [hour(1, b"in the base"), hour(2)]
+        while await asyncio.to_thread((config.data_dir / "db" / "CURRENT").read_text) != "g2":
+            rows.append(hour(len(rows) + 1))
+            await roll_up(store, "a", rows[-1:])
+            await commit(node)
+        assert await stored(store) == {"a": rows}
+        chain.append(await back_up(node, tmp_path / "increment", chain[0]))
+    assert b"in the base" not in (tmp_path / "increment").read_bytes()
+    for each in (config, await restored(chain, tmp_path / "restored")):
+        async with opened(each) as node:
+            assert await stored(node.store("main")) == {"a": rows}
 
 
 async def test_old_files_get_smaller_while_events_are_appended_and_read(tmp_path: Path) -> None:

@@ -1,40 +1,72 @@
-"""Adds the copies of roll-ups in a backup and in the journal to the evidence about a store."""
+"""Adds the copies of roll-ups in backups and in the journal to the evidence about a store."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 from shoal.model.machine.commands import DeleteStream, RemoveRollUps, RollUpAndCut
-from shoal.salvage.backups import Backup
+from shoal.salvage.backups import Backup, chain_of
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import Evidence, Source
 from shoal.salvage.logged import commands_of
 from shoal.salvage.names import Names
-from shoal.storage.tables.roll_ups_db import TABLES
+from shoal.storage.transfer.roll_up_rows import KEPT, ROWS, Run
+
+_HAS_KEY: Final = "(stream, life, start_us, interval_us) = (?,?,?,?)"
 
 
 def add_backed_up(
-    evidence: Evidence, names: Names, backup: Backup, name: str, meta: dict[str, Any] | None, *, current: bool
+    evidence: Evidence,
+    names: Names,
+    backups: Sequence[Backup],
+    name: str,
+    meta: dict[str, Any] | None,
+    *,
+    current: bool,
 ) -> None:
-    """Add the roll-ups of a backup that is not ahead of the file. `meta` is the file's.
+    """Add the roll-ups as of the first and newest of `backups`, which is not ahead of the file. `meta` is the file's.
 
-    Unless the backup is as `current` as the file, a row may have been removed since. If the store's count of such
+    Unless that backup is as `current` as the file, a row may have been removed since. If the store's count of such
     removals does not rule that out, the row is added only if the file's index still has its key.
     """
-    removals = "roll_up_removals"
-    none_removed = current or (meta is not None and meta.get(removals) == backup.meta(name).get(removals))
-    own = {row[0]: names.id_of(row[1]) for _, row in backup.rows(name, "stream")}
-    for table, (stream, *fields) in backup.rows(name, *TABLES):
-        if (number := own.get(stream)) is None:
-            continue
-        if table == "rolled_up":
-            evidence.add(table, Source.TREE if current else Source.BACKUP, (number, *fields))
-        elif none_removed or evidence.one(
-            "SELECT 1 FROM roll_up_key WHERE (stream, life, start_us, interval_us) = (?,?,?,?)",
-            number,
-            *fields[:3],
+    newest, removals = backups[0], "roll_up_removals"
+    none_removed = current or (meta is not None and meta.get(removals) == newest.meta(name).get(removals))
+    own = {row[0]: names.id_of(row[1]) for _, row in newest.rows(name, "stream")}
+    source = Source.TREE if current else Source.BACKUP
+    for table, (stream, *fields) in newest.rows(name, "rolled_up"):
+        if (number := own.get(stream)) is not None:
+            evidence.add(table, source, (number, *fields))
+    for is_latest, (_, stream, *fields, _) in _rows_as_of(evidence, backups, name):
+        if (number := own.get(stream)) is not None and (
+            none_removed or evidence.one(f"SELECT 1 FROM roll_up_key WHERE {_HAS_KEY}", number, *fields[:3])
         ):
-            evidence.add_roll_up(Source.TREE if current else Source.BACKUP, (number, *fields[:-1]))
+            evidence.add_roll_up(source if is_latest else Source.BACKUP, (number, *fields))
+
+
+def _rows_as_of(
+    evidence: Evidence, backups: Sequence[Backup], name: str
+) -> Iterator[tuple[bool, Sequence[Any]]]:
+    """Yield the rows of the newest backup, and the last copy of each row that it keeps from earlier ones.
+
+    The flag says that the copy cannot be outdated, because no backup of the chain is missing.
+    """
+    newest, chain = backups[0], chain_of(backups[0], backups)
+    evidence.execute(
+        "CREATE TABLE wanted (stream, life, start_us, interval_us, "
+        "PRIMARY KEY (stream, life, start_us, interval_us)) WITHOUT ROWID"
+    )
+    for table, row in newest.rows(name, KEPT, ROWS):
+        if table == ROWS:
+            yield True, row
+        else:
+            for key in Run(*row).keys():  # noqa: SIM118 - not a dict
+                evidence.execute("INSERT OR IGNORE INTO wanted VALUES (?,?,?,?)", key)
+    for backup in (chain or backups)[1:]:
+        for _, row in backup.rows(name, ROWS) if evidence.one("SELECT 1 FROM wanted") else ():
+            if evidence.execute(f"DELETE FROM wanted WHERE {_HAS_KEY} RETURNING 1", row[1:5]).fetchall():
+                yield bool(chain), row
+    evidence.execute("DROP TABLE wanted")
 
 
 def add_logged(

@@ -299,7 +299,7 @@ class Engine:
             except ShoalError:
                 continue  # the command also failed when it was first applied, so it changed nothing
             if decision.change is not None:
-                self._apply_changes(store, [decision.change], state)
+                self._apply_changes(store, [decision.change], state, index)
 
     # -- damage ----------------------------------------------------------------------------------
 
@@ -357,11 +357,11 @@ class Engine:
                 level = feature_level_of(entry.configuration)
                 # Upgrade the schema now, because later entries may need the new feature level's tables.
                 if level > self.file_level:
-                    self._apply_together(together)
+                    self._apply_together(together, entry.index)
                     self._applied(entry.index, entry.term)
                     self.raise_file_level(level)
             if entry.catalog:
-                self._apply_together(together)
+                self._apply_together(together, entry.index)
                 for command in entry.catalog:
                     self._change_catalog(entry.index, command)
             for part in entry.stores:
@@ -371,7 +371,7 @@ class Engine:
                 else:
                     found.changes.extend(part.changes)
                     found.state = part.state
-        self._apply_together(together)
+        self._apply_together(together, entries[-1].index)
         self._applied(entries[-1].index, entries[-1].term)
         self.bytes_pending += sum(entry.size for entry in entries)
 
@@ -390,17 +390,17 @@ class Engine:
         self.file_level = level
         self.indexing = any(has_backlog(store.db.connection) for store in self.stores.values())
 
-    def _apply_together(self, together: dict[str, StoreChanges]) -> None:
+    def _apply_together(self, together: dict[str, StoreChanges], index: int) -> None:
         for part in together.values():
             store = self.stores.get(part.store)
             if store is not None:  # None means that the same entry dropped the store
                 self._in_use = part.store
-                self._apply_changes(store, part.changes, part.state)
+                self._apply_changes(store, part.changes, part.state, index)
         together.clear()
 
-    def _apply_changes(self, store: StoreDb, changes: list[Change], state: StoreState) -> None:
+    def _apply_changes(self, store: StoreDb, changes: list[Change], state: StoreState, index: int) -> None:
         before = store.rows_inserted
-        store.apply(changes, state)
+        store.apply(changes, state, index)
         self.rows_pending += max(1, store.rows_inserted - before)
         if store.commit_soon:
             store.commit_soon = False

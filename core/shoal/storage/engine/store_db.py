@@ -164,8 +164,8 @@ class StoreDb:
 
     # -- applying --------------------------------------------------------------------------------
 
-    def apply(self, changes: Iterable[Change], state: StoreState) -> None:
-        """Apply changes in the open transaction. `state` is the store's state after the changes."""
+    def apply(self, changes: Iterable[Change], state: StoreState, index: int = 0) -> None:
+        """Apply changes in the open transaction. `state` is the store's state after them, at the log entry `index`."""
         self.db.begin()
         self.db.meta |= {"position": state.position, "epoch_us": state.epoch_us}
         if state.deleted_ids:  # Omit the key while it is 0: files at feature level 1 must not have it.
@@ -185,9 +185,9 @@ class StoreDb:
                     if state.roll_up_ms or "roll_up_ms" in self.db.meta:
                         self.db.meta["roll_up_ms"] = _encode_policies(state.roll_up_ms)
                 case StreamCut():
-                    self._cut(change)
+                    self._cut(change, index)
                 case RollUpsChanged():
-                    self._save_roll_ups(change)
+                    self._save_roll_ups(change, index)
                     self.db.meta["roll_up_removals"] = state.roll_up_removals
                 case SnapshotSaved():
                     self._save_snapshot(change)
@@ -383,11 +383,11 @@ class StoreDb:
         else:
             self.reclaimer.add(number, head, self.state, RECLAIM_ROWS)
 
-    def _cut(self, change: StreamCut) -> None:
+    def _cut(self, change: StreamCut, index: int) -> None:
         head = change.head
         number, _ = self._put_head(change.stream_id, head)
         if change.roll_ups is not None:
-            self._save_roll_ups(change.roll_ups)
+            self._save_roll_ups(change.roll_ups, index)
         execute = self.db.connection.execute
         last: list[Any] = execute(
             "SELECT position, chain FROM event WHERE stream=? AND version=?", (number, head.visible_from - 1)
@@ -442,9 +442,9 @@ class StoreDb:
         unindex(self.db.connection, condition, values)
         execute(f"DELETE {events}", values)
 
-    def _save_roll_ups(self, change: RollUpsChanged) -> None:
+    def _save_roll_ups(self, change: RollUpsChanged, index: int) -> None:
         number = self._scalar("SELECT id FROM stream WHERE name=?", change.stream_id)
-        roll_ups_db.save(self.db.connection, number, change)
+        roll_ups_db.save(self.db.connection, number, change, index)
 
     def _save_snapshot(self, change: SnapshotSaved) -> None:
         command = change.command

@@ -4,11 +4,14 @@ A row of `roll_up` belongs to one *life* of a stream, which is named by its firs
 delete ends the life, and so hides the rows without writing here. Later commits remove them in steps.
 
 For each life, `rolled_up` has the number of rows and a checksum of their digests, which show a missing or stale row.
+
+A row's `id` begins with a log index at or after which it was written, so the rows that an incremental backup needs are
+the end of the table. Members may give the same row different ids, and the digest leaves the id out.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any, Final
 
 import apsw
@@ -19,15 +22,16 @@ from shoal.storage.tables.schema import schema_of
 
 SINCE: Final = 6
 """The number of the migration that created the tables."""
-TABLES: Final = ("roll_up", "rolled_up")
 NO_CHECKSUM: Final = bytes(16)
 RECLAIM_ROWS: Final = 500
 """How many rows of deleted streams one commit removes."""
+_ID_BITS: Final = 20
+"""The low bits of an id, which number the rows of one log index."""
 LIFE: Final = (
     "coalesce((SELECT life_from FROM deletion WHERE stream = s.id AND NOT s.tombstoned), s.visible_from)"
 )
 """SQL for the present life of the stream `s`. After a delete, it lies behind all earlier lives."""
-_HAS_ENDED: Final = f"e.life < (SELECT {LIFE} FROM stream s WHERE s.id = e.stream)"  # noqa: S608 - a constant
+HAS_ENDED: Final = f"e.life < (SELECT {LIFE} FROM stream s WHERE s.id = e.stream)"  # noqa: S608 - a constant
 
 
 def has_roll_ups(connection: apsw.Connection) -> bool:
@@ -43,32 +47,15 @@ def toggled(checksum: bytes, digests: Iterable[bytes]) -> bytes:
     return value.to_bytes(len(NO_CHECKSUM))
 
 
-def living_rows(connection: apsw.Connection, table: str) -> Iterator[tuple[Any, ...]]:
-    """Yield the rows of one of `TABLES` in key order, except those of deleted streams.
-
-    Raises apsw.CorruptError if a roll-up is altered or missing, because a copy with such rows could not be restored.
-    """
-    if table == "rolled_up":
-        yield from _living(connection, table)
-        return
-    sums: dict[tuple[Any, ...], tuple[int, bytes]] = {}
-    for row in _living(connection, table):
-        if row_digest(row[:-1]) != row[-1]:
-            raise apsw.CorruptError("a roll-up is not what was stored")
-        count, checksum = sums.get(row[:2], (0, NO_CHECKSUM))
-        sums[row[:2]] = count + 1, toggled(checksum, row[-1:])
-        yield row
-    if sums != {row[:2]: row[2:] for row in _living(connection, "rolled_up")}:
-        raise apsw.CorruptError("the roll-ups are not those that were stored")
+def first_id(index: int) -> int:
+    """Return an id that no row lies below if the log entry `index` or a later one wrote it."""
+    return index << _ID_BITS
 
 
-def _living(connection: apsw.Connection, table: str) -> Iterator[tuple[Any, ...]]:
-    order = "rowid" if table == "roll_up" else "stream, life"
-    yield from connection.execute(f"SELECT * FROM {table} e WHERE ({_HAS_ENDED}) IS NOT 1 ORDER BY {order}")  # noqa: S608 - constants
-
-
-def save(connection: apsw.Connection, stream: int, change: RollUpsChanged) -> None:
+def save(connection: apsw.Connection, stream: int, change: RollUpsChanged, index: int = 0) -> None:
     """Apply a change to the roll-ups of the stream with the row id `stream`.
+
+    `index` is the change's log entry, or a later one that the same transaction applies.
 
     A replaced row moves to the end of the table. If it grew in its place, it would split pages and leave them half
     empty.
@@ -81,9 +68,10 @@ def save(connection: apsw.Connection, stream: int, change: RollUpsChanged) -> No
     ).fetchall()
     fields = [(stream, change.life, *row.key, row.end_us, row.data) for row in rows.values()]
     added = [row_digest(each) for each in fields]
+    first = max(first_id(index), (connection.execute("SELECT max(id) FROM roll_up").get or 0) + 1)
     connection.executemany(
-        "INSERT INTO roll_up VALUES (?,?,?,?,?,?,?)",
-        [(*each, digest) for each, digest in zip(fields, added, strict=True)],
+        "INSERT INTO roll_up VALUES (?,?,?,?,?,?,?,?)",
+        [(first + place, *each, added[place]) for place, each in enumerate(fields)],
         can_cache=False,  # a cached statement would keep a copy of the last row
     )
     _count(connection, (stream, change.life), added, removed)
@@ -119,7 +107,7 @@ class DeletedRollUps:
         """Find the streams that have such rows, at the start and after a rollback."""
         self._streams.clear()
         if has_roll_ups(self._connection):
-            sql = f"SELECT stream FROM rolled_up e WHERE {_HAS_ENDED}"  # noqa: S608 - a constant
+            sql = f"SELECT stream FROM rolled_up e WHERE {HAS_ENDED}"  # noqa: S608 - a constant
             try:
                 self._streams.update(stream for (stream,) in self._connection.execute(sql))
             except (
@@ -136,7 +124,7 @@ class DeletedRollUps:
         """Remove up to RECLAIM_ROWS rows in the open transaction."""
         execute, left = self._connection.execute, RECLAIM_ROWS
         for stream in sorted(self._streams):
-            sql = f"SELECT stream, life FROM rolled_up e WHERE stream = ? AND {_HAS_ENDED}"  # noqa: S608 - a constant
+            sql = f"SELECT stream, life FROM rolled_up e WHERE stream = ? AND {HAS_ENDED}"  # noqa: S608 - a constant
             lives: list[Any] = execute(sql, (stream,)).fetchall()
             for life in lives:
                 removed = execute(

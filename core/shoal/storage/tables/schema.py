@@ -136,6 +136,7 @@ STORE_MIGRATIONS: tuple[str, ...] = (
     """,
     """
     CREATE TABLE roll_up (
+        id INTEGER PRIMARY KEY,
         stream INTEGER NOT NULL,
         life INTEGER NOT NULL,
         start_us INTEGER NOT NULL,
@@ -194,6 +195,9 @@ TOKENS: Final = "tokens"
 
 RECHAINED: Final = "rechained"
 """The `meta` key for the entry at which a salvage computed the hashes of events again."""
+
+SALVAGED: Final = "salvaged"
+"""The `meta` key for the entry at which a salvage wrote the roll-ups again, from feature level 4 on."""
 
 CORRECTIONS: Final = "corrections"
 """A store's `meta` key for the corrections of event times (shoal.model.time.corrections)."""

@@ -45,7 +45,7 @@ class RollUpScans:
                 self._problem(fields[0], f"the roll-up{_of_time(fields[2])} is missing from the index")
             return len(fields[-1]) // _ROW_BYTES
 
-        return self._if_present(Scan(Tree("roll_up"), ("rowid",), "e.rowid, e.*", check))
+        return self._if_present(Scan(Tree("roll_up"), ("rowid",), "e.*", check))
 
     def sums(self) -> Scan | None:
         """Compare the rows of each life with their recorded number and checksum.

@@ -13,13 +13,13 @@ is changed, truncated, missing or out of order. Numbers are little-endian. The c
 
 The `tagged` table is not sent, because the receiver rebuilds it from the events. The receiver's `reclaim` table ends up
 empty, because the receiver removes deleted rows at once. The names of tables and columns are read from the database,
-so a new migration needs no change here.
+so a new migration needs no change here. An incremental backup has only some roll-ups (see `roll_up_rows`).
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import sha256
 from typing import Any
 
@@ -244,10 +244,10 @@ def rows_of(
     yield from connection.execute(sql, tuple(without))
 
 
-def digest_of(connection: apsw.Connection, table: str) -> bytes:
-    """Return the digest of a table's stored rows."""
+def digest_of(rows: Iterable[Sequence[Any]]) -> bytes:
+    """Return the digest of a table's rows."""
     digest = sha256()
-    for row in rows_of(connection, table):
+    for row in rows:
         digest.update(encode_row(row))
     return digest.digest()
 

@@ -24,7 +24,7 @@ from shoal.storage.engine.engine import Engine
 from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.database import file_bytes, open_connection, read_meta, wal_bytes
 from shoal.storage.tables.hash_chain import row_digest
-from shoal.storage.tables.schema import RECHAINED, SCHEMAS
+from shoal.storage.tables.schema import RECHAINED, SALVAGED, SCHEMAS
 from shoal.storage.transfer.chunk_format import (
     CATALOG_STORE,
     CHUNK_BYTES,
@@ -46,6 +46,7 @@ from shoal.storage.transfer.chunk_format import (
     rows_of,
     whole_digest,
 )
+from shoal.storage.transfer.roll_up_rows import KEPT, ROWS, OutgoingRollUps, living_lives
 from shoal.types import MAX_VERSION
 
 CACHE_BYTES = 512 * 1024
@@ -75,15 +76,17 @@ class Exporter:
         self._manifest: Manifest | None = None
         self._state: TransferState | None = None
         self._held_files: dict[tuple[str, int], Path] = {}
+        self._first_roll_ups: dict[tuple[str, int], int] = {}
         self.rechained_index = 0
         """After `begin`, the entry before which copies of events may have other hashes, because of a salvage."""
         self.damage: Damage | None = None
         """The damage that has ended the transfer, if any."""
 
-    def begin(self, cursor: bytes | None) -> Manifest:
+    def begin(self, cursor: bytes | None, base_index: int = 0) -> Manifest:
         """Plan the transfer of the databases, resuming from the receiver's `cursor` if there is one.
 
-        Raises TransferRefused if the cursor is invalid.
+        For an incremental backup, `base_index` is the entry as of which the receiver has the roll-ups of the stores in
+        `cursor`. Raises TransferRefused if the cursor is invalid.
         """
         there = decode_cursor(cursor)
         catalog = self._connection(self._engine.catalog.path)
@@ -93,6 +96,8 @@ class Exporter:
         stores = [self._plan(name, created_index, there) for name, created_index in listed]
         self._sent = {store.key: store.after for store in stores}
         self._marks = {store.key: there[store.key].mark for store in stores if store.after}
+        if base_index and base_index >= int(meta.get(SALVAGED, 0)):
+            self._first_roll_ups = dict.fromkeys(self._marks, roll_ups_db.first_id(base_index + 1))
         identity = self._engine.identity
         configuration, configuration_index = _configuration(meta, anonymous=self._anonymous)
         self._manifest = Manifest(
@@ -151,7 +156,7 @@ class Exporter:
                 self._check_wal_size(path)
                 yield chunk
             with self._noting_damage(store.name, self._connection(path), None):
-                yield from self._tables(path, store.name, ends)
+                yield from self._tables(path, store.name, ends, self._first_roll_ups.get(store.key, 0))
             self._connections.pop(path).close()
         yield from self._tables(self._held_files[_CATALOG], CATALOG_STORE, ends)
         self.close()
@@ -235,14 +240,21 @@ class Exporter:
                 self.damage = Damage(store, "unreadable", str(error), positions)
             raise
 
-    def _tables(self, path: Path, store: str, ends: list[TableEnd]) -> Iterator[bytes]:
+    def _tables(
+        self, path: Path, store: str, ends: list[TableEnd], first_roll_up: int = 0
+    ) -> Iterator[bytes]:
         connection = self._connection(path)
         left_out = (*IDENTITY_KEYS, *MEMBERS_KEYS) if self._anonymous else IDENTITY_KEYS
         for table in other_tables(connection):
             digest = sha256()
             found = rows_of(connection, table, left_out)
-            if table in roll_ups_db.TABLES:
-                found = roll_ups_db.living_rows(connection, table)
+            if table == ROWS:
+                roll_ups = OutgoingRollUps(connection, first_roll_up)
+                runs, found = roll_ups.runs(), roll_ups.rows()
+                while rows := _packed(runs)[1]:
+                    yield self._writer.write(Rows(store, KEPT, rows))
+            elif table == "rolled_up":
+                found = living_lives(connection)
             elif self._anonymous and table == "snapshot":
                 found = map(_without_secrets, found)
             while True:

@@ -39,6 +39,7 @@ from shoal.storage.transfer.chunk_format import (
 from shoal.storage.transfer.incoming_database import IncomingStore
 from shoal.storage.transfer.incoming_generation import COMMIT_BYTES, IncomingGeneration, StoreKey
 from shoal.storage.transfer.install import Install, complete, write_intent
+from shoal.storage.transfer.roll_up_rows import KEPT, ROWS
 
 
 class Importer:
@@ -104,12 +105,12 @@ class Importer:
     def feed(self, chunk: bytes, *, events_only: bool = False) -> None:
         """Process the next chunk of a transfer. After an error, the transfer must restart from its first chunk.
 
-        With `events_only`, only events are imported. A later transfer must then supply the other tables.
+        With `events_only`, only events and roll-ups are imported. A later transfer must then supply the other tables.
         """
         try:
             with self._converting_errors():
                 body = self._reader.read(chunk)
-                if not (events_only and isinstance(body, Rows | TableEnd | End)):
+                if not events_only or _is_continued(body):
                     self._take(body, len(chunk))
         except BaseException:
             self._reader = ChunkReader()
@@ -179,7 +180,7 @@ class Importer:
         self._incoming.begin(manifest)
 
     def _begin_state(self, state: TransferState) -> None:
-        """Clear all tables except the event tables, and remove the stores that the sender no longer has."""
+        """Clear all tables except those of events and roll-ups, and remove the stores that the sender no longer has."""
         incoming = self._incoming
         keys = [store.key for store in state.stores]
         if len({name for name, _ in keys}) != len(keys):
@@ -284,6 +285,13 @@ class Importer:
             self.abandon()
             problem = found.problems[0]
             raise refused(f"the copy failed verification and was removed: {problem.where}: {problem.what}")
+
+
+def _is_continued(body: Body) -> bool:
+    """Whether a chunk of a backup is still needed if an incremental backup follows."""
+    if isinstance(body, Rows | TableEnd):
+        return body.table in (KEPT, ROWS)
+    return not isinstance(body, End)
 
 
 def is_supported(manifest: Manifest) -> bool:

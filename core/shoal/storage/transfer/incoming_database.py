@@ -17,7 +17,8 @@ from shoal.storage.tables.deletions_db import has_deletions
 from shoal.storage.tables.related_index import begin_backlog, has_backlog, has_related, index_older
 from shoal.storage.tables.schema import migrate, schema_of
 from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta
-from shoal.storage.transfer.chunk_format import columns, digest_of, mark_of, other_tables, refused
+from shoal.storage.transfer.chunk_format import columns, digest_of, mark_of, other_tables, refused, rows_of
+from shoal.storage.transfer.roll_up_rows import KEPT, ROWS, IncomingRollUps, Run
 
 CACHE_BYTES = 8 * 1024 * 1024
 SLICE_ROWS = 10_000
@@ -56,10 +57,11 @@ class Incoming:
         return int(meta.get("applied_index", 0)), int(meta.get("applied_term", 0))
 
     def clear(self) -> None:
-        """Delete all rows except events."""
+        """Delete all rows except events and roll-ups, which the transfer may continue."""
         self._begin()
         for table in self.tables:
-            self.connection.execute(f'DELETE FROM "{table}"')  # noqa: S608 - names of our own schema
+            if table != ROWS:
+                self.connection.execute(f'DELETE FROM "{table}"')  # noqa: S608 - names of our own schema
 
     def insert(self, table: str, rows: Sequence[Any]) -> None:
         """Insert rows. Raises TransferRefused if the table or the number of columns is wrong."""
@@ -86,7 +88,7 @@ class Incoming:
         """The digest of a table's stored rows. Raises TransferRefused for an unknown table."""
         if table not in self.tables:
             raise refused(f"rows were sent for the unknown table {table!r}")
-        return digest_of(self.connection, table)
+        return digest_of(rows_of(self.connection, table))
 
     def put_identity(self, cluster_id: str, incarnation: bytes) -> None:
         """Write this node's cluster id and data directory id (`incarnation`), which the sender omits."""
@@ -160,6 +162,29 @@ class IncomingStore(Incoming):
     def __init__(self, path: Path, migrations: tuple[str, ...], *, vfs: str | None) -> None:
         super().__init__(path, migrations, vfs=vfs)
         self._last = self.last()[0]
+        self._roll_ups = IncomingRollUps(self.connection)
+
+    def clear(self) -> None:
+        """Delete all rows except events and roll-ups, and expect the runs of the roll-ups that stay."""
+        super().clear()
+        self._roll_ups = IncomingRollUps(self.connection)
+
+    def insert(self, table: str, rows: Sequence[Any]) -> None:
+        """Insert rows, or take runs of roll-ups. Raises TransferRefused."""
+        if table in (KEPT, ROWS) and ROWS in self.tables:
+            self._begin()
+            if table == KEPT:
+                self._roll_ups.keep(Run(*row) for row in rows)
+                return
+            self._roll_ups.end_runs()
+        super().insert(table, rows)
+
+    def digest_of(self, table: str) -> bytes:
+        """The digest of the rows that this transfer has stored in a table. Raises TransferRefused."""
+        if table == ROWS and ROWS in self.tables:
+            self._begin()
+            return digest_of(self._roll_ups.received())
+        return super().digest_of(table)
 
     def last(self) -> tuple[int, bytes]:
         """Return the position and the digest of the last event, or (0, b"") if there is no event."""

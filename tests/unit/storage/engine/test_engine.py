@@ -232,9 +232,9 @@ def test_commits_are_due_by_rows_or_bytes(tmp_path):
     made.replay([record(3, subscribe("a"))])
     state = made.stores["a"].state
     known = made.stores["a"].subscription("mail")
-    made._apply_changes(made.stores["a"], [SubscriptionChanged(known)], state)
+    made._apply_changes(made.stores["a"], [SubscriptionChanged(known)], state, 1)
     assert not made.commit_due
-    made._apply_changes(made.stores["a"], [SubscriptionDeleted("mail")], state)
+    made._apply_changes(made.stores["a"], [SubscriptionDeleted("mail")], state, 2)
     assert made.commit_due  # Any change counts as one row, even a deletion.
     made.close()
 
