@@ -23,6 +23,7 @@ from tests.support.fixtures.nodes import commit, events, opened, small
 from tests.support.roll_up_rows import HOUR_US, hour, keep_roll_ups, roll_up, stored
 
 PAGE = 4_096
+COLUMNS = "stream, life, start_us, interval_us, end_us, data, digest"
 THIRD = f"WHERE stream = 1 AND start_us = {3 * HOUR_US}"
 
 
@@ -72,7 +73,7 @@ def make_stale(connection: apsw.Connection) -> None:
         (f"UPDATE roll_up SET life = -1 {THIRD}", "is not what was stored"),
         (f"DELETE FROM roll_up {THIRD}", "it has 11 rows of roll-ups, but 12 were stored"),
         (
-            f"INSERT INTO roll_up SELECT NULL, stream, life, start_us, interval_us, end_us, data, digest FROM roll_up {THIRD}",
+            f"INSERT INTO roll_up SELECT NULL, {COLUMNS} FROM roll_up {THIRD}",
             "13 rows",
         ),
         ("DELETE FROM roll_up WHERE stream = 1", "it has 0 rows of roll-ups, but 12 were stored"),

@@ -125,9 +125,9 @@ async def test_each_commit_releases_a_limited_number_of_pages(tmp_path: Path) ->
         sizes = []
         release_free_pages = database_of(node).release_free_pages
 
-        def watched() -> None:
+        def watched(most: int) -> None:
             before = connection.pragma("page_count")
-            release_free_pages()
+            release_free_pages(most)
             sizes.append(before - connection.pragma("page_count"))
 
         database_of(node).release_free_pages = watched  # type: ignore[method-assign]
@@ -159,16 +159,19 @@ async def test_write_ahead_logs_are_truncated_when_the_node_is_idle(
         assert len(await node.store("main").streams.read("gone", count=5_000)) == 4_000
 
 
-async def test_a_full_disk_accepts_appends_again_after_a_delete(tmp_path: Path) -> None:
+async def test_a_full_disk_accepts_appends_again_after_a_delete(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Free pages inside the databases count as free space, so a delete lets appends resume.
 
     The file system itself only has room for the file that reserves space for emergencies.
     """
+    monkeypatch.setattr("shoal.storage.engine.engine.SCARCE_BYTES", SEGMENT)  # the WAL has room
     files = FailingFiles()
     async with opened(
         small(tmp_path, reserve_bytes=4 * SEGMENT), Dependencies(clock=FakeClock(), files=files)
     ) as node:
-        database_of(node).release_free_pages = lambda: None  # type: ignore[method-assign] # keep freed pages in file
+        database_of(node).release_free_pages = lambda _: None  # type: ignore[method-assign] # keep freed pages in file
         store = node.store("main")
         await fill(node)
         await asyncio.to_thread(node._reserve.release)

@@ -296,9 +296,9 @@ def eager_vacuum() -> Iterator[list[int]]:
     given_back: list[int] = []
     release_free_pages = Database.release_free_pages
 
-    def counted(self: Database) -> None:
+    def counted(self: Database, most: int) -> None:
         before = self.connection.pragma("page_count")
-        release_free_pages(self)
+        release_free_pages(self, most)
         given_back.append(before - self.connection.pragma("page_count"))
 
     with pytest.MonkeyPatch.context() as patch:

@@ -36,9 +36,9 @@ from shoal.storage.disk.files import Files, make_directory
 from shoal.storage.engine.damage import Damage, is_corrupt, load_damage, save_damage, with_damage
 from shoal.storage.engine.soundness import Misleading, check_file
 from shoal.storage.engine.sql_view import SqlView, fetch_one
-from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.engine.store_db import RECLAIM_ROWS, StoreDb
 from shoal.storage.journal.segment import Identity, Record
-from shoal.storage.tables.database import Database
+from shoal.storage.tables.database import STEP_PAGES, Database
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.oversized import ROW_BYTES, without_oversized
 from shoal.storage.tables.related_index import has_backlog, index_older
@@ -49,6 +49,15 @@ from shoal.types import MAX_VERSION
 CATALOG = "catalog.db"
 STORES_DIGEST = "stores_digest"
 """The `meta` key under which the catalogue stores the digest of its list of stores."""
+SCARCE_BYTES = 48 * 1024 * 1024
+"""With less free disk space, deleted rows do not wait, and each commit releases free pages and truncates the WALs.
+
+Removing rows first fills the WAL, which would otherwise use up the reserve before any space is returned.
+"""
+SMALL_WAL_BYTES = 128 * 1024
+STEP_ITEM_BYTES = 16 * 1024
+"""The disk space that is allowed for the WAL of removing one row or releasing one page."""
+LEAST_STEP = 32
 CHECKPOINT_BYTES = 16 * 1024 * 1024
 CHECKED_BYTES = 16 * 1024 * 1024
 INDEXING_FREE_BYTES = 64 * 1024 * 1024
@@ -402,6 +411,8 @@ class Engine:
         before = store.rows_inserted
         store.apply(changes, state, index)
         self.rows_pending += max(1, store.rows_inserted - before)
+        if store.reclaimer.waiting is not None and self._free_bytes(store.db) < SCARCE_BYTES:
+            store.reclaimer.stop_waiting()
         if store.commit_soon:
             store.commit_soon = False
             self.rows_pending += self.settings.commit_rows
@@ -453,8 +464,9 @@ class Engine:
             if store.deleted_roll_ups and not store.damaged:
                 store.db.begin()
                 store.deleted_roll_ups.reclaim()
-            if not store.reclaiming and not store.damaged:
-                store.db.release_free_pages()
+            store.db.needs_space = store.db.can_shrink and self._free_bytes(store.db) < SCARCE_BYTES
+            if (store.db.needs_space or not store.reclaiming) and not store.damaged:
+                store.db.release_free_pages(self._step_size(store.db, STEP_PAGES))
             store.commit(self.applied_index, self.applied_term)
         self._in_use = ""
         self.catalog.commit(self.applied_index, self.applied_term)
@@ -464,16 +476,36 @@ class Engine:
         for database in self.databases():
             if database.wal_bytes() >= CHECKPOINT_BYTES or (database.shrunk and not database.shrinking):
                 database.wal_checkpoint()
-            if database.wal_bytes() >= self.settings.wal_limit_bytes and not self.pinned:
+            if self._wal_is_too_large(database) and not self.pinned:
                 database.shrink_wal()
         return self.report()
+
+    def _wal_is_too_large(self, database: Database) -> bool:
+        size = database.wal_bytes()
+        if size >= self.settings.wal_limit_bytes:
+            return True
+        if size < SMALL_WAL_BYTES or (free := self._free_bytes(database)) >= SCARCE_BYTES:
+            return False
+        # A checkpoint that cannot finish would only take the last free blocks.
+        return database.size_bytes - self._files.size(database.path) < free
+
+    def _free_bytes(self, database: Database) -> int:
+        return self._files.free_bytes(database.path.parent)
+
+    def _step_size(self, database: Database, most: int) -> int:
+        """Return how many rows or pages one step of the vacuum may take, so that its WAL fits on the disk."""
+        return min(most, max(LEAST_STEP, self._free_bytes(database) // STEP_ITEM_BYTES))
 
     def reclaim(self) -> None:
         """Remove a batch of each store's deleted rows in the open transaction, as `commit` does too."""
         for name, store in self.stores.items():
             if store.reclaiming and not store.damaged:
                 self._in_use = name
-                store.reclaim()
+                store.reclaim(self._step_size(store.db, RECLAIM_ROWS))
+                if self._free_bytes(store.db) < SCARCE_BYTES:
+                    self.rows_pending += (
+                        RECLAIM_ROWS  # so that the writer commits before the WAL grows further
+                    )
 
     def _index_older(self) -> None:
         """Add a batch of not yet indexed events to one store's causation index, if its disk has enough space."""
@@ -533,7 +565,12 @@ class Engine:
                 *(database.durable_index for database in self.databases()),
                 *(dropped.durable_index for dropped in self._dropped),
             ),
-            sum(d.free_bytes for d in self.databases() if d.path.parent == self.directory),
+            # A WAL cannot use the free pages of its database, so on a nearly full disk they count only once released.
+            sum(
+                d.free_bytes
+                for d in self.databases()
+                if d.path.parent == self.directory and not d.needs_space
+            ),
         )
 
     def flush(self) -> None:

@@ -418,13 +418,13 @@ class StoreDb:
         """Whether `reclaim` has work to do. Rows that wait for further removals do not count."""
         return self.reclaimer.is_busy
 
-    def reclaim(self) -> None:
-        """Remove one batch of deleted events from the file. If there are none, remove a batch of expired event ids.
+    def reclaim(self, rows: int | None = None) -> None:
+        """Remove one batch of at most `rows` deleted events from the file, or else a batch of expired event ids.
 
         Both kinds of rows are already invisible to readers.
         """
         self.db.begin()
-        self.reclaimer.step(self.state, RECLAIM_ROWS)
+        self.reclaimer.step(self.state, min(RECLAIM_ROWS, rows or RECLAIM_ROWS))
 
     def _remove(self, condition: LiteralString, *values: Any) -> None:
         """Remove the events that match `condition`, and update the tag index and the type and tag counts.

@@ -70,6 +70,8 @@ class Database:
         self._open = False
         self.before_checkpoint: Callable[[], None] | None = None
         """Called while the WAL still lists the pages that have changed since the last checkpoint."""
+        self.needs_space = False
+        """Whether the disk is nearly full, so that the file keeps no free pages for future rows."""
         self.shrinking = False
         """Whether more free pages remain to be released to the file system."""
         self.shrunk = False
@@ -158,14 +160,14 @@ class Database:
         size, pages, free = (int(self.connection.pragma(name)) for name in names)
         self.size_bytes, self.free_bytes = pages * size, free * size
 
-    def release_free_pages(self) -> None:
-        """Release a batch of free pages in the open transaction, if the file has more than it will soon need."""
-        surplus = self.surplus_pages
+    def release_free_pages(self, most: int | None = None) -> None:
+        """Release up to `most` free pages in the open transaction, if the file has more than it will soon need."""
+        surplus, step = self.surplus_pages, min(STEP_PAGES, most or STEP_PAGES)
         if surplus > (0 if self.shrinking else LEAST_PAGES) and self.can_shrink:
             self.begin()
-            self.connection.execute(f"PRAGMA incremental_vacuum({min(surplus, STEP_PAGES)})").fetchall()
+            self.connection.execute(f"PRAGMA incremental_vacuum({min(surplus, step)})").fetchall()
             self.shrunk = True
-        self.shrinking = self.shrunk and surplus > STEP_PAGES
+        self.shrinking = self.shrunk and surplus > step
 
     @property
     def has_much_free(self) -> bool:
@@ -185,7 +187,7 @@ class Database:
     def surplus_pages(self) -> int:
         """The current number of free pages beyond those that are kept for future rows."""
         pages, free = (int(self.connection.pragma(name)) for name in ("page_count", "freelist_count"))
-        return free - (pages - free) // KEPT_SHARE
+        return free if self.needs_space else free - (pages - free) // KEPT_SHARE
 
     # -- SQLite's log ----------------------------------------------------------------------------
 

@@ -465,7 +465,7 @@ def test_an_entry_batched_with_a_level_confirmation_finds_the_tables_of_its_leve
     store = made.stores["a"]
     seen = []
 
-    def apply(changes, _state):
+    def apply(changes, _state, _index):
         seen.append((made.file_level, len(changes)))
         return 0
 
