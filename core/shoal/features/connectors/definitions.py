@@ -11,17 +11,23 @@ import msgspec
 from msgspec import Meta
 
 from shoal.errors import InvalidRequest
-from shoal.model.machine.feature_levels import CONNECTORS, GATHERING, require_level
+from shoal.model.machine.feature_levels import CONNECTORS, DISCOVERY, GATHERING, require_level
 from shoal.outbound.urls import ESCAPE, Server, hide_secrets, lacks_secrets, parse_server
 
 Kind = Literal["input", "output"]
 
 MAX_TOPICS: Final = 64
 MAX_GATHER_MS: Final = 60_000
-LATER_OPTIONS: Final = {"gather_ms": GATHERING}
+LATER_OPTIONS: Final = {"gather_ms": GATHERING, "discover": DISCOVERY}
 """The options that came after connectors did, with the feature level that each needs. Each is off by default.
 
 Earlier nodes refuse a definition with such a field, so `encode` leaves it out while it is off.
+"""
+DISCOVERED: Final = "$discover"
+"""Stands for the discovered topics in the listing of an input that has no others.
+
+Earlier clients refuse an empty list of topics, and drop `discover` when they set a listed input again. A real filter
+in this place would then make the input store that filter's messages instead of the sensors'.
 """
 PORTS: Final[dict[Kind, dict[str, int]]] = {
     "input": {"mqtt": 1883, "mqtts": 8883},
@@ -50,10 +56,13 @@ class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `topics` and `exclude` are MQTT topic filters. `stream_template` and `type_template` give each event's stream id and
     type. `time_field` is the path of a field that holds the event's time, and `time_zone` applies to times without a
     zone. Messages wait up to `gather_ms` to share one write to the disk, and are acknowledged only afterwards.
+
+    With `discover`, the input also stores the topics that sensors announce, and needs no `topics`. It is then listed
+    with the topic `$discover`, which means the same as `discover` when it is sent back.
     """
 
     url: _Url
-    topics: Annotated[tuple[_Text, ...], Meta(min_length=1, max_length=MAX_TOPICS)]
+    topics: Annotated[tuple[_Text, ...], Meta(max_length=MAX_TOPICS)] = ()
     exclude: Annotated[tuple[_Text, ...], Meta(max_length=MAX_TOPICS)] = ()
     stream_template: _Text | None = None
     type_template: _Text | None = None
@@ -61,6 +70,7 @@ class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     time_zone: _Text | None = None
     max_message_bytes: Annotated[int, Meta(ge=1, le=1 << 24)] = 1 << 18
     gather_ms: Annotated[int, Meta(ge=0, le=MAX_GATHER_MS)] = 0
+    discover: bool = False
 
 
 class OutputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -125,7 +135,19 @@ def check_options(fields: Mapping[str, object], confirmed: int) -> None:
 def encode(definition: Definition) -> bytes:
     """Return a definition as JSON, which earlier releases can read unless it turns on one of `LATER_OPTIONS`."""
     fields = msgspec.structs.asdict(definition).items()
-    return msgspec.json.encode({name: value for name, value in fields if value or name not in LATER_OPTIONS})
+    # Without empty `topics`, an earlier node names the option that it lacks.
+    optional = {*LATER_OPTIONS, "topics"}
+    return msgspec.json.encode({name: value for name, value in fields if value or name not in optional})
+
+
+def with_own_topics(definition: InputDefinition) -> InputDefinition:
+    """Turn `DISCOVERED` back into `discover`. Raises InvalidRequest if the input would store nothing."""
+    if DISCOVERED in definition.topics:
+        topics = tuple(each for each in definition.topics if each != DISCOVERED)
+        return msgspec.structs.replace(definition, topics=topics, discover=True)
+    if not definition.topics and not definition.discover:
+        raise InvalidRequest("give at least one topic, or turn on `discover`", pointer="/topics")
+    return definition
 
 
 def check_name(name: str) -> None:

@@ -15,9 +15,15 @@ from msgspec.structs import asdict, replace
 from shoal.base.backoff import backoff
 from shoal.errors import ShoalError, Unavailable
 from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError, Gathering
-from shoal.features.connectors.definitions import Definition, InputDefinition, OutputDefinition, destination
+from shoal.features.connectors.definitions import (
+    DISCOVERED,
+    Definition,
+    InputDefinition,
+    OutputDefinition,
+    destination,
+)
 from shoal.features.connectors.outputs.changes import carry_over
-from shoal.features.connectors.views import Counts, Input, Output, Refusal, Status
+from shoal.features.connectors.views import Counts, Input, Output, Status
 from shoal.outbound.attempt import reason_for
 from shoal.outbound.urls import hide_secrets, lacks_secrets
 
@@ -114,12 +120,14 @@ class RunningConnector:
             async with asyncio.timeout(STATUS_S):
                 self._counts = await (await self.connector()).status()
         safe = self.activity.safe
-        refusals = [Refusal(each.subject, safe(each.reason)) for each in self._counts.refusals]
+        refusals = [replace(each, reason=safe(each.reason)) for each in self._counts.refusals]
         return self.activity.status(replace(self._counts, refusals=refusals))
 
     async def view(self) -> Input | Output:
         """Return the connector's definition and status for API responses, with the URL's secrets hidden."""
         fields = asdict(self.definition) | {"url": hide_secrets(self.definition.url)}
+        if fields.get("topics") == ():
+            fields["topics"] = (DISCOVERED,)
         view = Input if isinstance(self.definition, InputDefinition) else Output
         status = replace(await self.status(), last_change=self.last_change)
         return view(name=self._context.name, status=status, **fields)

@@ -18,12 +18,14 @@ from shoal.features.connectors.connector import Activity, ConnectorContext
 from shoal.features.connectors.definitions import (
     DEFINITIONS,
     Definition,
+    InputDefinition,
     Kind,
     check_level,
     check_name,
     check_options,
     encode,
     server_of,
+    with_own_topics,
     with_secrets,
 )
 from shoal.features.connectors.views import Input, Output
@@ -108,6 +110,8 @@ class StoreConnectors:
         Raises InvalidRequest, Unavailable.
         """
         check_level(self._collection.feature_level)
+        if isinstance(definition, InputDefinition):
+            definition = with_own_topics(definition)
         check_options(asdict(definition), self._collection.feature_level)
         check_name(name)
         key = f"{kind}/{name}"

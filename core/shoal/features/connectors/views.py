@@ -12,11 +12,24 @@ from shoal.features.connectors.definitions import InputDefinition, OutputDefinit
 class Refusal(msgspec.Struct, frozen=True):
     """A message that an input could not store, or an event that an output parked.
 
-    `subject` is the message's topic or the event's id.
+    `subject` is the message's topic or the event's id. If `reason` advises excluding the topic, `exclude` is the
+    filter to add to the input's `exclude`.
     """
 
     subject: str
     reason: str
+    exclude: str | None = None
+
+
+class Discovered(msgspec.Struct, frozen=True):
+    """How many devices an input has discovered, and how many topics it stores for them.
+
+    `settled` is false until the input has read what the broker retains.
+    """
+
+    devices: int
+    topics: int
+    settled: bool
 
 
 class Counts(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,7 +42,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     not be stored.
 
     `refusals` gives the reasons for the most recently parked or lost items. `warnings` describes what was
-    transferred, but not in the way that a user would expect.
+    transferred, but not in the way that a user would expect. `discovery` is set for an input with `discover`.
     """
 
     lag: int | None = None
@@ -38,6 +51,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     lost: int = 0
     refusals: list[Refusal] = []
     warnings: list[str] = []
+    discovery: Discovered | None = None
 
 
 class Status(Counts, frozen=True, kw_only=True):

@@ -115,6 +115,9 @@ RETAIN_SHOWN: Final = 4
 GATHERING: Final = 4
 """From this level on, the definition of an input can have `gather_ms`."""
 
+DISCOVERY: Final = 4
+"""From this level on, the definition of an input can have `discover`."""
+
 PLACEHOLDERS: Final = 4
 """From this level on, a store can hold placeholders for lost events (shoal.model.lost)."""
 

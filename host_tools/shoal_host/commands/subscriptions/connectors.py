@@ -12,6 +12,7 @@ import msgspec
 from shoal.errors import NotFound
 from shoal.features.connectors.definitions import (
     DEFINITIONS,
+    DISCOVERED,
     MAX_GATHER_MS,
     InputDefinition,
     Kind,
@@ -65,6 +66,7 @@ def output() -> None:
 @input_.command(
     "set",
     epilog=examples(
+        "shoal input set home mqtt://broker.local --discover",
         "shoal input set home mqtt://broker.local --topic 'zigbee2mqtt/+'",
         "shoal input set plugs mqtt://broker.local --topic 'tele/+/SENSOR' --time-field Time --time-zone Europe/Berlin",
     ),
@@ -72,12 +74,16 @@ def output() -> None:
 @_name
 @_address
 @click.option(
+    "--discover",
+    is_flag=True,
+    help="Find the sensors of Home Assistant's discovery, Zigbee2MQTT, Tasmota and Shelly, and store their topics.",
+)
+@click.option(
     "--topic",
     "topics",
     metavar="FILTER",
     type=NAME,
     multiple=True,
-    required=True,
     help="Topic to store, with + and # as wildcards; may be repeated.",
 )
 @click.option(
@@ -173,6 +179,8 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
     if not fields["url"]:
         raise click.UsageError(f"give the URL after the name, or in {URL_VARIABLE}")
     server_of(fields["url"], kind)
+    if kind == "input" and not fields["topics"] and not fields["discover"]:
+        raise click.UsageError("add --discover to find the broker's sensors, or name topics with --topic")
     try:
         given = {field: value for field, value in fields.items() if value is not None}
         definition = msgspec.convert(given, DEFINITIONS[kind])
@@ -202,7 +210,9 @@ def _with_saved_start(target: Target, name: str, definition: OutputDefinition) -
 def _describe(shown: Input | Output) -> str:
     if isinstance(shown, InputDefinition):
         gathering = f", gathered for {shown.gather_ms / 1000:g}s" if shown.gather_ms else ""
-        return f"{' '.join(shown.topics)} from {shown.url}{gathering}"
+        own = " ".join(each for each in shown.topics if each != DISCOVERED)
+        topics = " and ".join(filter(None, [own, "discovered topics" if shown.discover else ""]))
+        return f"{topics} from {shown.url}{gathering}"
     return f"{shown.stream_pattern or 'all streams'} to {shown.url}"
 
 
