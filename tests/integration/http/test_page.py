@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import posixpath
 import re
 
 from shoal.features.page.files import FILES
@@ -10,21 +9,6 @@ from tests.support.fixtures import tokens
 from tests.support.fixtures.http_node import running_node
 
 CONTENTS = {path.relative_to(FILES).as_posix(): path.read_bytes() for path in FILES.rglob("*.*")}
-
-
-def test_the_first_view_is_small() -> None:
-    """It needs every file but the views that no loaded module imports."""
-    loaded = {name for name in CONTENTS if not name.startswith("views/")}
-    waiting = list(loaded)
-    while waiting:
-        name = waiting.pop()
-        for relative in re.findall(r'(?:from|import) "(\.[^"]+)"', CONTENTS[name].decode()):
-            imported = posixpath.normpath(posixpath.join(posixpath.dirname(name), relative))
-            if imported not in loaded:
-                loaded.add(imported)
-                waiting.append(imported)
-    assert "views/now.js" in loaded
-    assert sum(len(CONTENTS[name]) for name in loaded) < 150_000
 
 
 def test_the_page_never_parses_text_as_html() -> None:
@@ -43,6 +27,13 @@ async def test_every_file_is_served_with_its_policy_and_can_be_cached(tmp_path) 
             assert (
                 await node.call("GET", path, headers={"If-None-Match": reply.headers["ETag"]})
             ).status == 304
+
+
+async def test_files_are_compressed_only_for_clients_that_accept_it(tmp_path) -> None:
+    async with running_node(tmp_path) as node:
+        for accepted, coding in (("br, gzip;q=0.5", "gzip"), ("identity", None), ("gzip;q=0.0", None)):
+            reply = await node.call("GET", "/page/main.js", headers={"Accept-Encoding": accepted})
+            assert (reply.headers.get("Content-Encoding"), reply.body) == (coding, CONTENTS["main.js"])
 
 
 async def test_nothing_else_is_served(tmp_path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import re
 from hashlib import sha256
 from pathlib import Path
@@ -26,9 +27,19 @@ _HEADERS: Final = {
         "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
     ),
     "Referrer-Policy": "no-referrer",
+    "Vary": "Accept-Encoding",
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
 }
+
+
+def _digest_of_files() -> str:
+    return sha256(b"".join(file.read_bytes() for file in sorted(FILES.rglob("*.*")))).hexdigest()[:16]
+
+
+def _accepts_gzip(request: web.BaseRequest) -> bool:
+    codings = request.headers.get("Accept-Encoding", "").lower().replace(" ", "").split(",")
+    return any(re.fullmatch(r"gzip(;q=(1|0\.0*[1-9]).*)?", coding) for coding in codings)
 
 
 class PageFiles:
@@ -36,6 +47,7 @@ class PageFiles:
 
     def __init__(self, context: Context) -> None:
         self._context = context
+        self._digest: str | None = None
 
     def matches(self, path: str) -> bool:
         """Whether the path has the form of a file of the page."""
@@ -56,10 +68,16 @@ class PageFiles:
             raise NotFound(f"the web page has no file {path}") from error
         if path == "/" and not is_open:
             content = content.replace(b"<body>", b"<body data-needs-token>")
-        etag = sha256(content).hexdigest()[:16]
-        headers = _HEADERS | {"ETag": f'"{etag}"'}
+        self._digest = self._digest or await asyncio.to_thread(_digest_of_files)
+        compressed = _accepts_gzip(request)
+        etag = sha256(content).hexdigest()[:16] + ("-gzip" if compressed else "")
+        # By the digest, an open page notices that it would load views of another release.
+        headers = _HEADERS | {"ETag": f'"{etag}"', "Shoal-Page-Digest": self._digest}
         if any(known.value == etag for known in request.if_none_match or ()):
             return web.Response(status=304, headers=headers)
+        if compressed:
+            content = await asyncio.to_thread(gzip.compress, content, 6, mtime=0)
+            headers["Content-Encoding"] = "gzip"
         return web.Response(body=content, content_type=_MEDIA[file.suffix], charset="utf-8", headers=headers)
 
     def error_response(self, path: str, error: ShoalError) -> None:

@@ -3,6 +3,7 @@
 import { get, hasGlobalRole, queryString, session, signOut } from "./api.js";
 import { patch } from "./dom.js";
 import { select } from "./forms.js";
+import { loadSection, NeedsReload } from "./loading.js";
 import { pause } from "./polling.js";
 import { watchStatus } from "./status.js";
 import "./views/now.js"; // usually the first view
@@ -10,7 +11,6 @@ import { signIn } from "./views/sign-in.js";
 import { button, heading, hint, problem, stack } from "./widgets.js";
 
 const RETRY_MS = 2000;
-const PRELOAD_MS = 5000;
 
 // A view is a function of the URL's parameters and a signal that is aborted when the user leaves the view.
 // Each section's module exports these views with the suffix `View`.
@@ -23,13 +23,9 @@ const SECTIONS = {
 	cluster: ["cluster"],
 	alarms: ["alarms"],
 	connectors: ["connectors"],
+	retention: ["retention"],
 	board: ["board"],
 };
-
-const loadSection = (section) =>
-	import(`./views/${section}.js`).catch((cause) => {
-		throw new Error("A part of the page could not be loaded. Reload it when the node responds.", { cause });
-	});
 
 const main = document.querySelector("main");
 
@@ -39,7 +35,8 @@ async function withRetries(attempt, signal) {
 		try {
 			return await attempt();
 		} catch (error) {
-			if (!signal.aborted) main.replaceChildren(stack(heading("This cannot be shown"), problem(error)));
+			const reload = error instanceof NeedsReload && button("Reload", () => location.reload());
+			if (!signal.aborted) main.replaceChildren(stack(heading("This cannot be shown"), problem(error), reload));
 			if (!error.retryable) return;
 			await pause(RETRY_MS);
 		}
@@ -59,7 +56,7 @@ async function showView(event) {
 		return !signal.aborted && view(Object.fromEntries(new URLSearchParams(query)), signal);
 	}
 	for (const entry of document.querySelectorAll("header nav a")) {
-		entry.ariaCurrent = entry.hash === `#/${section}` ? "page" : null;
+		entry.ariaCurrent = entry.hash === `#/${section === "retention" ? "streams" : section}` ? "page" : null;
 	}
 	document.querySelector("dialog")?.close();
 	main.replaceChildren(hint("Loading…"));
@@ -105,6 +102,4 @@ if (await withRetries(openSession, session.view.signal)) {
 	addEventListener("hashchange", showView);
 	showView();
 	watchStatus(document.querySelector("#status"));
-	// Preload the other views, in case the node goes down. showView reports failures.
-	setTimeout(() => Promise.allSettled(Object.keys(SECTIONS).map(loadSection)), PRELOAD_MS);
 }
