@@ -14,6 +14,7 @@ from msgspec.structs import asdict, replace
 
 from shoal.base.backoff import backoff
 from shoal.errors import ShoalError, Unavailable
+from shoal.features.connectors.advice import warnings_about
 from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError, Gathering
 from shoal.features.connectors.definitions import (
     DISCOVERED,
@@ -129,7 +130,9 @@ class RunningConnector:
         if fields.get("topics") == ():
             fields["topics"] = (DISCOVERED,)
         view = Input if isinstance(self.definition, InputDefinition) else Output
-        status = replace(await self.status(), last_change=self.last_change)
+        status = await self.status()
+        warnings = [*status.warnings, *warnings_about(self.definition)]
+        status = replace(status, last_change=self.last_change, warnings=warnings)
         return view(name=self._context.name, status=status, **fields)
 
     async def _run_repeatedly(self) -> None:

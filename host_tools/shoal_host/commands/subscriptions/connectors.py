@@ -10,6 +10,7 @@ import click
 import msgspec
 
 from shoal.errors import NotFound
+from shoal.features.connectors.advice import warnings_about
 from shoal.features.connectors.definitions import (
     DEFINITIONS,
     DISCOVERED,
@@ -131,9 +132,6 @@ def set_input(target: Target, name: str, address: str | None, *, as_json: bool, 
     and set SHOAL_CONNECTOR_URL. If the broker cannot be reached, the command warns, and the node keeps trying.
     """
     _set("input", target, name, {"url": address, **options}, as_json=as_json)
-    for topic in (*options["topics"], *options["exclude"]):
-        if "*" in topic:  # warn instead of failing, because * is a legal character in an MQTT topic
-            note(f"warning: * is no wildcard in {topic!r}: write + for one level, or # for all the rest")
 
 
 @output.command(
@@ -169,8 +167,6 @@ def set_output(target: Target, name: str, address: str | None, *, as_json: bool,
     cannot be reached, the command warns, and the node keeps trying.
     """
     _set("output", target, name, {"url": address, **options}, as_json=as_json)
-    if {"+", "#"} & set((options["stream_pattern"] or "").split("/")):
-        note("warning: --stream has no wildcards + and #: write * to match any text")
 
 
 def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_json: bool) -> None:
@@ -194,6 +190,8 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
     print_result(made, f"{name}: {_describe(made)}", as_json=as_json)
     if made.status.last_change is not None and not as_json:
         print_result(made, made.status.last_change, as_json=False)
+    for warning in warnings_about(definition):
+        note(one_line(f"warning: {warning}"))
     if (failure := _use(kind, target, lambda connectors: connectors.test(name)).error) is not None:
         note(one_line(f"warning: {name} is saved and keeps trying, but does not work yet: {failure}"))
 

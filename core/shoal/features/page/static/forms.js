@@ -32,19 +32,54 @@ export function select(attributes, options, chosen) {
 	);
 }
 
+export const checkbox = (label, name, checked) =>
+	h("label", { class: "row" }, h("input", { type: "checkbox", name, checked }), label);
+
+/** Fields that few users need. They open when one of them has an error. */
+export const folded = (label, ...content) => h("details", {}, h("summary", {}, label), stack(content));
+
+/** An error that a form shows at its control named `field`. */
+export class FieldError extends Error {
+	constructor(field, message) {
+		super(message);
+		this.field = field;
+	}
+}
+
+/** Show `error` below `control`, and return a function that removes it. */
+function showAt(control, error) {
+	const message = problem(error);
+	message.id = `field-${++fields}`;
+	control.parentNode.after(message);
+	control.setAttribute("aria-invalid", "true");
+	control.setAttribute("aria-errormessage", message.id);
+	control.closest("details")?.setAttribute("open", "");
+	control.focus();
+	message.scrollIntoView({ block: "nearest" });
+	return () => {
+		message.remove();
+		control.removeAttribute("aria-invalid");
+		control.removeAttribute("aria-errormessage");
+	};
+}
+
 /** A form that calls `submit` with its values, and shows any error. */
 export function form(content, action, submit, ...otherButtons) {
 	const submitButton = h("button", { type: "submit" }, action);
 	const errors = stack();
+	let clearField = null;
 	async function onsubmit(event) {
 		event.preventDefault();
 		if (submitButton.hasAttribute("aria-disabled")) return;
 		submitButton.setAttribute("aria-disabled", "true"); // `disabled` would take the focus away
 		errors.replaceChildren();
+		clearField?.();
 		try {
 			await submit(Object.fromEntries(new FormData(event.target)));
 		} catch (error) {
-			errors.append(problem(error));
+			const control = error.field && event.target.elements.namedItem(error.field);
+			if (control) clearField = showAt(control, error);
+			else errors.append(problem(error));
 		}
 		submitButton.removeAttribute("aria-disabled");
 	}
@@ -76,6 +111,7 @@ export function openDialog(title, content, action, submit) {
 	);
 	document.body.append(dialog);
 	dialog.showModal();
+	return dialog;
 }
 
 /** A button that explains `act` and asks for confirmation. */

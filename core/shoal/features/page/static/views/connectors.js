@@ -1,72 +1,132 @@
-// Shows, tests and removes inputs and outputs.
+// Shows, adds, edits, tests and removes inputs and outputs.
 
 import { get, hasGlobalRole, inStore, request } from "../api.js";
 import { h, patch } from "../dom.js";
 import { number } from "../format.js";
 import { confirmButton } from "../forms.js";
 import { polled } from "../polling.js";
-import { badge, card, cards, facts, heading, hint, notice, row, stack, text, time, warning } from "../widgets.js";
+import {
+	badge,
+	button,
+	card,
+	cards,
+	facts,
+	heading,
+	hint,
+	notice,
+	row,
+	stack,
+	text,
+	time,
+	warning,
+} from "../widgets.js";
+import { ownTopics, SLOW } from "./connector-changes.js";
+import { openConnectorDialog } from "./connector-form.js";
+import { advice, connectorProblems, discovered } from "./connector-problems.js";
+
+/** An output reads its events through a hidden subscription, whose name has this prefix. */
+const OUTPUT_PREFIX = "$output:";
 
 export function connectorsView(_parameters, signal) {
 	if (!hasGlobalRole("read"))
 		return [heading("Connectors"), notice("To see inputs and outputs, sign in with a token for all streams.")];
-	const results = h("div", { class: "stack", role: "status" });
+	const isAdmin = hasGlobalRole("admin");
+	const results = testResults(() => list.refresh());
 	const list = polled(signal, 2000, async () => {
 		const [{ inputs }, { outputs }] = await Promise.all([get(inStore("inputs")), get(inStore("outputs"))]);
-		const show = (kind) => (each) =>
-			connectorCard(kind, each, hasGlobalRole("admin") && actions(kind, each.name, results, list.refresh));
+		const show = (kind) => (each) => connectorCard(kind, each, isAdmin ? results : null);
 		if (inputs.length || outputs.length) return cards(inputs.map(show("input")), outputs.map(show("output")));
 		return card(
 			"No inputs or outputs yet",
 			hint(
-				"`shoal input set` stores the messages of an MQTT broker. `shoal output set` sends events to PostgreSQL, InfluxDB, MQTT or another shoal.",
+				"An input stores the messages of an MQTT broker. An output sends events to PostgreSQL, InfluxDB, MQTT or another shoal.",
+				!isAdmin && " An admin can add them.",
 			),
 		);
 	});
-	return [heading("Connectors"), results, list];
+	const adding = (kind) => button(`Add an ${kind}`, () => openConnectorDialog(kind, null, results.onSaved(kind)));
+	return [heading("Connectors", isAdmin && row(adding("input"), adding("output"))), results.element, list];
 }
 
-function connectorCard(kind, { name, url, topics, stream_pattern, status }, controls) {
-	const { state, last_error, last_error_at, last_success_at } = status;
+/** Shows the outcome of the latest action. As on the command line, a connector is tested when it has been saved. */
+function testResults(refresh) {
+	const element = h("div", { class: "stack", role: "status" });
+	let latest = 0;
+	async function test(kind, name, saved) {
+		const turn = ++latest;
+		patch(element, saved?.(), notice("Testing ", text(name), "…"));
+		element.scrollIntoView({ block: "nearest" });
+		const failed = saved ? " is saved and keeps trying, but does not work yet: " : " does not work: ";
+		const outcome = await request("POST", inStore(`${kind}s`, name, "test"), SLOW).then(
+			({ target, error }) =>
+				error
+					? warning(text(name), failed, text(target, 200), ": ", advice(error))
+					: notice(text(target, 200), " can be reached."),
+			(error) => warning(text(name), " could not be tested: ", text(error.message, 600)),
+		);
+		if (turn === latest) patch(element, saved?.(), outcome);
+	}
+	const onSaved =
+		(kind) =>
+		({ name, status }) => {
+			refresh();
+			const saved = () => notice("Saved ", text(name), ". ", status.last_change && advice(status.last_change));
+			test(kind, name, saved);
+		};
+	function clear() {
+		latest++;
+		patch(element);
+		return refresh();
+	}
+	return { element, test, onSaved, clear };
+}
+
+/** `results` is null for a user who may only look. */
+function connectorCard(kind, connector, results) {
+	const { name, url, exclude, discover, stream_pattern, status } = connector;
+	const topics = ownTopics(connector.topics ?? []);
 	const ofKind =
 		kind === "input"
-			? { From: text(url, 200), Topics: text(topics.join(" "), 300), Skipped: number(status.skipped) }
+			? {
+					From: text(url, 200),
+					Discovery: discover && (status.discovery?.settled ? discovered(status.discovery) : "on"),
+					Topics: topics.length > 0 && text(topics.join(" "), 300),
+					Excluded: exclude.length > 0 && text(exclude.join(" "), 300),
+					Skipped: number(status.skipped),
+				}
 			: {
 					To: text(url, 200),
 					Streams: text(stream_pattern ?? "all"),
 					Lag: status.lag === null ? "unknown" : number(status.lag),
 					Parked: number(status.parked),
 				};
-	const error = last_error && [text(last_error, 500), h("br"), time(last_error_at)];
 	return card(
 		null,
-		row(h("h2", {}, text(name)), kind, badge(state !== "failing", state)),
+		row(h("h2", {}, text(name)), kind, badge(status.state !== "failing", status.state)),
 		facts({
 			...ofKind,
 			Lost: number(status.lost),
 			Rate: `${number(status.rate_per_s)} events/s`,
-			"Last success": last_success_at ? time(last_success_at) : "none yet",
+			"Last success": status.last_success_at ? time(status.last_success_at) : "none yet",
 		}),
-		stack(
-			error && (state === "failing" ? warning(error) : notice("Last error: ", error)),
-			status.refusals.map(({ subject, reason }) =>
-				warning(kind === "input" ? "Problem with " : "Parked: ", text(subject, 200), ": ", text(reason, 300)),
-			),
-			(status.warnings ?? []).map((each) => warning(text(each, 500))),
-		),
-		controls,
+		stack(connectorProblems(kind, connector, results?.onSaved(kind))),
+		results && actions(kind, connector, results),
 	);
 }
 
-function actions(kind, name, results, refresh) {
-	async function test() {
-		const { target, error } = await request("POST", inStore(`${kind}s`, name, "test"), { timeoutMs: 30_000 });
-		patch(results, error ? warning(text(target), ": ", text(error, 500)) : notice(text(target), " can be reached."));
-	}
+function actions(kind, connector, results) {
+	const { name, status } = connector;
+	const parked = (action) => () =>
+		request("POST", inStore("subscriptions", OUTPUT_PREFIX + name, "parked", action)).then(results.clear);
 	return row(
-		confirmButton("Test", ["The node connects to the other side of ", text(name), ", and transfers nothing."], test),
+		button("Edit", () => openConnectorDialog(kind, connector, results.onSaved(kind))),
+		button("Test", () => results.test(kind, name)),
 		confirmButton("Remove", [text(name), " is deleted with its progress. Transferred events remain."], () =>
-			request("DELETE", inStore(`${kind}s`, name), { timeoutMs: 30_000 }).then(refresh),
+			request("DELETE", inStore(`${kind}s`, name), SLOW).then(results.clear),
 		),
+		status.parked > 0 && [
+			confirmButton("Send parked events again", "Those that are refused again are parked again.", parked("replay")),
+			confirmButton("Give up parked events", "They are never sent, but stay in the store.", parked("skip")),
+		],
 	);
 }

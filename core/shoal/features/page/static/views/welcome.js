@@ -1,0 +1,121 @@
+// What the view Now shows while a store has no sensors: the ways to get some that this user's role allows.
+
+import { get, hasGlobalRole, hasRole, inStore, session } from "../api.js";
+import { patch } from "../dom.js";
+import { count } from "../format.js";
+import { field, folded, form } from "../forms.js";
+import { coalesced, repeat } from "../polling.js";
+import { badge, block, button, card, cards, hint, link, notice, problem, row, stack, text } from "../widgets.js";
+import { add, brokerAddress, loginFields, withLogin } from "./connector-changes.js";
+import { connectorProblems, discovered } from "./connector-problems.js";
+
+const INPUT_NAME = "home";
+const POLL_MS = 1500;
+
+/** An element that keeps itself up to date until `signal` is aborted or it is removed. It holds a form: never patch it. */
+export function welcome(signal) {
+	const others = hasRole("append") ? "" : " An admin can connect an MQTT broker, or give you a token that may append.";
+	return stack(
+		card("No sensors yet", hint(`A stream appears here as soon as its events have numbers or states.${others}`)),
+		cards(hasGlobalRole("read") && brokerCard(signal), hasRole("append") && appendCard()),
+	);
+}
+
+function brokerCard(signal) {
+	const [progress, errors, removed] = [stack(), stack(), new AbortController()];
+	const isAdmin = hasGlobalRole("admin");
+	const refresh = coalesced(async () => {
+		try {
+			const { inputs } = await get(inStore("inputs"));
+			patch(progress, inputs.map(describe));
+			patch(errors);
+			element.hidden = !isAdmin && !inputs.length;
+			if (connect) connect.hidden = inputs.length > 0;
+			if (inputs.length) connect?.reset();
+		} catch (error) {
+			patch(errors, problem(error));
+		}
+	});
+	async function edit(input) {
+		const { openConnectorDialog } = await import("./connector-form.js");
+		if (!document.querySelector("dialog")) openConnectorDialog("input", input, refresh);
+	}
+	function describe(input) {
+		const { state } = input.status;
+		const onclick = () => edit(input).catch((error) => patch(errors, problem(error)));
+		return stack(
+			row(text(input.url, 200), badge(state !== "failing", state)),
+			outlook(input),
+			connectorProblems("input", input, isAdmin && refresh),
+			row(isAdmin && button("Edit", onclick), link("connectors", {}, "All inputs and outputs")),
+		);
+	}
+	const connect = isAdmin ? brokerForm(refresh) : null;
+	const element = card(isAdmin ? "Connect an MQTT broker" : "MQTT broker", connect, progress, errors);
+	progress.role = "status";
+	element.hidden = !isAdmin;
+	let wasShown = false;
+	repeat(removed.signal, POLL_MS, () => {
+		if (signal.aborted || (wasShown && !element.isConnected)) return removed.abort();
+		wasShown = element.isConnected;
+		return refresh();
+	});
+	return element;
+}
+
+function brokerForm(onSaved) {
+	async function connect(values) {
+		const url = withLogin(brokerAddress(values.url.trim()), values);
+		await add("input", INPUT_NAME, { url, discover: true });
+		await onSaved();
+	}
+	const help = "shoal finds the sensors of Home Assistant, Zigbee2MQTT, ESPHome, Tasmota and Shelly.";
+	const address = { required: true, inputmode: "url", autocomplete: "off", placeholder: "broker.local", help };
+	const content = [field("Address of the broker", "url", address), folded("Login", loginFields("Password"))];
+	return form(content, "Connect", connect);
+}
+
+/** What the input is doing, and why there is no tile yet. */
+function outlook({ status }) {
+	if (status.state === "starting") return notice("Connecting…");
+	if (status.state === "failing") return hint("The input is saved, and the node keeps trying.");
+	if (status.transferred)
+		return notice(
+			`Stored ${count(status.transferred, "message")}. If no tile appears, they have no numbers or states: see `,
+			link("events", {}, "Events"),
+			".",
+		);
+	const { discovery } = status;
+	if (discovery && !discovery.settled) return notice("Connected. Looking for sensors…");
+	if (discovery && !discovery.topics) return notice("Connected, but no sensor has announced itself yet.");
+	return [
+		notice("Connected. ", discovery && `Found ${discovered(discovery)}. `, "Waiting for the first reading…"),
+		hint("Some sensors report only every few minutes. The broker must also let this user read their topics."),
+	];
+}
+
+function appendCard() {
+	const isHttps = location.protocol === "https:";
+	return card(
+		"Append a reading",
+		hint("Paste this into a terminal. Any program can send the same request."),
+		block(appendCommand(isHttps)),
+		session.token && hint("It asks for your token, unless `SHOAL_TOKEN` is set."),
+		isHttps && hint("If the certificate is from `shoal ca`, first run `export SHOAL_CA_FILE=shoal-ca/ca.pem`."),
+	);
+}
+
+/** A command for bash and zsh. It leaves the token out, which would otherwise be on the screen and in the history. */
+function appendCommand(isHttps) {
+	const stream = (session.access.streams[0] ?? "*").replaceAll("*", "kitchen").replaceAll("?", "1");
+	const url = new URL(inStore("streams", stream), location.href);
+	const lines = [
+		session.token && `[ "$SHOAL_TOKEN" ] || { printf 'Token: '; read -rs SHOAL_TOKEN; } &&`,
+		`curl '${url.origin}${url.pathname.replaceAll("'", "%27")}'`,
+		session.token && '  -H "Authorization: Bearer $SHOAL_TOKEN"',
+		isHttps && `  \${SHOAL_CA_FILE:+--cacert} \${SHOAL_CA_FILE:+"$SHOAL_CA_FILE"}`,
+		"  -H 'Content-Type: application/json'",
+		`  -d '[{"event_type": "reading", "data": {"temperature": 21.5}}]'`,
+	];
+	return lines.filter(Boolean).join(" \\\n");
+}
