@@ -144,6 +144,17 @@ def test_an_edit_keeps_the_login_and_the_other_options(page, visit, node, store_
     node.call("DELETE", path)
 
 
+def test_a_button_excludes_the_topic_that_the_advice_names(page, visit, node, store_name, broker) -> None:
+    path = f"/v1/stores/{store_name}/inputs/home"
+    broker.publish("camera/image", "x" * 200, retain=True)
+    node.call("PUT", path, {"url": broker.url, "topics": ["#"], "exclude": ["a"], "max_message_bytes": 100})
+    visit("connectors")
+    confirm(card(page, "home"), "Exclude the topic", "no longer stored")
+    expect(card(page, "home")).to_contain_text("camera/image had a problem, and is excluded now")
+    assert definition(node, path)["exclude"] == ["a", "camera/image"]
+    node.call("DELETE", path)
+
+
 @pytest.mark.parametrize(
     ("target", "typed", "user", "saved"),
     [

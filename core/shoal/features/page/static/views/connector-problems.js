@@ -2,8 +2,8 @@
 
 import { h } from "../dom.js";
 import { count } from "../format.js";
-import { confirmButton } from "../forms.js";
-import { notice, row, text, time, warning } from "../widgets.js";
+import { FieldError, field, openDialog } from "../forms.js";
+import { button, notice, row, text, time, warning } from "../widgets.js";
 import { change } from "./connector-changes.js";
 
 // The node words its advice for the command line.
@@ -32,20 +32,13 @@ export const discovered = ({ devices, topics }) => `${count(devices, "device")} 
 /** The error, refusals and warnings of a connector. Without `onSaved`, the user may not change it. */
 export function connectorProblems(kind, { name, exclude, status }, onSaved) {
 	const error = status.last_error && [advice(status.last_error), h("br"), time(status.last_error_at)];
-	function excludeButton(filter) {
-		const consequence = [
-			"The messages of ",
-			text(filter, 256),
-			" are no longer stored. Stored events remain. To undo this, edit the input.",
-		];
-		const withFilter = (newest) => ({ exclude: [...new Set([...newest.exclude, filter])] });
-		return row(confirmButton("Exclude the topic", consequence, () => change(kind, name, withFilter).then(onSaved)));
-	}
-	function refusal({ subject, reason, exclude: filter }) {
-		if (filter && exclude.includes(filter)) return notice(text(subject, 200), " had a problem, and is excluded now.");
+	function refusal({ subject, reason }) {
+		const excludable = kind === "input" && reason.includes("exclude the topic");
+		if (excludable && exclude.includes(subject))
+			return notice(text(subject, 200), " had a problem, and is excluded now.");
 		return [
 			warning(kind === "input" ? "Problem with " : "Parked: ", text(subject, 200), ": ", advice(reason)),
-			filter && onSaved && excludeButton(filter),
+			excludable && onSaved && row(button("Exclude the topic", () => openExcludeDialog(name, subject, onSaved))),
 		];
 	}
 	return [
@@ -53,4 +46,16 @@ export function connectorProblems(kind, { name, exclude, status }, onSaved) {
 		status.refusals.map(refusal),
 		(status.warnings ?? []).map((each) => warning(advice(each))),
 	];
+}
+
+function openExcludeDialog(name, subject, onSaved) {
+	async function exclude({ exclude: topic }) {
+		// The status masks secrets and shortens long topics, and such a filter would match nothing.
+		if (topic === subject && /\*\*\*|…/.test(topic))
+			throw new FieldError("exclude", "A part of this topic is not shown. Write + in the place of that level.");
+		onSaved(await change("input", name, (newest) => ({ exclude: [...new Set([...newest.exclude, topic])] })));
+	}
+	const help = "Its messages are no longer stored. Stored events remain. To undo this, edit the input.";
+	const content = field("Topic", "exclude", { required: true, value: subject, help });
+	openDialog("Exclude the topic?", content, "Exclude the topic", exclude);
 }

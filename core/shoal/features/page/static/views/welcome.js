@@ -12,7 +12,7 @@ import { connectorProblems, discovered } from "./connector-problems.js";
 const INPUT_NAME = "home";
 const POLL_MS = 1500;
 
-/** An element that keeps itself up to date until `signal` is aborted or it is removed. It holds a form: never patch it. */
+/** An element that keeps itself up to date until `signal` is aborted. It holds a form: never patch it. */
 export function welcome(signal) {
 	const others = hasRole("append") ? "" : " An admin can connect an MQTT broker, or give you a token that may append.";
 	return stack(
@@ -22,7 +22,7 @@ export function welcome(signal) {
 }
 
 function brokerCard(signal) {
-	const [progress, errors, removed] = [stack(), stack(), new AbortController()];
+	const [progress, errors] = [stack(), stack()];
 	const isAdmin = hasGlobalRole("admin");
 	const refresh = coalesced(async () => {
 		try {
@@ -54,12 +54,7 @@ function brokerCard(signal) {
 	const element = card(isAdmin ? "Connect an MQTT broker" : "MQTT broker", connect, progress, errors);
 	progress.role = "status";
 	element.hidden = !isAdmin;
-	let wasShown = false;
-	repeat(removed.signal, POLL_MS, () => {
-		if (signal.aborted || (wasShown && !element.isConnected)) return removed.abort();
-		wasShown = element.isConnected;
-		return refresh();
-	});
+	repeat(signal, POLL_MS, refresh);
 	return element;
 }
 
@@ -87,10 +82,12 @@ function outlook({ status }) {
 		);
 	const { discovery } = status;
 	if (discovery && !discovery.settled) return notice("Connected. Looking for sensors…");
-	if (discovery && !discovery.topics) return notice("Connected, but no sensor has announced itself yet.");
+	if (discovery && !discovery.topics) return notice("Connected. Waiting for sensors…");
 	return [
 		notice("Connected. ", discovery && `Found ${discovered(discovery)}. `, "Waiting for the first reading…"),
-		hint("Some sensors report only every few minutes. The broker must also let this user read their topics."),
+		hint(
+			"Some sensors report only every few minutes. If none arrives, check the input's topics, and that the broker lets this user read them.",
+		),
 	];
 }
 
