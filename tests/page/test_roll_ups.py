@@ -109,7 +109,8 @@ def test_a_range_that_begins_among_roll_ups_splits_none(page, visit, store) -> N
     visit(between(2.4, 2.4 + 30 * 24))
     expect(page.locator(".chart")).to_contain_text("Lowest 15")
     expect(page.locator(".chart")).not_to_contain_text(NOTE)
-    assert [each["every"] for each in requests] == ["1h"]
+    # The chart loads again when the live events begin.
+    assert {each["every"] for each in requests} == {"1h"}
 
 
 def test_all_of_a_long_history_is_read_in_aligned_intervals(page, visit, store) -> None:

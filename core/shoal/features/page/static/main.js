@@ -57,6 +57,7 @@ async function showView(event) {
 	}
 	for (const entry of document.querySelectorAll("header nav a")) {
 		entry.ariaCurrent = entry.hash === `#/${section === "retention" ? "streams" : section}` ? "page" : null;
+		if (entry.ariaCurrent) entry.parentNode.scrollLeft = entry.offsetLeft - 100; // a phone shows only some
 	}
 	document.querySelector("dialog")?.close();
 	main.replaceChildren(hint("Loading…"));

@@ -1,4 +1,4 @@
-// A live chart of lines or of bands of states. Mouse, touch and the arrow keys move its cursor.
+// A live chart of lines, of a counter's bars or of bands of states. Mouse, touch and the arrow keys move its cursor.
 
 import { h, patch } from "../dom.js";
 import { eventMs } from "../fields.js";
@@ -8,7 +8,8 @@ import { coalesced, repeat } from "../polling.js";
 import { nodeNowMs, status } from "../status.js";
 import { address, badge, hint, problem, row, stack, text } from "../widgets.js";
 import { alarmsOf } from "./alarms.js";
-import { bandShapes, box, label, lineShapes, lineStyle, path, stateStyle } from "./plot.js";
+import { barExtent, barShapes, barsOf, totalOf, wholePeriods } from "./bars.js";
+import { bandShapes, box, keepOnScreen, label, lineShapes, lineStyle, path, stateStyle } from "./plot.js";
 import { RANGES } from "./ranges.js";
 import { clamp, formatValue, percent, timeTicks, valueTicks } from "./scales.js";
 import { Series } from "./series.js";
@@ -16,6 +17,9 @@ import { Series } from "./series.js";
 const CLOCK_SLACK_MS = 60_000;
 const RELOAD_MS = 300_000; // removals and corrected times do not arrive as live events
 const DRAG_PIXELS = 8;
+const SNAP_PIXELS = 5;
+const FEW_LINES = 3;
+const MANY_LINES = 12;
 
 const iso = (ms) => new Date(ms).toISOString();
 const key = (style) => h("svg", { class: `key ${style}`, "aria-hidden": "true" }, path("", "M0,6H24"));
@@ -44,25 +48,29 @@ export class Chart {
 	/**
 	 * `lines` are arguments for Series, and the scale includes `floor`. `range` is a length in ms or `{from, until}`.
 	 * The large chart calls `zoom` with a dragged range, and `toggle` with a clicked label.
+	 * `raw` draws a counter's readings instead of bars. A `compact` chart has no heading, values or axes.
 	 */
-	constructor({ title, lines, unit = "", floor = Infinity, control, small, zoom, toggle, hidden }, range) {
-		Object.assign(this, { title, floor, small, zoom, toggle, range, unit: visible(unit ?? "", 20) });
+	constructor({ title, lines, unit, floor = Infinity, control, small, zoom, toggle, hidden, raw, compact }, range) {
+		Object.assign(this, { title, floor, small: small || compact, compact, zoom, toggle, range, givenUnit: unit });
 		this.hidden = new Set(hidden);
 		this.lengthMs = range.until - range.from || range;
 		const long = this.lengthMs > RANGES.get("Hour");
-		this.series = lines.map((line) => new Series({ ...line, query: (long && line.coarse) || line.query }));
 		const [{ query, info, ...other }] = lines;
 		const plain = lines.length === 1 && !Object.keys(other).length;
+		this.series = lines.map(
+			(line) => new Series({ ...line, query: (long && line.coarse) || line.query, raw: raw || !plain }),
+		);
 		this.href = address("chart", {
 			...(plain ? query : { lines: JSON.stringify(lines.map(({ info, ...line }) => line)) }),
 			title: info ? null : title, // a field's name does not say which stream it is from
-			unit,
+			unit: unit === info?.unit ? null : unit,
 			range: [...RANGES].find(([, ms]) => ms === range)?.[0],
 		});
 		const heading = !zoom && row(h(small ? "h3" : "h2", {}, h("a", { href: this.href }, text(title))), control);
-		const plot = h("div", { class: "plot" }, this.#yAxis, this.#plot, this.#tip);
-		const name = small ? "chart small" : `card chart${zoom ? " large" : ""}`;
-		this.element = h(small ? "div" : "section", { class: name }, heading, this.#values, plot, this.#caption);
+		const plot = h("div", { class: "plot" }, !compact && this.#yAxis, this.#plot, this.#tip);
+		const name = this.small ? `chart small${compact ? " compact" : ""}` : `card chart${zoom ? " large" : ""}`;
+		const top = !compact && [heading, this.#values];
+		this.element = h(this.small ? "div" : "section", { class: name }, top, plot, this.#caption);
 		this.#listen();
 		this.draw();
 	}
@@ -81,6 +89,22 @@ export class Chart {
 		this.draw();
 	}
 
+	/** The given unit, or the one that all lines have. */
+	get unit() {
+		const units = new Set(this.series.flatMap(({ lines }) => lines.map(({ info }) => info?.unit)));
+		return visible(this.givenUnit || (units.size === 1 && [...units][0]) || "", 20);
+	}
+
+	/** The period of each bar, or null if the chart has no bars. */
+	get period() {
+		return this.series[0].period;
+	}
+
+	/** Where the time axis begins. Bars begin before the range, so that each covers a whole period. */
+	get shownFrom() {
+		return this.#view.from;
+	}
+
 	get sampled() {
 		return this.series.some(({ response }) => response.sampled);
 	}
@@ -96,7 +120,7 @@ export class Chart {
 	}
 
 	add({ events, gap }) {
-		const { from = -Infinity, until = nodeNowMs() + CLOCK_SLACK_MS } = this.range;
+		const { from = -Infinity, until = nodeNowMs() + CLOCK_SLACK_MS } = this.range.until ? this.#view : {};
 		let changed = false;
 		for (const series of this.series) {
 			series.stale ||= gap;
@@ -106,32 +130,45 @@ export class Chart {
 		if (changed) this.draw();
 	}
 
-	draw() {
-		const all = this.series.flatMap((series) => series.lines);
+	/** Work out what is shown: the times, and the runs of points or the bars of each line. */
+	#arrange(all) {
 		const lines = all.filter((line) => !this.hidden.has(line.label));
 		// Timestamps come from the leader's clock, which may be ahead of this node's.
 		const now = Math.max(nodeNowMs(), ...all.map(({ points }) => points.at(-1)?.ms ?? 0));
 		const first = Math.min(now - 60_000, ...all.map(({ points }) => points[0]?.start ?? now));
-		const { from = this.range === Infinity ? first : now - this.range, until = now } = this.range;
+		this.from = this.range.from ?? (this.range === Infinity ? first : now - this.range);
+		this.until = this.range.until ?? now;
+		const { period } = this;
+		const [from, until] = period ? wholePeriods(period, this.from, this.until) : [this.from, this.until];
 		const end = Math.min(now, until);
-		Object.assign(this, { from, until });
 		for (const line of all) line.dropBefore(from);
-		const points = lines.flatMap((line) => line.points.filter(({ ms }) => ms + line.maxGapMs >= from));
-		const values = points.flatMap(({ min, max, last }) => [min, max, last]);
+		const runs = new Map(lines.map((line) => [line, period ? [] : line.runs(from, end)]));
+		const bars = period && new Map(lines.map((line) => [line, this.sampled ? [] : barsOf(line, period, from)]));
+		return { lines, from, until, end, runs, bars, x: (ms) => percent(ms, from, until) };
+	}
+
+	draw() {
+		const all = this.series.flatMap((series) => series.lines);
+		this.#view = this.#arrange(all);
+		const { lines, from, until, end, runs, bars, x } = this.#view;
+		const shown = (line) => runs.get(line).flat();
+		const values = lines.flatMap((line) =>
+			shown(line).flatMap(({ min, max, last }) => [min, max, last].map((each) => line.word(each))),
+		);
 		const states = typeof values[0] === "string" ? [...new Set(values)].sort() : null;
 		const alarms = alarmsOf(this.series);
 		const firings = alarms.firings.filter((each) => each.until >= from && each.from <= until);
-		const x = (ms) => percent(ms, from, until);
 		const style = (line) => (states ? "" : lineStyle(all.indexOf(line)));
-		this.#view = { lines, end, x, style, firings, rules: alarms.texts };
+		Object.assign(this.#view, { style, firings, rules: alarms.texts, unit: this.unit });
 
 		let [shapes, labels, ticks, summary] = [[], [], [], this.#emptyText()];
 		if (states) {
-			[shapes, labels] = bandShapes(lines, states, end, x, this.#width);
+			[shapes, labels] = bandShapes(lines, runs, states, x, this.#width);
 			summary = `States: ${visible(states.join(", "), 200)}`;
-		} else if (values.length) [shapes, labels, ticks, summary] = this.#numbers(values, alarms.limits);
+		} else if ([...(bars?.values() ?? [])].flat().length) [shapes, ticks, summary] = this.#bars();
+		else if (values.length) [shapes, labels, ticks, summary] = this.#numbers(values, alarms.limits);
 		const fewest = until - from > 120_000 ? 4 : 2; // a short range has wider labels, with seconds
-		const times = timeTicks(from, until, Math.max(fewest, this.#width / 80));
+		const times = this.compact ? [] : timeTicks(from, until, Math.max(fewest, this.#width / 80));
 		patch(
 			this.#shapes,
 			path("grid", `M0,100H100${times.map(([ms]) => `M${x(ms)},0V100`).join("")}`),
@@ -156,27 +193,45 @@ export class Chart {
 			all.map((line) => this.#latest(line)),
 		);
 		const legend = states?.slice(0, 12).map((each) => h("span", {}, key(stateStyle(each, states)), text(each)));
-		patch(this.#caption, this.#describe(values.length > 0, legend || `${summary}.`));
+		patch(this.#caption, this.#describe(shapes.length > 0, legend || `${summary}.`));
 		this.#drawCursor();
+	}
+
+	/** Set a scale that covers `min` to `max`. Returns its grid and the labels of its ticks. */
+	#scale(min, max) {
+		const { step, ticks } = valueTicks(min, max, this.zoom ? 7 : this.small ? 2 : 3);
+		const y = (value) => percent(value, ticks.at(-1), ticks[0]);
+		Object.assign(this.#view, { y, step: step / 10 });
+		const axis = ticks.map((tick) => formatValue(tick, this.#view.unit === "B/s" ? "B/s" : "", step)).reverse();
+		return [!this.compact && path("grid", ticks.map((tick) => `M0,${y(tick)}H100`).join("")), axis];
+	}
+
+	/** The shapes, ticks and summary of a chart of bars. */
+	#bars() {
+		const { lines, bars, x, style } = this.#view;
+		const [lowest, highest] = barExtent([...bars.values()].flat());
+		const [grid, axis] = this.#scale(lowest, highest);
+		const y = (value) => this.#view.y(lowest ? value : Math.max(0, value));
+		const group = (line, index) => h("g", { class: style(line) }, barShapes(bars.get(line), index, lines.length, x, y));
+		const summary = `Increase per ${this.period.name}, at most ${this.#format(highest)}`;
+		return [[grid, lines.map(group)], axis, summary];
 	}
 
 	/** The shapes, labels, ticks and summary of a chart of numbers. */
 	#numbers(values, limits) {
-		const { lines, end, x, style } = this.#view;
+		const { lines, runs, x, style } = this.#view;
 		const [min, max] = [Math.min, Math.max].map((pick) => values.reduce((a, b) => pick(a, b)));
 		// A distant limit would flatten the line, so it is only named at the edge.
 		const margin = Math.max(4 * (max - min), Math.abs(max));
 		const near = limits.map(({ value }) => value).filter((value) => value >= min - margin && value <= max + margin);
-		const parts = this.zoom ? 7 : this.small ? 2 : 3;
-		const { step, ticks } = valueTicks(Math.min(this.floor, min, ...near), Math.max(max, ...near), parts);
-		const y = (value) => percent(value, ticks.at(-1), ticks[0]);
-		Object.assign(this.#view, { y, step: step / 10 });
+		const [grid, axis] = this.#scale(Math.min(this.floor, min, ...near), Math.max(max, ...near));
+		const { y } = this.#view;
 		const shapes = [
-			path("grid", ticks.map((tick) => `M0,${y(tick)}H100`).join("")),
-			lines.map((line) => h("g", { class: style(line) }, lineShapes(line, end, x, y))),
+			grid,
+			lines.map((line) => h("g", { class: style(line) }, lineShapes(line, runs.get(line), x, y))),
 			near.map((value) => path("limit", `M0,${y(value)}H100`)),
 		];
-		const labels = limits.map(({ name, side, value }) =>
+		const labels = (this.compact ? [] : limits).map(({ name, side, value }) =>
 			label(
 				`limit${y(value) < 15 ? " under" : ""}`,
 				1,
@@ -184,15 +239,16 @@ export class Chart {
 				`${visible(name, 20)}: ${side} ${this.#format(value)}`,
 			),
 		);
-		const axis = ticks.map((tick) => formatValue(tick, this.unit === "B/s" ? this.unit : "", step)).reverse();
 		return [shapes, labels, axis, `Lowest ${this.#format(min)}, highest ${this.#format(max)}`];
 	}
 
-	#format(value) {
-		return visible(formatValue(value, this.unit, this.#view.step), 60);
+	#format(value, line) {
+		const unit = this.#view.unit || visible(line?.info?.unit ?? "", 20);
+		return visible(formatValue(line ? line.word(value) : value, unit, this.#view.step), 60);
 	}
 
 	#emptyText() {
+		if (this.period && this.sampled) return "The node is still adding up the readings. The bars follow";
 		const series = this.series.find(({ response }) => response.numeric_fields);
 		if (!series) return "No values in this time. Try a longer range";
 		const others = series.response.numeric_fields.map((name) => visible(name, 40)).join(", ");
@@ -202,30 +258,41 @@ export class Chart {
 
 	/** A line's entry in the legend. */
 	#latest(line) {
-		const { end, style } = this.#view;
+		const { end, style, bars } = this.#view;
 		const point = line.points.at(-1);
 		const ageMs = this.range.until ? 0 : end - point?.ms;
+		const own = bars?.get(line);
+		const value = bars ? (own?.length ? totalOf(own) : undefined) : point?.last;
+		const silent = ageMs > Math.max(60_000, line.maxGapMs);
+		const since = own?.length > 0 && this.#since();
 		const content = [
-			line.label && h("small", {}, style(line) && key(style(line)), text(line.label, 40), " "),
-			h("strong", {}, h("bdi", {}, point ? this.#format(point.last) : "–")),
-			ageMs > 15_000 && h("small", {}, ` ${duration(ageMs / 1000)} ago `),
-			ageMs > Math.max(60_000, line.maxGapMs) && badge(false, "silent"),
+			line.label && h("small", {}, style(line) && key(style(line)), text(line.name, 40), " "),
+			h("strong", {}, h("bdi", {}, value === undefined ? "–" : this.#format(value, line))),
+			since && !line.label && h("small", {}, ` ${since} `),
+			(bars ? silent : ageMs > 15_000) && h("small", {}, ` ${duration(ageMs / 1000)} ago `),
+			silent && badge(false, "silent"),
 		];
 		if (!this.toggle || !line.label) return h("span", {}, content);
 		const pressed = String(!this.hidden.has(line.label));
 		return h("button", { type: "button", "aria-pressed": pressed, onclick: () => this.toggle(line.label) }, content);
 	}
 
+	#since() {
+		return this.range.until ? "in total" : `since ${this.period.format.format(this.#view.from)}`;
+	}
+
 	#describe(hasValues, summary) {
 		if (this.error) return problem(this.error);
 		if (!this.#reloadMs) return hint("Loading…");
+		const bars = this.compact && this.#view.bars && hasValues && [...this.#view.bars.values()].flat();
 		const notes = [
+			bars && h("span", {}, h("b", {}, this.#format(totalOf(bars))), ` ${this.#since()}`),
 			(!this.small || !hasValues) && h("span", {}, summary),
 			alarmNames(this.#view.firings),
 			this.#view.rules.map(({ name, value }) => h("span", {}, "Alarm ", text(name), " watches for ", text(value), ".")),
 			this.lost > 0 && badge(false, `Values may be missing: ${count(this.lost, "event")} lost to damage`),
 			this.#rollUpNote(),
-			this.sampled && " This is a sample, so short peaks may be missing. The exact values follow.",
+			this.sampled && !this.period && " This is a sample, so short peaks may be missing. The exact values follow.",
 			this.series.some(({ response }) => response.next) && " More streams match. Narrow the pattern to see them.",
 		];
 		return notes.some(Boolean) && hint(notes);
@@ -240,44 +307,69 @@ export class Chart {
 		return ` Before ${dateTime(until)}, the readings are rolled up into intervals of ${length}.`;
 	}
 
-	#drawCursor() {
-		const { lines, x, y, style, firings } = this.#view;
-		const ms = this.#cursorMs;
-		const read = lines.flatMap((line) => {
-			const point = ms !== null && line.points.findLast(({ start }) => start <= ms);
-			return point && ms - point.ms <= line.maxGapMs ? [{ line, ...point }] : [];
-		});
-		const dot = ({ line, ms: at, mean, last }) =>
-			path(`dots ${style(line)}`, line.stepped ? `M${x(ms)},${y(last)}h0.01` : `M${x(at)},${y(mean)}h0.01`);
-		const { from, to } = this.#pressed ?? {};
-		patch(
-			this.#cursor,
-			this.zoom && to && path("band", box(x(from), x(to), 0, 100)),
-			ms !== null && [path("", `M${x(ms)},0V100`), y && read.map(dot)],
+	/** The heading of the tip, the cursor's shapes, and the value of each line that is drawn at the time `ms`. */
+	#readLines(ms) {
+		const { lines, runs, from, until, x, y, style } = this.#view;
+		const dotMs = ((until - from) * SNAP_PIXELS) / (this.#width || Infinity);
+		const read = lines.map((line) => [line, line.at(runs.get(line), ms, dotMs)]).filter(([, point]) => point);
+		const dot = ([line, point]) =>
+			path(`dots ${style(line)}`, `M${x(line.stepped ? ms : point.ms)},${y(point.mean)}h0.01`);
+		const value = ([line, { min, max, mean }]) => {
+			const spread = min !== max && (!y || read.length <= MANY_LINES);
+			return [line, mean, spread && ` (${this.#format(min, line)} ${y ? "to" : "and"} ${this.#format(max, line)})`];
+		};
+		return [dateTime(new Date(ms)), [path("", `M${x(ms)},0V100`), y && read.map(dot)], read.map(value)];
+	}
+
+	/** Like #readLines, for the period that contains the time `ms`. */
+	#readBars(ms) {
+		const { bars, x, until } = this.#view;
+		const [start, end] = [0, 1].map((step) => this.period.start(Math.min(ms, until - 1), step));
+		const values = [...bars].flatMap(([line, own]) =>
+			own
+				.filter((bar) => bar.start === start)
+				.map(({ value, since }) => [line, value, since && ` since the reading of ${dateTime(new Date(since))}`]),
 		);
-		const value = ({ line, min, max, mean }) =>
+		const title = `${this.period.title(start)}${start <= nodeNowMs() && nodeNowMs() < end ? ", so far" : ""}`;
+		return [title, path("chosen", box(x(start), x(end), 0, 100)), values];
+	}
+
+	#drawCursor() {
+		const { x, style, firings, bars } = this.#view;
+		const ms = this.#cursorMs;
+		const [title, shapes, values] = ms === null ? [] : bars ? this.#readBars(ms) : this.#readLines(ms);
+		const { from, to } = this.#pressed ?? {};
+		patch(this.#cursor, this.zoom && to && path("band", box(x(from), x(to), 0, 100)), shapes);
+		if (ms === null) return patch(this.#tip);
+		const entry = ([line, value, note]) =>
 			h(
 				"span",
 				{},
-				line.label && [style(line) && key(style(line)), text(line.label, 30), " "],
-				h("b", {}, this.#format(mean)),
-				min !== max && ` (${this.#format(min)} ${y ? "to" : "and"} ${this.#format(max)})`,
+				line.label && [style(line) && key(style(line)), text(line.name, 60), " "],
+				h("b", {}, this.#format(value, line)),
+				note,
 			);
 		const slack = (this.until - this.from) / 100;
 		const fired = firings.filter((each) => each.from - slack <= ms && ms <= each.until + slack);
-		patch(
-			this.#tip,
-			ms !== null && [`${dateTime(new Date(ms))}: `, read.length ? read.map(value) : "no value", alarmNames(fired)],
-		);
+		patch(this.#tip, `${title}: `, values.length ? values.map(entry) : "no value", alarmNames(fired));
+		const { length } = this.#view.lines;
+		const isList = length > FEW_LINES && length <= MANY_LINES && this.#width > 700;
+		this.#tip.className = `tip${isList ? ` list ${x(ms) > 50 ? "before" : "after"}` : ""}`;
 		this.#tip.style.setProperty("--x", `${x(ms)}%`);
+		keepOnScreen(this.#tip);
+	}
+
+	/** The times at which the cursor stops, in order. */
+	#stops() {
+		const { runs, bars, from } = this.#view;
+		const times = bars
+			? [...bars.values()].flat().map(({ start, end }) => (start + end) / 2)
+			: [...runs.values()].flat(2).flatMap(({ ms, added }) => (added ? [] : Math.max(ms, from)));
+		return [...new Set(times)].sort((a, b) => a - b);
 	}
 
 	#listen() {
 		const plot = this.#plot;
-		const times = () =>
-			[...new Set(this.#view.lines.flatMap(({ points }) => points.map(({ ms }) => Math.max(ms, this.from))))].sort(
-				(a, b) => a - b,
-			);
 		const choose = (ms = null, announced = false) => {
 			this.#cursorMs = ms;
 			this.#tip.ariaLive = announced ? "polite" : "off";
@@ -285,16 +377,18 @@ export class Chart {
 		};
 		const timeAt = ({ clientX }) => {
 			const { left, width } = plot.getBoundingClientRect();
-			return this.from + clamp((clientX - left) / width, 0, 1) * (this.until - this.from);
+			const { from, until } = this.#view;
+			return from + clamp((clientX - left) / width, 0, 1) * (until - from);
 		};
 		plot.onpointermove = (event) => {
 			const ms = timeAt(event);
 			if (Math.abs(event.clientX - this.#pressed?.clientX) > DRAG_PIXELS) this.#pressed.to = ms;
-			const nearest = times().reduce(
+			const nearest = this.#stops().reduce(
 				(best, each) => (Math.abs(each - ms) < Math.abs(best - ms) ? each : best),
 				Infinity,
 			);
-			choose(Math.abs(nearest - ms) < (this.until - this.from) / 30 ? nearest : Math.min(ms, this.#view.end));
+			const snapMs = this.period ? 0 : ((this.until - this.from) * SNAP_PIXELS) / this.#width;
+			choose(Math.abs(nearest - ms) < snapMs ? nearest : ms);
 		};
 		plot.onpointerdown = (event) => {
 			if (event.button) return;
@@ -315,7 +409,7 @@ export class Chart {
 		// A finger hides the chart, so keep the values after a touch ends.
 		plot.onpointerleave = ({ pointerType }) => pointerType === "mouse" && choose();
 		plot.onkeydown = (event) => {
-			const all = times();
+			const all = this.#stops();
 			const ms = this.#cursorMs ?? all.at(-1);
 			const [ArrowLeft, ArrowRight] = [all.findLast((each) => each < ms) ?? ms, all.find((each) => each > ms) ?? ms];
 			const targets = { ArrowLeft, ArrowRight, Home: all[0], End: all.at(-1), Escape: null };

@@ -15,12 +15,14 @@ const isPartial = ({ error, lost, series }) =>
 export function csvButton(charts) {
 	return button("Download CSV", () => {
 		const hasGaps = charts().some((chart) => chart.lost);
-		const rows = [["stream_id", "field", "time", ...VALUES, ...(hasGaps ? ["lost"] : [])]];
+		const hasBars = charts().some((chart) => chart.period);
+		const columns = hasBars ? [...VALUES, "increase"] : VALUES;
+		const rows = [["stream_id", "field", "time", ...columns, ...(hasGaps ? ["lost"] : [])]];
 		for (const chart of charts())
 			for (const { query, lines, states, response } of chart.series)
 				for (const line of lines.filter((each) => !chart.hidden.has(each.label)))
-					for (const point of line.points.filter(({ ms }) => ms >= chart.from)) {
-						const values = VALUES.map((key) => (states && key === "mean" ? null : cell(point[key])));
+					for (const point of line.points.filter(({ ms }) => ms >= chart.shownFrom)) {
+						const values = columns.map((key) => (states && key === "mean" ? null : cell(point[key])));
 						if (hasGaps) values.push(response.lost ?? 0);
 						rows.push([cell(line.stream), cell(query.field), new Date(point.start).toISOString(), ...values]);
 					}

@@ -3,8 +3,9 @@
 import { h } from "../dom.js";
 import { visible } from "../format.js";
 
-const INACTIVE = /^(false|off|closed|no|idle|clear)$/i;
+const INACTIVE = /^(false|off|closed|no|idle|clear|dry|ok|normal|locked)$/i;
 const COLOURS = 6;
+const EDGE_PIXELS = 4;
 
 export const path = (name, d) => h("path", { class: name, d });
 export const label = (name, x, y, content) => h("text", { class: name, x: `${x}%`, y: `${y}%` }, content);
@@ -19,8 +20,7 @@ export const stateStyle = (state, states) =>
 		: `colour-${states.filter((each) => !INACTIVE.test(each)).indexOf(state) % COLOURS}`;
 
 /** The mean as a line, the range from minimum to maximum around it, and dots for lone values and the newest one. */
-export function lineShapes(line, until, x, y) {
-	const runs = line.runs(until);
+export function lineShapes(line, runs, x, y) {
 	const steps = (point, key, before) =>
 		`${x(point.start)},${y(before?.last ?? point[key])}V${y(point[key])}H${x(point.ms)}V${y(point.last)}`;
 	// A roll-up does not tell how the value moved within its interval, so it is drawn level.
@@ -41,12 +41,12 @@ export function lineShapes(line, until, x, y) {
 }
 
 /** The periods in which a line has one state, as `{state, left, right}`. */
-export function periods(line, until, x) {
-	return line.runs(until).flatMap((run) => {
+function periods(line, runs, x) {
+	return runs.flatMap((run) => {
 		const found = [];
 		for (const { start, ms, min, max, last } of run) {
 			// The order of the states within a point is unknown, except for the last.
-			for (const [index, state] of [...new Set([last, min, max])].reverse().entries()) {
+			for (const [index, state] of [...new Set([last, min, max].map((each) => line.word(each)))].reverse().entries()) {
 				const left = x(start + ((ms - start) * index) / 2);
 				if (found.length) found.at(-1).right = left;
 				if (found.at(-1)?.state !== state) found.push({ state, left });
@@ -58,14 +58,16 @@ export function periods(line, until, x) {
 }
 
 /** A band of states for each line, and the names that fit into it. `width` is the chart's, in pixels. */
-export function bandShapes(lines, states, until, x, width) {
+export function bandShapes(lines, runs, states, x, width) {
 	const height = 100 / lines.length;
 	const [shapes, names] = [[], []];
 	for (const [index, line] of lines.entries()) {
 		const [top, bottom] = [(index + (line.label ? 0.45 : 0.1)) * height, (index + 0.9) * height];
-		if (line.label) names.push(label("name", 0, top, visible(line.label, width / 13)));
+		if (line.label) names.push(label("name", 0, top, visible(line.name, width / 13)));
 		// Short periods are drawn last, so that long ones do not cover them.
-		for (const { state, left, right } of periods(line, until, x).sort((a, b) => a.left - a.right - b.left + b.right)) {
+		for (const { state, left, right } of periods(line, runs.get(line), x).sort(
+			(a, b) => a.left - a.right - b.left + b.right,
+		)) {
 			shapes.push(path(`state ${stateStyle(state, states)}`, box(left, right, top, bottom)));
 			if (((right - left) * width) / 100 > 9 * state.length + 12)
 				names.push(
@@ -74,4 +76,13 @@ export function bandShapes(lines, states, until, x, width) {
 		}
 	}
 	return [shapes, names];
+}
+
+/** Move `element` by as much as it lies outside the screen. */
+export function keepOnScreen(element) {
+	element.style.transform = "";
+	const { left, right, top, bottom } = element.getBoundingClientRect();
+	const shift = (start, end, size) => Math.max(EDGE_PIXELS - start, Math.min(0, size - EDGE_PIXELS - end));
+	const { clientWidth, clientHeight } = document.documentElement;
+	element.style.transform = `translate(${shift(left, right, clientWidth)}px, ${shift(top, bottom, clientHeight)}px)`;
 }

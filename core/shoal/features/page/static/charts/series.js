@@ -2,9 +2,11 @@
 
 import { getLocal, inStore } from "../api.js";
 import { eventMs, keysOf, numberAt, pointer, valueAt } from "../fields.js";
+import { offset } from "../format.js";
+import { addReading, periodFor, wholePeriods } from "./bars.js";
+import { Line, single } from "./line.js";
 import { alignedIntervals, widened } from "./ranges.js";
 
-const GAP_INTERVALS = 3.5;
 const MAX_LINES = 50;
 const STATE_CHARACTERS = 32;
 
@@ -16,70 +18,31 @@ export function matches(pattern, id) {
 	return new RegExp(`^${first}${rest.map((part, index) => `(?=(.*?${part}))\\${index + 1}`).join("")}`, "su").test(id);
 }
 
-/** A point summarises the values from `start` to `ms`. */
-const single = (ms, value) => ({ start: ms, ms, min: value, max: value, mean: value, last: value, count: 1 });
-
 const hasValues = ({ series, points, previous }) => (series ?? points).length > 0 || previous;
 
-/** The points of one stream. The first one may lie before the range. */
-class Line {
-	/** `info` describes the field, as in /v1/latest. */
-	constructor(stream, label, points, info) {
-		Object.assign(this, { stream, label, points });
-		const distances = points.slice(1).map((point, index) => (point.ms - points[index].ms) / point.count);
-		const usualMs = info?.interval_us / 1000 || distances.sort((a, b) => a - b)[(distances.length - 1) >> 1];
-		/** Whether the sensor reports only changes, so that each value holds until the next. */
-		this.stepped = info?.regular === false || !usualMs;
-		this.maxGapMs = this.stepped ? Infinity : Math.max(5000, GAP_INTERVALS * usualMs);
-	}
-
-	/** The points, split at outages. Unless an outage follows, the last value is extended to `until`. */
-	runs(until) {
-		const { points } = this;
-		const before = (index) => (points[index]?.start ?? until) - points[index - 1]?.ms || 0;
-		// A sensor may have reported less often in the past. Then the neighbouring distances are long too.
-		const isGap = (index) =>
-			before(index) > Math.max(this.maxGapMs, GAP_INTERVALS * Math.min(before(index - 1), before(index + 1)));
-		const runs = [];
-		for (const [index, point] of points.entries()) {
-			if (!index || isGap(index)) runs.push([]);
-			runs.at(-1).push(point);
-		}
-		if (points.length && !isGap(points.length)) runs.at(-1).push(single(until, points.at(-1).last));
-		return runs;
-	}
-
-	/** Drop the points before `from`. Keep the last one if it is the only point, or if its value still applies. */
-	dropBefore(from) {
-		const { points } = this;
-		const kept = this.stepped || typeof points[0]?.last === "string" ? 1 : 0;
-		while (points.length > 1 && points[kept].ms < from) points.shift();
-	}
-
-	merge(point, intervalMs) {
-		const index = this.points.findLastIndex(({ start }) => start <= point.ms);
-		const known = this.points[index];
-		if (!known || point.ms >= known.start + intervalMs) return this.points.splice(index + 1, 0, point);
-		if (point.min < known.min) known.min = point.min;
-		if (point.max > known.max) known.max = point.max;
-		if (point.ms >= known.ms) Object.assign(known, { ms: point.ms, last: point.last });
-		known.count += 1;
-		if (typeof point.last === "number") known.mean += (point.last - known.mean) / known.count;
-	}
+/** A line's name is the title of its stream, unless another line has the same. */
+function nameOf(id, titles) {
+	const title = titles.get(id);
+	return title && [...titles.values()].filter((each) => each === title).length === 1 ? title : id;
 }
 
 export class Series {
 	lines = [];
 	response = {};
 	stale = true;
+	/** The titles of the streams, by their ids. */
+	titles = new Map();
+	/** Whether the field is a counter, and the period of its bars if it is drawn so. */
+	counter = false;
+	period = null;
 	#pending = null;
 	#inUtc = false;
 
-	/** `query` has parameters of /v1/series. All numbers are multiplied by `factor`. */
-	constructor({ query, label = "", factor = 1, info }) {
-		Object.assign(this, { label, factor, info });
+	/** `query` has parameters of /v1/series. All numbers are multiplied by `factor`. `raw` draws a counter as a line. */
+	constructor({ query, label = "", factor = 1, info, raw }) {
+		Object.assign(this, { label, factor, info, raw });
 		this.query = query.stream ? query : { ...query, stream_pattern: query.stream_pattern || "*" };
-		if (!info) return;
+		if (!info || (info.counter && !raw)) return;
 		const value = info.kind === "number" ? info.value * factor : String(info.value);
 		this.lines = [new Line(query.stream, label, [single(info.epoch_us / 1000, value)], info)];
 	}
@@ -88,31 +51,29 @@ export class Series {
 		const pending = []; // live events that the response may lack
 		this.#pending = pending;
 		this.stale = false;
-		const { stream, stream_pattern, type, field } = this.query;
+		const { stream } = this.query;
 		const limit = stream ? null : MAX_LINES;
 		try {
-			const fields = new Map(this.info && [[stream, this.info]]);
-			if (!this.info) {
-				const isShown = (each) => sameField(each.field, field) && (!type || each.type === type);
-				for (const each of (await getLocal(inStore("latest"), { stream, stream_pattern, limit, with_values: true }))
-					.streams)
-					if (each.fields.some(isShown)) fields.set(each.stream_id, each.fields.find(isShown));
-			}
+			const fields = this.info ? new Map([[stream, this.info]]) : await this.#readFields(limit);
+			const all = (test) => fields.size > 0 && [...fields.values()].every(test);
 			const read = (states) => this.#read({ ...this.query, states, limit }, range, points);
-			let states = fields.size > 0 && [...fields.values()].every(({ kind }) => kind !== "number");
-			let response = await read(states);
+			const counter = all((each) => each.counter && each.kind === "number");
+			let states = all(({ kind }) => kind !== "number");
+			let [response, period] =
+				counter && !this.raw ? await this.#readBars({ ...this.query, limit }, range) : [await read(states), null];
 			// /v1/latest leaves out a text that has not changed lately.
 			if (!fields.size && !hasValues(response)) {
 				const texts = await read(true);
 				if (hasValues(texts)) [states, response] = [true, texts];
 			}
-			Object.assign(this, { states, response });
+			Object.assign(this, { states, response, counter, period });
 			this.lines = (response.series ?? [response]).map(({ stream_id = stream, points, previous }) => {
 				const all = points.map((point) => this.#point(point));
 				const rolledUpUntil = Date.parse(response.rolled_up_until);
 				for (const point of all) point.rolledUp = point.start < rolledUpUntil;
 				if (previous) all.unshift(single(previous.epoch_us / 1000, this.#scaled(previous.value)));
-				return new Line(stream_id, stream ? this.label : stream_id, all, fields.get(stream_id));
+				const [label, name] = stream ? [this.label] : [stream_id, nameOf(stream_id, this.titles)];
+				return new Line(stream_id, label, all, fields.get(stream_id), name);
 			});
 		} finally {
 			this.#pending = this.info = null;
@@ -132,15 +93,47 @@ export class Series {
 		if (this.states && (typeof value === "object" || value.length > STATE_CHARACTERS)) return;
 		const line = this.lines.find((each) => each.stream === stream_id);
 		// Only the node knows the kind and the interval of a new sensor.
-		this.stale ||= line ? line.points.length < 4 || (this.states && typeof value === "number") : !this.response.next;
+		const isNew = this.period ? !line?.info?.interval_us : line?.points.length < 4;
+		this.stale ||= line ? isNew || (this.states && typeof value === "number") : !this.response.next;
 		if (!line) return;
 		const point = single(eventMs(event), this.#scaled(value));
 		if (!this.states)
 			[point.min, point.max] = [min_field, max_field].map((name) => this.#scaled(numberAt(data, name) ?? value));
 		if (counted && point.ms <= line.points.at(-1)?.ms) this.stale = true;
+		else if (this.period) this.stale = !addReading(line, point, this.period) || this.stale;
 		else line.merge(point, this.response.interval_us / 1000);
 		this.stale ||= line.points.length > 1000;
 		return true;
+	}
+
+	/** What /v1/latest says about the field in each stream. */
+	async #readFields(limit) {
+		const { stream, stream_pattern, type, field } = this.query;
+		const { streams } = await getLocal(inStore("latest"), { stream, stream_pattern, limit, with_values: true });
+		const isShown = (each) => sameField(each.field, field) && (!type || each.type === type);
+		const found = streams.filter(({ fields }) => fields.some(isShown));
+		this.titles = new Map(found.map(({ stream_id, title }) => [stream_id, title]));
+		return new Map(found.map(({ stream_id, fields }) => [stream_id, fields.find(isShown)]));
+	}
+
+	/** Read a counter's increase in the whole periods that cover `range`. Returns the response and the period. */
+	async #readBars(query, range) {
+		const get = (more) => getLocal(inStore("series"), { ...query, ...more });
+		const [from, until] = [range.from, range.until].map(Date.parse);
+		const lengthMs = range.from ? until - from : (await get({ points: 1 })).interval_us / 1000;
+		async function read(period) {
+			const [start, end] = range.from ? wholePeriods(period, from, until) : [];
+			const whole = range.from && { from: Math.max(0, start) * 1000, until: end * 1000 - 1, previous: true };
+			const inZone = (zone) => get({ ...whole, every: period.every, zone, increase: true });
+			const response = await inZone(Intl.DateTimeFormat().resolvedOptions().timeZone).catch((error) => {
+				if (error.fields?.pointer !== "zone") throw error;
+				return inZone(offset(new Date())); // the node does not know the name
+			});
+			// A roll-up counts in one period, so a day's consumption would look like that of its first hour.
+			const fitting = periodFor(lengthMs, response.roll_up_us / 1000 || 0);
+			return fitting.ms > period.ms ? read(fitting) : [response, period];
+		}
+		return read(periodFor(lengthMs));
 	}
 
 	/** Read `range` in about `points` intervals. Long ranges get intervals that are aligned, as roll-ups are. */
@@ -172,9 +165,11 @@ export class Series {
 		return this.states ? String(value) : value * this.factor;
 	}
 
-	#point({ epoch_us, last_epoch_us, count, ...values }) {
+	#point({ epoch_us, last_epoch_us, count, increase, ...values }) {
 		const point = { start: (count > 1 ? epoch_us : last_epoch_us) / 1000, ms: last_epoch_us / 1000, count };
 		for (const key of ["min", "max", "mean", "last"]) point[key] = this.#scaled(values[key] ?? values.last);
-		return point;
+		if (increase === undefined) return point;
+		// The middle of the period is in the right one also if the node's offset differs from the browser's.
+		return { ...point, start: this.period.start(epoch_us / 1000 + this.period.ms / 2), increase };
 	}
 }

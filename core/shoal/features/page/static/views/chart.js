@@ -24,7 +24,16 @@ function list(json) {
 }
 
 export async function chartView(parameters, signal) {
-	const { stream, stream_pattern, type, field: name, min_field, max_field, unit = name && unitOf(name) } = parameters;
+	const {
+		stream,
+		stream_pattern,
+		type,
+		field: name,
+		min_field,
+		max_field,
+		raw,
+		unit = name && unitOf(name),
+	} = parameters;
 	const query = { stream, stream_pattern, type, field: name, min_field, max_field };
 	const lines = list(parameters.lines) ?? [{ query }];
 	if (!lines[0]?.query?.field) throw new Error("The address names no field. Open a chart from Now or from a stream.");
@@ -32,7 +41,6 @@ export async function chartView(parameters, signal) {
 	if ((parameters.from || parameters.until) && !(from < until))
 		throw new Error("The address needs two times in from and until, the earlier one first.");
 	const range = from < until ? null : RANGES.has(parameters.range) ? parameters.range : "Day";
-	const title = parameters.title || `${stream ?? stream_pattern ?? type ?? "*"}: ${lines[0].query.field}`;
 	const navigate = (changes) => location.assign(address("chart", { ...parameters, ...changes }));
 	function zoom(start, end) {
 		const first = Math.min(Math.max(0, start), LAST_MS);
@@ -47,7 +55,7 @@ export async function chartView(parameters, signal) {
 		chart.draw();
 	}
 	const hidden = list(parameters.hide);
-	const chart = new Chart({ title, lines, unit, zoom, toggle, hidden }, RANGES.get(range) ?? { from, until });
+	const chart = new Chart({ title: "", lines, unit, zoom, toggle, hidden, raw }, RANGES.get(range) ?? { from, until });
 	const links = () => rangeLinks("chart", { ...parameters, range, from: null, until: null });
 	const ranges = links();
 	/** A button that moves both ends of the range by multiples of its length. */
@@ -57,12 +65,15 @@ export async function chartView(parameters, signal) {
 			zoom(chart.from + start * length, chart.until + end * length);
 		});
 	await keepLive(() => [chart], signal)();
+	const title = parameters.title || titleOf(chart.series[0], query);
+	chart.title = title;
+	chart.draw();
 	return [
 		heading(
 			text(title),
 			csvButton(() => [chart]),
 			hasGlobalRole("admin") && alarmButton(chart, lines[0].query),
-			!parameters.lines && addToDashboard({ title, unit, query: chart.series[0].query }),
+			!parameters.lines && addToDashboard({ title, unit: chart.unit, query: chart.series[0].query }),
 		),
 		row(ranges),
 		chart.element,
@@ -70,11 +81,22 @@ export async function chartView(parameters, signal) {
 			move("Earlier", -0.5, -0.5),
 			move("Later", 0.5, 0.5),
 			move("Zoom out", -0.5, 0.5),
+			!parameters.lines && chart.series[0].counter && counterSwitch(raw, navigate),
 			hint("Drag across the chart to zoom in."),
 		),
 		settings(chart, parameters.lines ? null : query, navigate),
 	];
 }
+
+/** The stream's title and the field's label, as far as the node knows them. */
+function titleOf({ titles, lines, query }, { stream, stream_pattern, type }) {
+	const labels = new Set(lines.map(({ info }) => info?.label));
+	const label = (labels.size === 1 && [...labels][0]) || query.field;
+	return `${titles.get(stream) ?? stream ?? stream_pattern ?? type ?? "*"}: ${label}`;
+}
+
+const counterSwitch = (raw, navigate) =>
+	button(raw ? "Show consumption" : "Show readings", () => navigate({ raw: raw ? null : 1 }));
 
 function alarmButton(chart, { stream, stream_pattern, type, field }) {
 	return button("Make an alarm", () => {

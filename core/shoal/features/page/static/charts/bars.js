@@ -1,0 +1,94 @@
+// A counter's increase in each period of the viewer's calendar, and its bars.
+
+import { box, path } from "./plot.js";
+import { DAY_MS } from "./ranges.js";
+
+const HOUR_MS = 3_600_000;
+const RESET_BELOW = 0.9; // as on the node
+const NEAR_ZERO = 0.01;
+const DATE = { day: "numeric", month: "short" };
+
+function ofClock(every, name, ms, longestMs) {
+	const format = new Intl.DateTimeFormat(undefined, { ...DATE, hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
+	const start = (time, step = 0) => {
+		const localMs = time - new Date(time).getTimezoneOffset() * 60_000;
+		return time - (((localMs % ms) + ms) % ms) + step * ms;
+	};
+	return { every, name, ms, longestMs, start, format, title: (time) => format.formatRange(time, time + ms) };
+}
+
+function ofCalendar(every, name, days, longestDays, options, dateOf) {
+	const format = new Intl.DateTimeFormat(undefined, options);
+	const start = (time, step = 0) => new Date(...dateOf(new Date(time), step)).getTime();
+	const title = format.format;
+	// A day that lies weeks back at most needs neither its weekday nor its year.
+	const short = every === "1d" ? new Intl.DateTimeFormat(undefined, DATE) : format;
+	return { every, name, ms: days * DAY_MS, longestMs: longestDays * DAY_MS, start, format: short, title };
+}
+
+/** `start(time, step)` is the start of the period that contains `time`, or of a later one. */
+const PERIODS = [
+	ofClock("1m", "minute", 60_000, HOUR_MS / 3),
+	ofClock("5m", "5 minutes", 300_000, 3 * HOUR_MS),
+	ofClock("1h", "hour", HOUR_MS, 3 * DAY_MS),
+	ofCalendar("1d", "day", 1, 100, { weekday: "short", ...DATE, year: "numeric" }, (date, step) => [
+		date.getFullYear(),
+		date.getMonth(),
+		date.getDate() + step,
+	]),
+	ofCalendar("1mo", "month", 30, 4400, { month: "long", year: "numeric" }, (date, step) => [
+		date.getFullYear(),
+		date.getMonth() + step,
+	]),
+	ofCalendar("12mo", "year", 365, Infinity, { year: "numeric" }, (date, step) => [date.getFullYear() + step, 0]),
+];
+
+/** The period of the bars in a range of `lengthMs`. It is no shorter than `leastMs`. */
+export const periodFor = (lengthMs, leastMs = 0) =>
+	PERIODS.find(({ ms, longestMs }) => lengthMs <= longestMs && ms >= leastMs) ?? PERIODS.at(-1);
+
+/** The start and the end of the whole periods that cover a range. */
+export const wholePeriods = (period, from, until) => [period.start(from), period.start(until - 1, 1)];
+
+/** Add a live reading to the bars of `line`. Return false if only the node can tell what it adds, as after a reset. */
+export function addReading(line, point, period) {
+	const before = line.points.at(-1);
+	const continues = point.last >= RESET_BELOW * before?.last && before.last >= NEAR_ZERO * point.last;
+	if (!continues || point.ms < before.ms) return false;
+	const [start, increase] = [period.start(point.ms), point.last - before.last];
+	if (before.start === start && "increase" in before) {
+		before.increase += increase;
+		line.merge(point, Infinity);
+	} else line.points.push({ ...point, start, increase });
+	return true;
+}
+
+const rounded = (sum) => Number(sum.toFixed(9)); // differences of doubles leave a remainder
+
+/** The bars of a line from the time `from`. `since` is the time of the reading before, if whole periods lie between. */
+export const barsOf = ({ points }, period, from) =>
+	points.flatMap(({ start, increase, last }, index) => {
+		if (increase === undefined || start < from) return [];
+		const beforeMs = points[index - 1]?.ms;
+		const since = beforeMs < period.start(start, -1) && beforeMs;
+		return { start, end: period.start(start, 1), value: rounded(increase), reading: last, since };
+	});
+
+export const totalOf = (bars) => rounded(bars.reduce((sum, { value }) => sum + value, 0));
+
+/** The lowest and the highest value of the axis. A small dip of a counter is noise, and is drawn as zero. */
+export function barExtent(bars) {
+	const highest = bars.reduce((most, { value }) => Math.max(most, value), 0);
+	const isNoise = ({ value, reading }) => -value <= (highest / 10 || Math.abs(reading) / 1000);
+	const lowest = bars.reduce((least, bar) => (isNoise(bar) ? least : Math.min(least, bar.value)), 0);
+	return [lowest, highest];
+}
+
+/** The bars of the line `index` of `count`, which stand side by side. A period with readings has at least a stroke. */
+export function barShapes(bars, index, count, x, y) {
+	const shape = ({ start, end, value }) => {
+		const edge = (place) => x(start + (end - start) * (0.12 + (0.76 * place) / count));
+		return box(edge(index), edge(index + 1), y(value), y(0));
+	};
+	return bars.map((bar) => path("bar", shape(bar)));
+}

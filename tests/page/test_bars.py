@@ -1,0 +1,140 @@
+"""Tests the bars of counters, and that charts use the descriptions of their fields."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from shoal import ANY_VERSION, NewEvent
+from tests.support.farm import DAY, record
+from tests.support.fixtures.page import check_view, follow, press
+
+METER = {"label": "Energy", "unit": "kWh", "counter": True}
+
+
+def describe(page: Page, title: str, description: dict) -> None:
+    """Make /v1/latest give every stream this title, and every field this description."""
+
+    def respond(route) -> None:
+        latest = route.fetch().json()
+        for stream in latest["streams"]:
+            stream.update(title=title, fields=[field | description for field in stream["fields"]])
+        route.fulfill(json=latest)
+
+    page.route(re.compile(r"/latest\?"), respond)
+
+
+def hourly(store, start: datetime, readings) -> None:
+    """Append one reading in each hour, 10 minutes after it begins."""
+    events = [
+        NewEvent("read", {"total": total}, occurred_at=start + timedelta(hours=hour, minutes=10))
+        for hour, total in enumerate(readings)
+    ]
+    store.streams.append("meter", ANY_VERSION, events)
+
+
+def read_bars(page: Page) -> list[str]:
+    """The tooltip of each bar, as the keyboard reaches it."""
+    tips = []
+    for index in range(page.locator(".bar").count()):
+        page.locator(".plot > svg").press("ArrowRight" if index else "Home")
+        tips.append(" ".join(page.locator(".tip").text_content().split()))
+    return tips
+
+
+def test_a_counter_has_live_bars_and_can_show_its_readings(page, visit, store) -> None:
+    describe(page, "Heat pump", METER)
+    record(store, "meter", "read", [(ago, {"total": 5000 - ago / 10}) for ago in range(610, 0, -10)])
+    visit("chart?stream=meter&field=total&range=Day")
+    expect(page.locator("h1")).to_have_text("Heat pump: Energy")
+    total = page.locator(".values strong")
+    expect(total).to_have_text("60 kWh")
+    expect(page.locator(".axis span").last).to_have_text("0")
+    assert read_bars(page)[5].endswith(":00: 6 kWh")
+    check_view(page, "chart-bars")
+    # The meter goes on, sends a false zero, goes on, and is reset.
+    for reading, expected in ((5001, 62), (0, 62), (5002, 63), (3, 66)):
+        record(store, "meter", "read", [(0, {"total": reading})])
+        expect(total).to_have_text(f"{expected} kWh")
+    for name, period in (("Week", "day"), ("Year", "month"), ("All", "hour")):
+        follow(page, name)
+        expect(page.locator(".chart")).to_contain_text(f"Increase per {period}")
+        expect(total).to_have_text("66 kWh")
+    press(page, "Show readings")
+    expect(total).to_have_text("3 kWh")
+    expect(page.locator(".bar")).to_have_count(0)
+    page.unroute_all(behavior="wait")
+
+
+@pytest.mark.parametrize(
+    ("zone", "since", "hours"),
+    [("Europe/Berlin", "2024-03-29T23:00Z", 23), ("Australia/Adelaide", "2024-03-29T13:30Z", 24)],
+)
+def test_the_bars_are_whole_days_of_the_browsers_zone(browser, node, store, zone, since, hours) -> None:
+    midnight = datetime.fromisoformat(since)
+    hourly(store, midnight - timedelta(hours=1), range(1000, 1130))
+    since, until = (f"{midnight + timedelta(hours=each):%FT%TZ}" for each in (5, 90))
+    with browser.new_context(timezone_id=zone, locale="en-GB") as context:
+        page = context.new_page()
+        describe(page, "Meter", METER)
+        page.goto(
+            f"{node.url}/?store={store.name}#/chart?stream=meter&field=total&from={since}&until={until}"
+        )
+        expect(page.locator(".bar")).to_have_count(4)
+        assert [tip.replace(",", "") for tip in read_bars(page)] == [
+            "Sat 30 Mar 2024: 24 kWh",
+            f"Sun 31 Mar 2024: {hours} kWh",
+            "Mon 1 Apr 2024: 24 kWh",
+            "Tue 2 Apr 2024: 24 kWh",
+        ]
+
+
+def test_a_small_dip_keeps_the_baseline_and_an_outage_is_named(page, visit, store) -> None:
+    describe(page, "Meter", METER)
+    readings = {600: 100, 540: 102, 480: 101.99, 120: 110}
+    record(store, "meter", "read", [(ago, {"total": total}) for ago, total in readings.items()])
+    visit("chart?stream=meter&field=total&range=Day")
+    expect(page.locator(".values strong")).to_have_text("10 kWh")
+    expect(page.locator(".axis span").last).to_have_text("0")
+    *_, dip, after_outage = read_bars(page)
+    assert dip.endswith("-0.01 kWh")
+    assert "8.01 kWh since the reading of" in after_outage
+
+
+def test_bars_are_no_finer_than_the_roll_ups(page, visit, store) -> None:
+    describe(page, "Meter", METER)
+    start = datetime(2024, 5, 1, tzinfo=UTC)
+    hourly(store, start, range(1000, 1100))
+    store.retention.set("meter", max_count=100_000, roll_up_ms=DAY * 60_000)
+    store.streams.scavenge("meter", keep_versions=1, require_snapshot=False)
+    visit("chart?stream=meter&field=total&from=2024-05-02T00:00Z&until=2024-05-03T12:00Z")
+    expect(page.locator(".chart")).to_contain_text("Increase per day, at most 24 kWh")
+
+
+def test_a_sample_has_no_bars_and_no_total(page, visit, store) -> None:
+    describe(page, "Meter", METER)
+    record(store, "meter", "read", [(9, {"total": 4}), (1, {"total": 6})])
+    sampled = True
+    page.route(
+        re.compile(r"/series\?"),
+        lambda route: route.fulfill(json=route.fetch().json() | {"sampled": sampled}),
+    )
+    visit("chart?stream=meter&field=total")
+    expect(page.locator(".chart")).to_contain_text("still adding up")
+    expect(page.locator(".values strong")).to_have_text("–")  # noqa: RUF001 - the page shows this dash
+    sampled = False
+    expect(page.locator(".values strong")).to_have_text("2 kWh")
+    page.unroute_all(behavior="wait")
+
+
+def test_states_are_shown_in_their_words(page, visit, store) -> None:
+    describe(page, "Front door", {"label": "Door", "words": {"true": "closed", "false": "open"}})
+    record(store, "door", "moved", [(50, {"contact": False}), (30, {"contact": True})])
+    visit("chart?stream=door&field=contact&range=Hour")
+    expect(page.locator(".values strong")).to_have_text("closed")
+    expect(page.locator("text.inside.inactive")).to_have_text("closed")
+    page.locator(".plot > svg").press("Home")
+    expect(page.locator(".tip b")).to_have_text("open")
