@@ -32,6 +32,11 @@ def escape_controls(text: str) -> str:
     return _UNSAFE.sub(lambda found: repr(found[0])[1:-1], text)
 
 
+def without_controls(text: str) -> str:
+    """Replace each control character with a space."""
+    return _UNSAFE.sub(" ", text)
+
+
 def escape_lines(text: str) -> str:
     """Like `escape_controls`, but line breaks stay and tabs become spaces."""
     return "\n".join(escape_controls(line.expandtabs()) for line in text.split("\n"))

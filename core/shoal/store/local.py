@@ -16,6 +16,7 @@ from shoal.store.api import Series, Store, documented_by
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.copies import LocalCopies
+from shoal.store.descriptions import LocalDescriptions
 from shoal.store.documents import PrivateDocument, RevisedDocuments
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.retention import LocalRetention
@@ -52,6 +53,8 @@ class LocalStore:
         self.retention = LocalRetention(context, self.streams)
         self.documents = RevisedDocuments(context)
         self.copies = LocalCopies(context, self.documents)
+        self.descriptions = LocalDescriptions(context, self.documents, self.streams)
+        self.streams.on_hard_delete = self.descriptions.forget
 
     @property
     def head(self) -> int:

@@ -59,6 +59,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "An input that begins a new MQTT 5 session knows which messages were retained, and skips their late replays.",
         "Retention can keep roll-ups of the events that it removes, so that charts reach further back (`--roll-up`).",
         "An input can gather messages, so that they share a write to the disk (`shoal input set --gather`).",
+        "The store keeps the titles, labels and units that an input discovers (`--discover`) or an admin sets.",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -117,6 +118,9 @@ GATHERING: Final = 4
 
 DISCOVERY: Final = 4
 """From this level on, the definition of an input can have `discover`."""
+
+DESCRIPTIONS: Final = 4
+"""From this level on, a store keeps descriptions of streams, and an admin's overrides of them."""
 
 PLACEHOLDERS: Final = 4
 """From this level on, a store can hold placeholders for lost events (shoal.model.lost)."""

@@ -125,6 +125,7 @@ class LocalStreams(Streams):
         self._ids = context.ids
         self._context = context
         self.roll_up_reports = RollUpReports(context)
+        self.on_hard_delete: Callable[[str], Awaitable[None]] | None = None
 
     async def append(
         self,
@@ -405,6 +406,8 @@ class LocalStreams(Streams):
                 stream_id,
                 error,
             )
+        if hard and self.on_hard_delete is not None:
+            await self.on_hard_delete(stream_id)
 
     async def scavenge(
         self,

@@ -1,0 +1,65 @@
+"""Finds what is stored about a stream, at a cost that does not depend on the number of descriptions."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from functools import reduce
+from typing import TypeVar
+
+from msgspec.structs import asdict, replace
+
+from shoal.base.wildcard import compile_wildcard
+from shoal.model.descriptions.types import FieldDescription, Override, StreamDescription
+
+D = TypeVar("D", FieldDescription, StreamDescription)
+
+
+class DescriptionIndex:
+    """A store's descriptions and overrides at one moment. Where descriptions disagree, the earlier one wins."""
+
+    def __init__(self, descriptions: Iterable[StreamDescription], overrides: Mapping[str, Override]) -> None:
+        self.overrides = overrides
+        self.exact: dict[str, list[StreamDescription]] = defaultdict(list)
+        self.patterns: list[StreamDescription] = []
+        self._by_ending: dict[str, list[tuple[Callable[[str], bool], StreamDescription]]] = defaultdict(list)
+        self._devices: dict[str, tuple[str | None, str | None]] = {}
+        for each in descriptions:
+            if each.is_pattern:
+                self.patterns.append(each)
+                # The last level usually names the device, so few patterns have to be tried on a stream.
+                ending = each.stream.rpartition("/")[2]
+                key = "" if "*" in ending or "?" in ending else ending
+                self._by_ending[key].append((compile_wildcard(each.stream), each))
+            else:
+                self.exact[each.stream].append(each)
+            if each.device:
+                name, group = self._devices.get(each.device, (None, None))
+                self._devices[each.device] = name or each.device_name, group or each.group
+
+    def described(self, stream_id: str) -> StreamDescription:
+        """Return what all sources together say about a stream. Those that name it win over patterns."""
+        found = [*self.exact.get(stream_id, ())]
+        for key in dict.fromkeys((stream_id.rpartition("/")[2], "")):
+            found += (each for matches, each in self._by_ending.get(key, ()) if matches(stream_id))
+        return self.with_device(reduce(_merged, found)) if found else StreamDescription(stream_id)
+
+    def with_device(self, description: StreamDescription) -> StreamDescription:
+        """Add the name and the group that other descriptions give to the same device."""
+        name, group = self._devices.get(description.device or "", (None, None))
+        return replace(
+            description, device_name=description.device_name or name, group=description.group or group
+        )
+
+
+def _merged(first: StreamDescription, second: StreamDescription) -> StreamDescription:
+    fields = second.fields | first.fields
+    for name in first.fields.keys() & second.fields.keys():
+        # An empty unit marks an entity that calculates something else from the field, so a plain one wins.
+        pair = sorted((first.fields[name], second.fields[name]), key=lambda each: each.unit == "")
+        fields[name] = pair[0] if pair[1].unit == "" != pair[0].unit else _completed(*pair)
+    return replace(_completed(first, second), fields=fields)
+
+
+def _completed(first: D, second: D) -> D:
+    return replace(second, **{name: value for name, value in asdict(first).items() if value is not None})

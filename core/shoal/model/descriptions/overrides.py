@@ -1,0 +1,96 @@
+"""Applies an admin's changes to the override of a stream."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+from msgspec.structs import asdict, replace
+
+from shoal.base.text import without_controls
+from shoal.errors import InvalidRequest
+from shoal.model.descriptions.types import MAX_RANK, MAX_TITLE, MAX_UNIT, FieldOverride, Override
+from shoal.model.reads.series import field_name, field_path
+
+SHARDS: Final = 16
+"""The number of documents. It is part of the stored format."""
+MAX_OVERRIDES: Final = 2_000
+MAX_FIELDS: Final = 256
+MAX_SHARD_BYTES: Final = 128 * 1024
+
+_Name = Annotated[str, Meta(min_length=1, max_length=MAX_TITLE)]
+
+
+class FieldChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Changes how a field is shown. Null restores the default, and an empty `unit` means none.
+
+    A lower `rank` comes first. A field with a rank is no diagnostic, unless `diagnostic` says so.
+    """
+
+    label: _Name | UnsetType | None = UNSET
+    unit: Annotated[str, Meta(max_length=MAX_UNIT)] | UnsetType | None = UNSET
+    rank: Annotated[int, Meta(ge=0, le=MAX_RANK)] | UnsetType | None = UNSET
+    diagnostic: bool | UnsetType | None = UNSET
+    counter: bool | UnsetType | None = UNSET
+
+
+class OverrideChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Changes how a stream is shown. What is absent stays, null restores the default, and an empty `group` means none.
+
+    The keys of `fields` are the names of fields in `/v1/latest`.
+    """
+
+    title: _Name | UnsetType | None = UNSET
+    group: Annotated[str, Meta(max_length=MAX_TITLE)] | UnsetType | None = UNSET
+    hidden: bool | UnsetType | None = UNSET
+    fields: Annotated[dict[str, FieldChange | None], Meta(max_length=MAX_FIELDS)] | UnsetType | None = UNSET
+
+
+RESET: Final = OverrideChange(None, None, None, None)
+
+
+def changed(override: Override, change: OverrideChange) -> Override:
+    """Return `override` after `change`. Raises InvalidRequest."""
+    fields = {} if change.fields is None else dict(override.fields)
+    for written, each in (change.fields or {}).items():
+        name = field_name(field_path(written, "/fields"))
+        before = fields.pop(name, FieldOverride())
+        if each is not None and (after := replace(before, **_given(each, "/fields"))) != FieldOverride():
+            fields[name] = after
+    if len(fields) > MAX_FIELDS:
+        raise InvalidRequest(
+            f"at most {MAX_FIELDS} fields of a stream can have an override: set some to null",
+            pointer="/fields",
+        )
+    return replace(override, **_given(change, "") | {"fields": dict(sorted(fields.items()))})
+
+
+def _given(change: FieldChange | OverrideChange, pointer: str) -> dict[str, Any]:
+    given = {name: value for name, value in asdict(change).items() if value is not UNSET}
+    for name, value in given.items():
+        if not isinstance(value, str):
+            continue
+        given[name] = value.strip()
+        if without_controls(value) != value or (name in {"title", "label"} and not given[name]):
+            raise InvalidRequest(
+                f"the {name} must be visible text on one line: correct it, or send null for the default",
+                pointer=pointer or f"/{name}",
+            )
+    return given
+
+
+def with_override(
+    shard: Mapping[str, Override], stream_id: str, override: Override, total: int
+) -> dict[str, Override]:
+    """Return a document with the stream's new override. `total` counts all overrides. Raises InvalidRequest."""
+    if override == Override():
+        return {name: each for name, each in shard.items() if name != stream_id}
+    new = {**shard, stream_id: override}
+    advice = "remove some with `DELETE /v1/overrides?stream=...`"
+    if stream_id not in shard and total >= MAX_OVERRIDES:
+        raise InvalidRequest(f"at most {MAX_OVERRIDES:,} streams can have an override: {advice}", pointer="")
+    if len(msgspec.json.encode(new)) > MAX_SHARD_BYTES:
+        raise InvalidRequest(f"the overrides take too much room: shorten them, or {advice}", pointer="")
+    return new
