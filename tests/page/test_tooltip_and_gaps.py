@@ -65,6 +65,17 @@ def test_the_tooltip_has_the_lines_that_are_drawn_at_the_pointer(page, visit, st
     check_view(page, "chart-tooltip")
 
 
+def test_a_short_range_knows_the_pace_before_it(page, visit, store) -> None:
+    live = [half / 2 for half in range(40, 0, -1)]
+    histories = {"hourly": range(1270, 69, -60), "interrupted": range(170, 69, -1)}
+    for stream, history in histories.items():
+        record(store, stream, "measured", [(age, {"celsius": 20}) for age in (*history, *live)])
+    visit("chart?stream_pattern=*&field=celsius&range=Hour")
+    expect(page.locator(".line")).to_have_count(2)
+    point_at(page, 0.3)
+    expect(page.locator(".tip bdi")).to_have_text(["hourly"], ignore_case=True)
+
+
 def test_a_state_holds_in_the_tooltip_between_sparse_readings(page, visit, store) -> None:
     ages = [*range(DAY + 30, 30, -60), *range(20, 0, -1)]
     record(store, "pump", "reported", [(age, {"mode": "ON" if age > DAY / 2 else "OFF"}) for age in ages])

@@ -19,7 +19,7 @@ function normalMs(paces) {
 	return steady ? usual : Math.max(...paces);
 }
 
-/** The first point may lie before the range. */
+/** The first points may lie before the range. */
 export class Line {
 	/** `info` describes the field, as in /v1/latest. `label` identifies the line, and `name` is shown. */
 	constructor(stream, label, points, info, name = label) {
@@ -68,7 +68,9 @@ export class Line {
 		const endsRun = this.#outages(until);
 		const added = (ms, value) => ({ ...single(ms, value), added: true });
 		const runs = [[]];
+		const skipped = points.findLastIndex(({ ms }) => ms < from);
 		for (const [index, point] of points.entries()) {
+			if (index < skipped) continue;
 			runs.at(-1).push(point);
 			if (endsRun(index)) runs.push([]);
 			else if (index === points.length - 1) runs.at(-1).push(added(until, point.last));
@@ -77,6 +79,21 @@ export class Line {
 		// A slope from a point before the range would be drawn too steep.
 		if (second && first.ms < from && !this.holds) runs[0][0] = added(from, second.mean);
 		return runs.filter((run) => run.at(-1)?.ms >= from);
+	}
+
+	/** How far back readings are needed to tell whether a gap among the first points is an outage or a slow pace. */
+	lookBackMs(until) {
+		const { points } = this;
+		const endsRun = this.#outages(until);
+		const index = points.slice(0, 3).findIndex(({ ms }, each) => ms < this.info?.epoch_us / 1000 && endsRun(each));
+		return index < 0 ? 0 : NEIGHBOURS * ((points[index + 1]?.ms ?? until) - points[index].ms);
+	}
+
+	/** Put points in front whose last one has the value that the line begins with. */
+	prepend(earlier) {
+		if (earlier.at(-1)?.ms !== this.points[0].ms) return;
+		this.points[0].count = earlier.at(-1).count;
+		this.points.unshift(...earlier.slice(0, -1));
 	}
 
 	/** Whether each value is drawn level until the next. */
@@ -95,9 +112,9 @@ export class Line {
 		return after && ms > before.ms && after.ms - ms < ms - before.ms ? after : before;
 	}
 
-	/** Drop the points before `from`, except for the last, whose value may still apply. */
+	/** Drop the points before `from`, except for the last ones, which tell the pace and the value at that time. */
 	dropBefore(from) {
-		while (this.points[1]?.ms < from) this.points.shift();
+		while (this.points[NEIGHBOURS]?.ms < from) this.points.shift();
 	}
 
 	merge(point, intervalMs) {

@@ -7,6 +7,7 @@ import { addReading, periodFor, wholePeriods } from "./bars.js";
 import { Line, single } from "./line.js";
 import { alignedIntervals, widened } from "./ranges.js";
 
+const LOOK_BACK_POINTS = 60;
 const MAX_LINES = 50;
 const STATE_CHARACTERS = 32;
 
@@ -66,8 +67,8 @@ export class Series {
 				const texts = await read(true);
 				if (hasValues(texts)) [states, response] = [true, texts];
 			}
-			Object.assign(this, { states, response, counter, period });
-			this.lines = (response.series ?? [response]).map(({ stream_id = stream, points, previous }) => {
+			Object.assign(this, { states, period });
+			const lines = (response.series ?? [response]).map(({ stream_id = stream, points, previous }) => {
 				const all = points.map((point) => this.#point(point));
 				const rolledUpUntil = Date.parse(response.rolled_up_until);
 				for (const point of all) point.rolledUp = point.start < rolledUpUntil;
@@ -75,6 +76,8 @@ export class Series {
 				const [label, name] = stream ? [this.label] : [stream_id, nameOf(stream_id, this.titles)];
 				return new Line(stream_id, label, all, fields.get(stream_id), name);
 			});
+			if (range.from && !period) await this.#lookBack(lines, { ...this.query, states, limit }, range);
+			Object.assign(this, { lines, response, counter });
 		} finally {
 			this.#pending = this.info = null;
 		}
@@ -114,6 +117,18 @@ export class Series {
 		const found = streams.filter(({ fields }) => fields.some(isShown));
 		this.titles = new Map(found.map(({ stream_id, title }) => [stream_id, title]));
 		return new Map(found.map(({ stream_id, fields }) => [stream_id, fields.find(isShown)]));
+	}
+
+	/** Give lines that begin with a gap the readings before the range, which may show that the gap is their pace. */
+	async #lookBack(lines, query, range) {
+		const [from, until] = [range.from, range.until].map(Date.parse);
+		const unsure = lines.filter((line) => from > 0 && line.points[0]?.ms < from && line.lookBackMs(until));
+		if (!unsure.length) return;
+		const startMs = Math.max(0, from - Math.max(...unsure.map((line) => line.lookBackMs(until))));
+		const before = { from: Math.floor(startMs) * 1000, until: from * 1000 - 1, points: LOOK_BACK_POINTS };
+		const response = await getLocal(inStore("series"), { ...query, ...before });
+		for (const { stream_id = query.stream, points } of response.series ?? [response])
+			unsure.find((line) => line.stream === stream_id)?.prepend(points.map((point) => this.#point(point)));
 	}
 
 	/** Read a counter's increase in the whole periods that cover `range`. Returns the response and the period. */
