@@ -68,6 +68,12 @@ def _least_of(events: int) -> int:
     return max(1, min(MIN_EVENTS, -(-events // MIN_FRACTION)))
 
 
+def _expired_before_us(policy: RetentionPolicy, now_us: int | None) -> int | None:
+    if policy.max_age_ms is None or now_us is None:
+        return None
+    return max(EARLIEST_US + 1, now_us - policy.max_age_ms * 1_000)
+
+
 class _Found(NamedTuple):
     """The events that a retention policy would remove from one stream.
 
@@ -152,29 +158,40 @@ class LocalRetention(Retention):
     ) -> RetentionPlan:
         context = self._context
         named = pattern if name is None else name
-        policy = check_policy(
-            with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive),
-            context.limits,
-        )
+        policy = with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive)
+        # The removal begins as soon as the policy is stored, so a later plan could miss what is already gone.
+        plan = await self._plan(await self._checked(policy, roll_up_ms), context.steady_us())
+        if not roll_up_ms and context.leadership.feature_level < ROLL_UPS:
+            roll_up_ms = None  # There are none to end.
+        await context.submit(retention_command(context.name, policy, roll_up_ms), policy.name, 0)
+        return plan
+
+    async def preview(self, policy: RetentionPolicy, roll_up_ms: int | None) -> RetentionPlan:
+        """Return what `set` would remove, and change nothing. Raises InvalidRequest.
+
+        Age counts even while the clock is not trusted, because those events go as soon as it is.
+        """
+        checked = await self._checked(policy, roll_up_ms)
+        return await self._plan(checked, self._context.clock_state().reading.epoch_us)
+
+    async def _checked(self, policy: RetentionPolicy, roll_up_ms: int | None) -> RetentionPolicy:
+        """Return `policy` with the roll-ups that it has once it is set. Raises InvalidRequest if it cannot be set."""
+        context = self._context
+        check_policy(policy, context.limits)
         check_roll_up(roll_up_ms)
         level = context.leadership.feature_level
         require_level(level, CUTS, "retention")
         if roll_up_ms:
             require_level(level, ROLL_UPS, "keeping roll-ups", pointer="roll_up_ms")
-        elif level < ROLL_UPS:
-            roll_up_ms = None  # There are none to end.
-        if archive is not None:
-            require_archive(context, archive, everywhere=True)
-        # The removal begins as soon as the policy is stored, so a later plan could miss what is already gone.
+        if policy.archive is not None:
+            require_archive(context, policy.archive, everywhere=True)
         await context.read_barrier(None)
         kept_ms = context.memory.state.roll_up_ms.get(policy.name)
-        plan = await self._plan(with_roll_up(policy, kept_ms if roll_up_ms is None else roll_up_ms))
-        await context.submit(retention_command(context.name, policy, roll_up_ms), policy.name, 0)
-        return plan
+        return with_roll_up(policy, kept_ms if roll_up_ms is None else roll_up_ms)
 
     async def get(self, name: str) -> RetentionPlan:
         check_subscription_name(name, self._context.limits)
-        return await self._plan(policy_named(await self.list(), name))
+        return await self._plan(policy_named(await self.list(), name), self._context.steady_us())
 
     async def list(self) -> builtins.list[RetentionPolicy]:
         await self._context.read_barrier(None)
@@ -185,8 +202,8 @@ class LocalRetention(Retention):
         check_subscription_name(name, self._context.limits)
         await self._context.submit(RemoveRetention(self._context.name, name), name, 0)
 
-    async def _plan(self, policy: RetentionPolicy) -> RetentionPlan:
-        clock, before_us = self._context.clock_state(), self._before_us(policy)
+    async def _plan(self, policy: RetentionPolicy, now_us: int | None) -> RetentionPlan:
+        clock, before_us = self._context.clock_state(), _expired_before_us(policy, now_us)
         streams = events = size = blocked = 0
         reason = None if policy.max_age_ms is None else waiting_reason(clock)
         notes = [] if reason is None else [reason]
@@ -249,10 +266,7 @@ class LocalRetention(Retention):
 
     def _before_us(self, policy: RetentionPolicy) -> int | None:
         """Return the time before which events have expired. None if there is no age limit or no reliable clock."""
-        now_us = self._context.steady_us()
-        if policy.max_age_ms is None or now_us is None:
-            return None
-        return max(EARLIEST_US + 1, now_us - policy.max_age_ms * 1_000)
+        return _expired_before_us(policy, self._context.steady_us())
 
     async def _surpluses(
         self, policy: RetentionPolicy, before_us: int | None, *, skip_damaged: bool = False

@@ -217,10 +217,10 @@ async def test_a_new_policy_reports_what_it_removes_however_quickly_that_goes(tm
         await store.streams.append("s", ANY_VERSION, events(10))
         plan = store.retention._plan
 
-        async def late_plan(policy):
+        async def late_plan(*arguments):
             if await store.retention.list():
                 await until_first(node, 8)
-            return await plan(policy)
+            return await plan(*arguments)
 
         monkeypatch.setattr(store.retention, "_plan", late_plan)
         assert (await store.retention.set("s", max_count=2)).events == 8

@@ -82,6 +82,23 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(await call.store.retention.set(name=call.ids["name"], **msgspec.structs.asdict(sent)))
 
 
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/preview",
+    "admin",
+    "See what a retention policy would remove, without setting it",
+    _PLAN,
+    Body(SentPolicy),
+    by_leader=True,
+)
+async def preview(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Respond like PUT, but change nothing. The amounts include expired events even if `age_counts` is false."""
+    sent = await call.decoded(SentPolicy)
+    policy = RetentionPolicy(call.ids["name"], sent.pattern, sent.max_age_ms, sent.max_count, sent.max_bytes)
+    plan = await call.store.retention.preview(with_archive(policy, sent.archive), sent.roll_up_ms)
+    return call.respond(plan)
+
+
 @ROUTES.add("GET", _ONE, "admin", "Get a retention policy", _PLAN, problems=(NotFound,), by_leader=True)
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with a policy, including what the policy would remove now."""
