@@ -1,10 +1,10 @@
 // Polls the cluster, the clock, damage, the disk, the alarms and the connectors, and shows warnings above every view.
 
-import { hasGlobalRole, inStore, request } from "./api.js";
-import { patch } from "./dom.js";
+import { hasGlobalRole, inStore, queryString, request, session } from "./api.js";
+import { h, patch } from "./dom.js";
 import { count, duration, offset } from "./format.js";
 import { repeat } from "./polling.js";
-import { link, stack, text, warning } from "./widgets.js";
+import { address, link, stack, text, warning } from "./widgets.js";
 
 const NO_RESPONSE = "The node does not respond, so this page may be out of date. It keeps trying.";
 const SLOW_MS = 1400;
@@ -87,10 +87,31 @@ async function damageWarnings() {
 	return (node.damage ?? []).map((problem) => warning("Critical: ", text(problem, 600)));
 }
 
-async function diskWarning() {
+/** The node's warning that its disk is filling up, if there is one. */
+export async function fillingProblem() {
 	const { problems } = await request("GET", "v1/health");
-	const found = problems.find((problem) => problem.startsWith("the disk is full"));
-	return found !== undefined && warning(link("board", {}, "Disk"), ": ", text(found, 2000));
+	return problems.find((problem) => problem.startsWith("the disk is full"));
+}
+
+async function diskWarning() {
+	const found = await fillingProblem();
+	if (found === undefined) return null;
+	return warning(link("board", {}, "Disk"), ": ", text(found, 2000), await retentionLinks(found));
+}
+
+/** For admins, a link to each policy that `problem` suggests, or else to the list of policies. */
+async function retentionLinks(problem) {
+	if (!hasGlobalRole("admin")) return null;
+	// If the module cannot be loaded, the warning must still appear.
+	const suggested = await import("./views/retention-amounts.js").then(
+		(module) => module.suggestedPolicies(problem),
+		() => [],
+	);
+	const links = suggested.map(({ store, pattern }) => {
+		const href = (store === session.store ? "" : queryString({ store })) + address("retention", { suggested: pattern });
+		return h("a", { href }, "Set retention for ", text(pattern));
+	});
+	return (links.length ? links : [link("retention", {}, "Set retention")]).map((each) => [h("br"), each]);
 }
 
 async function alarmWarnings() {

@@ -13,6 +13,7 @@ import {
 	facts,
 	heading,
 	hint,
+	link,
 	notice,
 	problem,
 	stack,
@@ -80,7 +81,7 @@ function diskCard({ disk, days_until_full: days = null }, board) {
 			"Files of shoal": board && bytes(board.data_bytes),
 			"Last checked for damage": board && (board.verified_at ? time(board.verified_at) : "not yet"),
 		}),
-		disk.level !== "ok" && hint("To remove old events, use `shoal retention set`."),
+		disk.level !== "ok" && hint("To remove old events, ", link("retention", {}, "set retention"), "."),
 	);
 }
 
