@@ -33,7 +33,7 @@ function tree({ nodes, edges }, current) {
 
 	// A single effect is not indented, so that a long chain fits a narrow screen.
 	function branch(position) {
-		if (drawn.has(position)) return h("div", { class: "box" }, "Back to ", text(events.get(position).event_type, 40));
+		if (drawn.has(position)) return h("div", { class: "box" }, "Back to ", text(events.get(position).event_type));
 		drawn.add(position);
 		const effects = edges.filter((edge) => edge.cause_position === position).map((edge) => edge.effect_position);
 		const below = effects.map(branch);
@@ -58,8 +58,8 @@ function box({ stream_id, version, event_type, ambiguous }, isCurrent) {
 	return h(
 		"div",
 		{ class: "box", "aria-current": isCurrent && "true" },
-		link("event", { stream: stream_id, version }, text(event_type, 40)),
-		h("span", { class: "muted" }, text(stream_id, 40), `@${version}`),
+		link("event", { stream: stream_id, version }, text(event_type)),
+		h("span", { class: "muted" }, text(stream_id), `@${version}`),
 		ambiguous && badge(false, "ambiguous"),
 	);
 }

@@ -13,10 +13,10 @@ const RETRY_MS = 2000;
 const MAX_REQUESTS = 20;
 
 /** An event's type. A placeholder gets a badge instead, which no type can imitate. */
-const typeLabel = (event) => (event.lost ? badge(false, "lost to damage") : text(event.event_type, 40));
+const typeLabel = (event) => (event.lost ? badge(false, "lost to damage") : text(event.event_type));
 export const eventLink = (event) =>
 	link("event", { stream: event.stream_id, version: event.version }, typeLabel(event));
-export const streamLink = (id) => link("stream", { id }, text(id, 40));
+export const streamLink = (id) => link("stream", { id }, text(id));
 
 export const EVENT_COLUMNS = {
 	Time: (event) => time(eventMs(event)),

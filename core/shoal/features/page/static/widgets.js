@@ -10,8 +10,8 @@ export const address = (view, parameters) => `#/${view}${queryString(parameters)
 export const link = (view, parameters, ...content) => h("a", { href: address(view, parameters) }, content);
 export const button = (label, onclick) => h("button", { type: "button", onclick }, label);
 
-/** Untrusted text, truncated. Its writing direction does not affect the text around it. */
-export const text = (value, limit = 80) => h("bdi", {}, visible(String(value), limit));
+/** Untrusted text, cut only if no name is as long. Its writing direction does not affect the text around it. */
+export const text = (value, limit = 512) => h("bdi", {}, visible(String(value), limit));
 export const time = (value) => h("time", {}, dateTime(new Date(value)));
 export const badge = (good, label) => h("span", { class: good ? "badge" : "badge warning" }, label);
 export const notice = (...content) => h("p", { class: "notice" }, content);

@@ -21,7 +21,7 @@ export async function eventView({ stream, version, id }) {
 		return [heading("Several streams have an event with this id"), card(null, choices)];
 	}
 	return [
-		heading(["Event ", text(event.event_type, 40)]),
+		heading(["Event ", text(event.event_type)]),
 		event.lost && warning("This event was lost to damage. Its type, data, id and time are not those of the original."),
 		cards(
 			stack(card("Details", details(event)), card("Metadata", payload(event, "metadata"))),
@@ -34,7 +34,7 @@ function details(event) {
 	const { correlation_id, causation_id } = event.metadata ?? {};
 	const isId = (value) => typeof value === "string" && value.length > 0 && value.length <= ID_CHARACTERS;
 	const query = { stream: event.stream_id, type: event.event_type };
-	const charts = numericFields(event.data).map((field) => link("chart", { ...query, field }, text(field, 40)));
+	const charts = numericFields(event.data).map((field) => link("chart", { ...query, field }, text(field)));
 	return facts({
 		Type: link("events", { type: event.event_type }, text(event.event_type, ID_CHARACTERS)),
 		Stream: streamLink(event.stream_id),
