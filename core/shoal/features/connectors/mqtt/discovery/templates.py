@@ -1,0 +1,69 @@
+"""Finds the field that one of Home Assistant's value templates reads, without evaluating the template."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from shoal.model.reads.series import field_name, is_index
+
+_CHARACTERS: Final = 1_000
+_QUOTED: Final = r"""(?:'[^'\\]*+'|"[^"\\]*+")"""
+_LITERAL: Final = rf"(?:{_QUOTED}|-?[\d.]++|[Tt]rue|[Ff]alse|[Nn]one)"
+_STEP: Final = re.compile(
+    rf"\.get\( ?({_QUOTED}) ?(?:, ?(?:{_LITERAL}|\{{\}}) ?)?\)|\.(\w++)(?!\()|\[ ?({_QUOTED}|\d++) ?\]"
+)
+_REFERENCE: Final = re.compile(rf"(?<![\w.'\"])value(?:_json((?:{_STEP.pattern})*+))?(?!\w)")
+_ARGUMENTS: Final = rf"(?:\((?:(?:\w+=)?{_LITERAL},?)*+\))?"
+# In these patterns, @ stands for the field, and there are no spaces. The second argument of `int` is a base.
+_FILTER: Final = (
+    rf"\|(?:(?:float|round|is_defined|default|d|string|trim|truncate|lower|upper){_ARGUMENTS}"
+    rf"|int(?:\((?:(?:default=)?{_LITERAL})?\))?)"
+)
+_PLAIN: Final = re.compile(rf"(?:(?:float|int)?\()*+@(?:{_FILTER}|(?:,{_LITERAL})?\))*+")
+_OUTPUT: Final = re.compile(r"\{\{-?(.*?)-?\}\}")
+_CONDITION: Final = re.compile(r"\{%-? ?(?:if|elif|else|endif)\b.*?%\}")
+
+
+class Reading(NamedTuple):
+    """The field that a template reads, or None if it reads none or several. `plain` means that it shows it as it is."""
+
+    field: str | None
+    plain: bool
+
+
+def reading_of(template: object) -> Reading:
+    """Return what a template reads. Without a template, the whole payload is the value."""
+    if template is None or template == "":
+        return Reading("value", plain=True)
+    if not isinstance(template, str) or len(template) > _CHARACTERS or "@" in _REFERENCE.sub("", template):
+        return Reading(None, plain=False)
+    template = " ".join(template.split())
+    # A condition only chooses between the field and a substitute, so the branches alone decide.
+    shown = [each.strip() for each in _CONDITION.split(template) if _REFERENCE.search(each)]
+    if len(shown) == 1 and (output := _OUTPUT.fullmatch(shown[0])):
+        expression, _, condition = output[1].partition(" if ")
+        is_plain = _PLAIN.fullmatch(_REFERENCE.sub("@", expression).replace(" ", ""))
+        # The brackets of a calculation can enclose the condition.
+        is_whole = expression.count("(") == expression.count(")")
+        if is_plain and is_whole and not _REFERENCE.search(condition.partition(" else ")[2]):
+            return Reading(_field_in(expression), plain=True)
+    return Reading(_field_in(template), plain=False)
+
+
+def _field_in(text: str) -> str | None:
+    paths = {
+        tuple(step[2] or _unquoted(step[1] or step[3]) for step in _STEP.finditer(found[1] or ""))
+        for found in _REFERENCE.finditer(text)
+    }
+    # A template may first test whether the objects around the field exist.
+    longest = max(paths, key=len, default=None)
+    if longest is None or any(path != longest[: len(path)] for path in paths):
+        return None
+    # A payload that is not an object is stored in the field `value`.
+    in_array = longest and is_index(longest[0]) and not re.search(r"value_json(?:\.get\(|\[) ?['\"]", text)
+    return field_name(("value", *longest) if in_array or not longest else longest)
+
+
+def _unquoted(key: str) -> str:
+    return key if key.isdigit() else key[1:-1]

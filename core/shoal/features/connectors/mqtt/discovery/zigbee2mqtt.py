@@ -1,0 +1,146 @@
+"""Reads Zigbee2MQTT's list of devices."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+
+from shoal.features.connectors.mqtt.discovery.rules import check_topic
+from shoal.features.connectors.mqtt.discovery.values import (
+    MAX_FIELDS,
+    Parsed,
+    as_list,
+    as_object,
+    as_state,
+    as_text,
+    describe,
+    most_important,
+)
+from shoal.model.descriptions.types import FieldDescription, StreamDescription
+from shoal.model.reads.series import FieldPath, field_name
+
+MAX_DEVICES: Final = 1_000
+
+_ENTRIES: Final = 20_000
+_DEVICE_BYTES: Final = 256 << 10
+_DEPTH: Final = 4
+_PUBLISHED, _SETTABLE = 1, 2
+_COUNTERS: Final = frozenset({"energy", "produced_energy", "water_consumed", "gas", "precipitation"})
+_SWITCHES: Final = ("switch", "light", "fan")
+_CONTROLS: Final = frozenset(
+    {
+        "state",
+        "brightness",
+        "position",
+        "occupied_heating_setpoint",
+        "current_heating_setpoint",
+        "system_mode",
+    }
+)
+"""The properties that can be set and still say what a device is doing. The others are settings."""
+
+
+def parse(source: str, payload: bytes) -> Parsed:
+    """Read the list on the topic `source`. Raises ValueError."""
+    base = source.removesuffix("/bridge/devices")
+    # Decode one device at a time, because the objects of a whole list take many times its size.
+    try:
+        entries = msgspec.json.decode(payload, type=list[msgspec.Raw]) if _is_short(payload) else None
+    except (ValueError, RecursionError):
+        entries = None
+    if entries is None:
+        raise ValueError("it is not a JSON array of devices")
+    found: dict[str, StreamDescription] = {}
+    refusals = []
+    for entry in entries[:_ENTRIES]:
+        try:
+            if description := _device(base, entry):
+                found[description.stream] = description
+        except ValueError as error:
+            refusals.append(str(error))
+        if len(found) > MAX_DEVICES:
+            found.popitem()
+            refusals.insert(
+                0, f"it has more than {MAX_DEVICES} devices: add the topics of the others yourself"
+            )
+            break
+    if refusals and not found:
+        raise ValueError(refusals[0])
+    return Parsed([found[topic] for topic in sorted(found)], refusals)
+
+
+def _is_short(payload: bytes) -> bool:
+    """Whether the array's entries fit into memory. Real lists have a comma in every 20 bytes or so."""
+    return payload.count(b",") <= 600_000
+
+
+def _device(base: str, entry: msgspec.Raw) -> StreamDescription | None:
+    if len(entry) > _DEVICE_BYTES:
+        raise ValueError(f"a device has more than {_DEVICE_BYTES} bytes")
+    try:
+        device = as_object(msgspec.json.decode(entry))
+    except RecursionError:
+        raise ValueError("a device is nested too deeply") from None
+    name = device.get("friendly_name")
+    if device.get("type") == "Coordinator" or device.get("disabled") is True:
+        return None
+    if type(name) is not str or not name or name.startswith("bridge/"):
+        raise ValueError("a device has no valid friendly name")
+    topic = f"{base}/{name}"
+    check_topic(topic)
+    fields: dict[str, FieldDescription] = {}
+    for key, field in _fields(as_object(device.get("definition")).get("exposes"), (), None, _DEPTH):
+        fields.setdefault(key, field)
+        if len(fields) > 2 * MAX_FIELDS:
+            break
+    # Zigbee2MQTT uses the same identifier in its messages for Home Assistant.
+    address = as_text(device.get("ieee_address"))
+    return describe(topic, most_important(fields), address and f"zigbee2mqtt_{address}", as_text(name))
+
+
+def _fields(exposes: Any, steps: FieldPath, kind: Any, depth: int) -> Iterator[tuple[str, FieldDescription]]:
+    """Yield the published properties. `kind` is the type of the entry that has them as its features."""
+    for expose in map(as_object, as_list(exposes) if depth else ()):
+        key, access = expose.get("property"), expose.get("access")
+        path = (*steps, key) if type(key) is str and key else steps
+        if "features" in expose:
+            # Only a composite puts its features into an object of their own.
+            inner = path if expose.get("type") == "composite" else steps
+            yield from _fields(expose["features"], inner, expose.get("type"), depth - 1)
+        elif path != steps and type(access) is int and access & _PUBLISHED and expose.get("type") != "list":
+            yield field_name(path), _field(expose, kind, is_settable=bool(access & _SETTABLE))
+
+
+def _field(expose: dict[str, Any], kind: Any, *, is_settable: bool) -> FieldDescription:
+    name = as_text(expose.get("name")) or as_text(expose["property"]) or ""
+    label = as_text(expose.get("label")) or name.replace("_", " ").capitalize()
+    unit = as_text(expose.get("unit"))
+    is_binary = expose.get("type") == "binary"
+    on, off = (as_state(expose.get(key)) if is_binary else None for key in ("value_on", "value_off"))
+    quantity, words = "temperature" if name == "local_temperature" else name, None
+    if name == "state" and kind in _SWITCHES:
+        quantity = "switch"
+    elif name == "state" and kind == "lock" and on and off:
+        words = {on: "locked", off: "unlocked"}
+    elif name == "state" and kind == "cover":
+        words = {"OPEN": "open", "CLOSE": "closed", "STOP": "stopped"}
+    is_secondary = (
+        expose.get("category") in ("diagnostic", "config")
+        or (is_settable and name not in _CONTROLS)
+        or (name == "voltage" and unit == "mV")
+    )
+    is_counter = expose.get("type") == "numeric" and (
+        name in _COUNTERS or (unit == "kWh" and name.startswith(("energy_", "produced_energy_")))
+    )
+    return FieldDescription(
+        label=as_text(f"{label} {as_text(expose.get('endpoint')) or ''}"),
+        unit=unit,
+        quantity=quantity or None,
+        diagnostic=is_secondary or None,
+        counter=is_counter or None,
+        words=words,
+        on=on,
+        off=off,
+    )
