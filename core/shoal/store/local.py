@@ -53,7 +53,7 @@ class LocalStore:
         self.retention = LocalRetention(context, self.streams)
         self.documents = RevisedDocuments(context)
         self.copies = LocalCopies(context, self.documents)
-        self.descriptions = LocalDescriptions(context, self.documents, self.streams)
+        self.descriptions = LocalDescriptions(context, self.documents, self.streams, self.scans)
         self.streams.on_hard_delete = self.descriptions.forget
 
     @property

@@ -195,7 +195,8 @@ async def test_a_late_batch_does_not_hide_the_latest_value(node: HttpNode) -> No
     (stream,) = (await get(node, "latest?stream=air-1"))["streams"]
     assert (stream["version"], stream["epoch_us"], stream["first_epoch_us"]) == (39, at(95), at(0))
     field = {"field": "c", "type": "t", "kind": "number", "value": 95, "epoch_us": at(95)}
-    assert stream["fields"] == [field | {"interval_us": 5 * MINUTE_US, "regular": True}]
+    shown = {"label": "C", "unit": None, "rank": 500, "diagnostic": False, "counter": False}
+    assert stream["fields"] == [field | shown | {"interval_us": 5 * MINUTE_US, "regular": True}]
 
 
 async def test_a_number_outlasts_a_text_and_a_contact_reports_on_change(node: HttpNode) -> None:

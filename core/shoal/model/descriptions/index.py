@@ -44,6 +44,12 @@ class DescriptionIndex:
             found += (each for matches, each in self._by_ending.get(key, ()) if matches(stream_id))
         return self.with_device(reduce(_merged, found)) if found else StreamDescription(stream_id)
 
+    def groups(self, allows: Callable[[str], bool]) -> list[str]:
+        """Return the groups that are stored for the streams that `allows` accepts."""
+        named = [(name, each.group) for name, described in self.exact.items() for each in described]
+        named += ((name, each.group) for name, each in self.overrides.items())
+        return sorted({group for name, group in named if group and allows(name)})
+
     def with_device(self, description: StreamDescription) -> StreamDescription:
         """Add the name and the group that other descriptions give to the same device."""
         name, group = self._devices.get(description.device or "", (None, None))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Sequence
 from itertools import islice, pairwise
 from statistics import median_low
 from typing import Any, Final, Literal, NamedTuple
@@ -15,31 +15,29 @@ from shoal.errors import InvalidRequest
 from shoal.model.reads.field_index import LEAVES, FieldIndex, FieldKey, Sample
 from shoal.model.reads.series import FieldPath, field_name, field_path, is_index, leaves, number_in, state_in
 
-MAX_FIELDS: Final = 24
-"""The maximum number of fields for each stream in a list of streams."""
-
 _DAY_US: Final = 86_400_000_000
 _STATE_WORDS: Final = frozenset({"on", "off", "open", "closed", "online", "offline", "true", "false"})
 _ID_OR_TIME: Final = re.compile(r"\d\d")
 
 
 class StreamSearch(NamedTuple):
-    """Conditions on stream ids, all of which must hold. `text` is a case-insensitive substring of the id."""
+    """Conditions on stream ids, all of which must hold.
+
+    The id must contain all `words` in any case, unless it is one of `or_ids` or matches one of `or_patterns`.
+    """
 
     stream_id: str | None = None
     pattern: str | None = None
     prefix: str | None = None
     exclude_prefix: str | None = None
-    text: str | None = None
     after: str | None = None
+    words: Sequence[str] = ()
+    or_ids: Sequence[str] = ()
+    or_patterns: Sequence[str] = ()
 
 
 class LatestField(msgspec.Struct, frozen=True):
-    """The latest value of a field in the events of one type, and the time of that value.
-
-    `interval_us` is the median time between the field's recent values, or null if that is not known. `regular` means
-    that the values come at a steady pace. Otherwise the sender probably reports only changes.
-    """
+    """The latest value of a field in the events of one type, and the time of that value (see `ShownField`)."""
 
     field: str
     type: str
@@ -51,17 +49,7 @@ class LatestField(msgspec.Struct, frozen=True):
 
 
 class LatestStream(msgspec.Struct, frozen=True):
-    """A stream with its latest values.
-
-    `time` and `epoch_us` say when its latest event happened, and `first_epoch_us` says when its first event happened.
-    `sampled` is true if the search was incomplete, because too many events were stored out of time order. The stream
-    may then have newer values than those shown. `lost` appears if damage has destroyed some of the stream's newest
-    events, and is their number. An event that is dated after its arrival counts with its arrival time.
-
-    `omitted_fields` appears if the list `fields` was shortened, and is the number of fields that it lacks. Ask with
-    `stream` to get them all. `incomplete` appears if the stream may have further fields: it is `indexing` while the
-    node still reads the stream's older events, and `too_many_fields` if there are more than the node keeps track of.
-    """
+    """A stream with its latest values, before they are described (see `ShownStream`)."""
 
     stream_id: str
     version: int
@@ -71,22 +59,16 @@ class LatestStream(msgspec.Struct, frozen=True):
     fields: list[LatestField]
     sampled: bool = False
     lost: int | msgspec.UnsetType = msgspec.UNSET
-    omitted_fields: int | msgspec.UnsetType = msgspec.UNSET
     incomplete: Literal["indexing", "too_many_fields"] | msgspec.UnsetType = msgspec.UNSET
 
 
-def shortened(stream: LatestStream) -> LatestStream:
-    """Return `stream` with at most `MAX_FIELDS` fields, and with the number of the others."""
-    omitted = len(stream.fields) - MAX_FIELDS
-    if omitted <= 0:
-        return stream
-    return msgspec.structs.replace(stream, fields=stream.fields[:MAX_FIELDS], omitted_fields=omitted)
-
-
-def latest_fields(recent: Iterable[tuple[str, Sample]], index: FieldIndex) -> list[LatestField]:
+def latest_fields(
+    recent: Iterable[tuple[str, Sample]], index: FieldIndex, needed: Container[str] = ()
+) -> list[LatestField]:
     """Return the latest values of the data fields that hold a number or a state.
 
     `recent` has the type and data of the stream's newest events, newest first. `index` adds the values of other events.
+    The fields in `needed` are returned even if they look like ids, times or constant labels.
     """
     values: dict[FieldKey, dict[int, Sample]] = defaultdict(dict)
     oldest = (0, 0)
@@ -97,18 +79,20 @@ def latest_fields(recent: Iterable[tuple[str, Sample]], index: FieldIndex) -> li
     for key, samples in index.samples():
         values[key].update((each.position, each) for each in samples)
     found = []
-    # Put fields that are inside arrays last, so that a long array cannot use up the `MAX_FIELDS` limit.
+    # Put fields that are inside arrays last, so that a long array cannot displace other fields in a list.
     for key in sorted(values, key=lambda key: any(map(is_index, key[1]))):
         samples = sorted(values[key].values(), reverse=True)
         # Look at older values only if the newer ones give no result. Otherwise a field that once held a number
         # could never become a state.
         counts = {sum(each[:2] >= oldest for each in samples) or 1, len(samples)}
-        if field := next(filter(None, (_described(*key, samples[:n]) for n in sorted(counts))), None):
+        if field := next(filter(None, (_described(*key, samples[:n], needed) for n in sorted(counts))), None):
             found.append(field)
     return found
 
 
-def _described(event_type: str, steps: FieldPath, samples: list[Sample]) -> LatestField | None:
+def _described(
+    event_type: str, steps: FieldPath, samples: list[Sample], needed: Container[str]
+) -> LatestField | None:
     """Describe an event field from its values, newest first. Return None if it is not worth charting."""
     values = [(each.time_us, each.value) for each in samples]
     name = field_name(steps)
@@ -122,13 +106,15 @@ def _described(event_type: str, steps: FieldPath, samples: list[Sample]) -> Late
     if kept := [(at, number) for at, number in numbers if number is not None]:
         kind = "number"
         time_us, number = kept[0]
-        if any(_is_own_time(each.own_us, number) for each in samples if each.time_us == time_us):
+        if name not in needed and any(
+            _is_own_time(each.own_us, number) for each in samples if each.time_us == time_us
+        ):
             return None
     elif kept := [(at, value) for at, value in values if isinstance(value, bool)]:
         kind = "boolean"
     else:
         kind, kept = "text", [(at, value) for at, value in values if state_in(value)]
-        if not _are_states([value for _, value in kept]):
+        if not (kept and name in needed) and not _are_states([value for _, value in kept]):
             return None
     # Ignore gaps under 1 ms when estimating how often the field is reported. Such close events came in one batch.
     distances = [later - earlier for (later, _), (earlier, _) in pairwise(kept) if later - earlier >= 1_000]

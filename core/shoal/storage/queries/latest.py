@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from heapq import nlargest
 from itertools import accumulate
 from typing import Final, Literal, NamedTuple
@@ -86,9 +86,6 @@ class _Window(NamedTuple):
 
 def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch, count: int) -> list[str]:
     """Return the ids of the first `count` readable streams that match `search`, in ascending order."""
-    # SQLite's lower() knows only ASCII, so the pattern lists both cases of each letter.
-    cases = ({each for each in (c, c.lower(), c.upper()) if len(each) == 1} for c in search.text or "")
-    text = "".join(f"[{''.join(each)}]" if len(each) > 1 else glob_literal(*each) for each in cases)
     arguments = visible_arguments(view) | {
         # SQLite cannot use an index for a GLOB pattern that is a bound parameter. So also restrict the names to the
         # range from `start` to `start` + 0xFF. That byte never occurs in UTF-8.
@@ -98,7 +95,9 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
         "stream": search.stream_id,
         "prefix": glob_literal(search.prefix or "") + "*",
         "pattern": glob(search.pattern or "*"),
-        "text": f"*{text}*",
+        "words": json.dumps([*map(_containing, search.words)]),
+        "or_ids": json.dumps(search.or_ids),
+        "or_patterns": json.dumps([*map(glob, search.or_patterns)]),
         "excluded": "" if search.exclude_prefix is None else glob_literal(search.exclude_prefix) + "*",
         "after": search.after or "",
         "tail": json.dumps([*{row[STREAM_ID] for row in view.tail}]),
@@ -106,10 +105,19 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
     }
     matches = (
         "name >= max(:start, :after) AND name <= ifnull(:stream, :start || x'ff') AND name <> :after "
-        "AND name = ifnull(:stream, name) AND name GLOB :prefix AND name GLOB :pattern AND name GLOB :text "
+        "AND name = ifnull(:stream, name) AND name GLOB :prefix AND name GLOB :pattern "
         "AND name NOT GLOB :excluded"
     )
+    if search.words:
+        # Unlike `json_each` itself, the tables `word` and `pattern` are not parsed again for each stream.
+        matches += (
+            " AND (NOT EXISTS (SELECT 1 FROM word WHERE name NOT GLOB word.value)"
+            " OR name IN (SELECT value FROM json_each(:or_ids))"
+            " OR EXISTS (SELECT 1 FROM pattern WHERE name GLOB pattern.value))"
+        )
     sql = f"""
+        WITH word AS MATERIALIZED (SELECT value FROM json_each(:words)),
+            pattern AS MATERIALIZED (SELECT value FROM json_each(:or_patterns))
         SELECT json_group_array(name) FROM (
             SELECT name FROM (
                 SELECT name FROM stream s WHERE {matches}
@@ -120,12 +128,25 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
     return sorted(json.loads(scalar(connection, sql, **arguments)))[:count]
 
 
+def _containing(word: str) -> str:
+    # SQLite's lower() knows only ASCII, so the pattern lists both cases of each letter.
+    cases = ({each for each in (c, c.lower(), c.upper()) if len(each) == 1} for c in word)
+    return (
+        "*" + "".join(f"[{''.join(each)}]" if len(each) > 1 else glob_literal(*each) for each in cases) + "*"
+    )
+
+
 def latest(
-    connection: apsw.Connection, view: ScanView, names: Sequence[str], indexes: Mapping[str, Indexed]
+    connection: apsw.Connection,
+    view: ScanView,
+    names: Sequence[str],
+    indexes: Mapping[str, Indexed],
+    needed: Mapping[str, Container[str]],
 ) -> list[LatestStream]:
     """Return the latest values of each named stream that has readable events.
 
-    `indexes` has the field indexes that are cached for `view`, and the others are built here.
+    `indexes` has the field indexes that are cached for `view`, and the others are built here. `needed` has the
+    fields of each stream that count even if they look like ids or labels.
     """
     if missing := dict.fromkeys(name for name in names if name not in indexes):
         indexes = {**indexes, **update(connection, view, missing, REQUEST_STEPS)}
@@ -160,7 +181,9 @@ def latest(
         index = indexes[name].fields.copy() if tails[name] else indexes[name].fields
         for rows in (tails[name][at : at + _TAIL_STEP] for at in range(0, len(tails[name]), _TAIL_STEP)):
             index.add(_decoded(_of_row(row), row[DATA]) for row in rows)
-        fields = latest_fields((_decoded(each, payloads[each.position]) for each in decoded[name]), index)
+        fields = latest_fields(
+            (_decoded(each, payloads[each.position]) for each in decoded[name]), index, needed.get(name, ())
+        )
         time_us = max([last_us, *(each.epoch_us for each in fields)])
         incomplete: Literal["indexing", "too_many_fields"] | UnsetType = UNSET
         if not indexes[name].is_complete:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, TypeVar, TypeVarTuple
 
@@ -437,7 +437,12 @@ class Queries(Protocol):
         """Return the ids of the first `count` readable streams that match `search`, in ascending order."""
 
     def latest(
-        self, connection: Any, view: ScanView, names: Sequence[str], indexes: Mapping[str, Indexed]
+        self,
+        connection: Any,
+        view: ScanView,
+        names: Sequence[str],
+        indexes: Mapping[str, Indexed],
+        needed: Mapping[str, Container[str]],
     ) -> list[LatestStream]:
         """Return the latest values of each named stream that has readable events."""
 

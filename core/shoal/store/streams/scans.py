@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from datetime import UTC
 from functools import partial, reduce
 from typing import Final, Protocol
@@ -185,10 +185,13 @@ class LocalScans:
         view = scan_view(context, scope, EventFilter(system=scope.system), search.stream_id)
         return await context.reader.run(context.queries.stream_ids, view, search, count)
 
-    async def latest(self, stream_ids: Sequence[str], scope: Scope) -> list[LatestStream]:
+    async def latest(
+        self, stream_ids: Sequence[str], scope: Scope, needed: Mapping[str, Container[str]] | None = None
+    ) -> list[LatestStream]:
         """Return the latest values of the given streams. Raises Timeout, TooBusy.
 
-        The ids must come from the `stream_ids` method.
+        The ids must come from the `stream_ids` method. `needed` has the fields of each stream that count even if they
+        look like ids or labels.
         """
         context = self._context
         selection = EventFilter(system=scope.system)
@@ -197,7 +200,7 @@ class LocalScans:
             stored = partial(_stored_view, context, scope)
             view = stored()._replace(tail=tail)
             indexes = await self._summaries.fields(stored, stream_ids)
-            return await context.reader.run(context.queries.latest, view, stream_ids, indexes)
+            return await context.reader.run(context.queries.latest, view, stream_ids, indexes, needed or {})
 
     async def related(
         self, relation: Relation, scope: Scope, after: int | None, count: int, direction: Direction

@@ -28,8 +28,10 @@ from shoal.http.protocol.params import (
     Until,
 )
 from shoal.http.protocol.routing import Response, RouteTable
+from shoal.model.descriptions.search import matches, with_candidates
+from shoal.model.descriptions.shown import ShownStream, shortened
 from shoal.model.encoding.names import check_event_type, check_text
-from shoal.model.reads.latest import LatestStream, StreamSearch, shortened
+from shoal.model.reads.latest import StreamSearch
 from shoal.model.reads.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
 from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.store.common.ports import Relation, Scope
@@ -158,8 +160,8 @@ class LatestRead(ReadQuery, frozen=True, kw_only=True):
     """The parameters for reading the latest values of streams.
 
     The result has the streams that meet all given conditions, sorted by id and starting after the id `after`. `search`
-    matches any part of the stream id, ignoring case. `with_values` leaves out the streams that have no fields.
-    Each stream has at most 24 fields, unless `stream` selects it.
+    matches any part of the id, title or group, ignoring case. `with_values` leaves out the streams that have no fields.
+    Each stream has only its 24 most important fields, unless `stream` selects it.
     """
 
     stream: Text | None = None
@@ -175,7 +177,7 @@ class LatestRead(ReadQuery, frozen=True, kw_only=True):
 class LatestStreams(msgspec.Struct, frozen=True):
     """A page of streams. To get the next page, pass `next` as `after`. Even an empty page may have a next page."""
 
-    streams: list[LatestStream]
+    streams: list[ShownStream]
     next: str | None
 
 
@@ -443,18 +445,23 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
         call.access.patterns, call.access.names_system(query.stream or query.stream_pattern or query.prefix)
     )
     limit = min(call.page_limit(query.limit), MAX_LATEST)
-    searched = SEARCHED_STREAMS if query.with_values else limit
-    names = await call.store.scans.stream_ids(StreamSearch(*texts.values()), scope, searched + 1)
-    found: list[LatestStream] = []
+    index = await call.store.descriptions.index()
+    search = StreamSearch(query.stream, query.stream_pattern, query.prefix, query.exclude_prefix, query.after)
+    if query.search:
+        search = await asyncio.to_thread(with_candidates, search, index, query.search)
+    searched = SEARCHED_STREAMS if query.with_values or query.search else limit
+    names = await call.store.scans.stream_ids(search, scope, searched + 1)
+    found: list[ShownStream] = []
     done = 0
     while len(found) < limit and done < min(searched, len(names)):
         some = names[done : min(done + LATEST_BATCH, searched)]
+        done += len(some)
+        wanted = [name for name in some if not query.search or matches(index, name, query.search)]
         found += (
             shortened(each) if query.stream is None else each
-            for each in await call.store.scans.latest(some, scope)
+            for each in await call.store.descriptions.latest(wanted, scope)
             if each.fields or each.incomplete or not query.with_values
         )
-        done += len(some)
     following = (
         found[limit - 1].stream_id if len(found) > limit else names[done - 1] if done < len(names) else None
     )

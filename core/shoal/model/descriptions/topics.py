@@ -1,0 +1,66 @@
+"""Recognises the topics of common publishers in a stream's id."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, Literal, NamedTuple
+
+Publisher = Literal["zigbee2mqtt", "tasmota", "shelly1", "shelly2", "esphome"]
+
+_TASMOTA_END: Final = r"(?P<part>SENSOR|STATE|LWT|RESULT|POWER\d*|INFO\d|STATUS\d*|UPTIME)"
+_ESPHOME_KINDS: Final = "sensor|binary_sensor|text_sensor|switch|light|fan|cover|lock|number|select"
+_SHAPES: Final[tuple[tuple[Publisher, str], ...]] = (
+    ("zigbee2mqtt", r"zigbee2mqtt/(?P<device>bridge)/(?P<part>.+)"),
+    ("zigbee2mqtt", r"zigbee2mqtt/(?!zigbee2mqtt/)(?P<device>.+?)(?:/(?P<part>availability|action|[sg]et))?"),
+    ("tasmota", rf"(?:tele|stat)/(?P<device>[^/]+)/{_TASMOTA_END}"),
+    ("tasmota", rf"(?P<device>[^/]+)/(?:tele|stat)/{_TASMOTA_END}"),
+    ("shelly1", r"shellies/(?!shellies/)(?P<device>[^/]+)/(?P<part>(?!status/|events/).+)"),
+    ("shelly2", r"(?P<device>[^/]+)/(?:events/rpc|status/(?P<part>[a-z]+1?:\d+))"),
+    ("shelly2", r"(?P<device>shelly[^/]+)/(?:status/)?(?P<part>online|sys|wifi|cloud|mqtt|ble|ws)"),
+    ("esphome", rf"(?P<device>[^/]+)/(?:{_ESPHOME_KINDS})/(?P<part>[^/]+)/state"),
+)
+_PATTERNS: Final = [(publisher, re.compile(rf"(?:^|/){shape}\Z")) for publisher, shape in _SHAPES]
+
+
+class Topic(NamedTuple):
+    """A stream's publisher, the device's name in the topic, and which part of the device the stream is about."""
+
+    publisher: Publisher | None = None
+    device: str = ""
+    part: str = ""
+
+    @property
+    def is_diagnostic(self) -> bool:
+        """Whether the topic reports on the device itself, and not on what the device measures."""
+        if self.publisher == "tasmota":
+            return self.part.startswith(("STATE", "LWT", "RESULT", "INFO", "UPTIME"))
+        if self.publisher == "zigbee2mqtt":
+            return self.device == "bridge" or self.part in {"availability", "set", "get"}
+        if self.publisher == "shelly1":
+            # A relay reports its own temperature here. A thermometer's is below `sensor`.
+            return self.part.startswith(("temperature", "overtemperature", "info", "announce"))
+        return self.publisher == "shelly2" and bool(self.part) and ":" not in self.part
+
+
+def topic_of(stream_id: str) -> Topic:
+    """Return what a stream's id says about its publisher."""
+    for publisher, pattern in _PATTERNS:
+        if found := pattern.search(stream_id):
+            return Topic(publisher, found["device"], found["part"] or "")
+    return Topic()
+
+
+def last_name(stream_id: str) -> str:
+    """Return the name of a bare value: the last level of its topic, or the measurement of a line protocol series."""
+    *before, last = stream_id.split("/")
+    if not before:
+        return last.partition(",")[0]
+    if last.isdecimal():
+        return f"{before[-1]}_{last}"
+    return before[-1] if last == "state" and topic_of(stream_id).publisher == "esphome" else last
+
+
+def readable(name: str) -> str:
+    """Return a name with spaces between its words, beginning with a capital unless it has its own."""
+    words = " ".join(re.sub(r"[_/]", " ", name).split()) or name
+    return words[0].upper() + words[1:] if words[:2].islower() or words.islower() else words
