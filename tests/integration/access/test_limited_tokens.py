@@ -37,6 +37,7 @@ CONFINED = {
     "/series",
     "/latest",
     "/dashboard",
+    "/overrides",
     "/related",
     "/export",
     "/correlations/{id}",

@@ -23,6 +23,7 @@ from shoal.features.connectors.influx import api as influxdb
 from shoal.features.page.dashboard import ChartQuery, DashboardChart, save_charts
 from shoal.http.protocol.routing import Route
 from shoal.http.routes.store.scavenging import HIDDEN
+from shoal.model.descriptions.overrides import OverrideChange
 from shoal.security.tokens import TokenFile
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
@@ -118,6 +119,7 @@ REQUESTS: dict[str, list[Request]] = {
         "field=n&stream_pattern=*&previous=true&from=2200-01-01T00:00:00Z",
     ),
     "GET /latest": each("", "limit=1", "with_values=true&after=h", "search=sec", "prefix=$", "stream=secret"),
+    "GET /overrides": each("stream=kitchen-1", "stream=secret"),
     "GET /streams/{stream_id}": [
         *each("limit=2", "since=0&direction=backward&limit=2", f"since={SECONDS}"),
         Request(f"?since={SECONDS}", accept=LIVE),
@@ -280,6 +282,7 @@ async def node(directory: Path, patterns: tuple[str, ...], seed: int, side: int)
         hidden = ChartQuery("n", OTHERS[side][0]), ChartQuery(("secret", "n")[side], stream_pattern="*")
         charts = [DashboardChart("Chart", one) for one in (*hidden, ChartQuery("n", "kitchen-1"))]
         await save_charts(store, charts[side:], None)
+        await store.descriptions.change_override(OTHERS[side][0], OverrideChange("sec", OTHERS[side][0]))
         yield Client(HttpNode(shoald.urls[0], session), token)
 
 

@@ -35,6 +35,7 @@ READS = sorted(
         not in {
             "/dashboard",
             "/latest",
+            "/overrides",
             "/series",
             "/related",
         }  # the in-memory test store cannot serve these routes; test_series_and_related.py covers them

@@ -22,6 +22,7 @@ REQUIRED = {
     "/streams/{stream_id}/version_at": "?at=1",
     "/scavenge": "?pattern=s",
     "/series": "?field=n",
+    "/overrides": "?stream=s",
     # The in-memory store does not implement the next two routes. Waiting for a future position makes each request time
     # out before it reaches the missing code.
     "/latest": "?wait_for=9&wait_ms=0",
