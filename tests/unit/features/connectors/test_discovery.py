@@ -142,6 +142,9 @@ def test_a_button_can_name_the_device_of_a_sensor(home, order):
         ("sensor", {"name": "Shed humidity", "dev": {"name": "Shed"}}, {"value": Field("Humidity")}),
         ("sensor", {"name": "", "unit_of_meas": " "}, {"value": Field()}),
         ("sensor", {"name": "A\x1b\u202e\nb", "unit_of_meas": 5, "dev": []}, {"value": Field("A b")}),
+        ("sensor", {"name": "node_7_air_flow", "dev": {"name": "node_7"}}, {"value": Field("Air flow")}),
+        ("sensor", {"name": "Shedding", "dev": {"name": "Shed"}}, {"value": Field("Shedding")}),
+        ("sensor", {"dev_cla": "power", "unit_of_meas": "kWh"}, {"value": Field(None, "kWh", "energy")}),
         ("sensor", {"en": False}, {"value": Field(diagnostic=True)}),
         ("sensor", {"stat_cla": "total", "dev_cla": "monetary"}, {"value": Field(None, None, "monetary", None, False)}),
         ("sensor", {"val_tpl": "{{ value_json.e / 1000 }}", "unit_of_meas": "kWh"}, {"e": Field(unit="")}),
@@ -159,14 +162,30 @@ def test_a_button_can_name_the_device_of_a_sensor(home, order):
         ("cover", {"stat_clsd": "CLOSE"}, {"value": Field(words={"open": "open", "CLOSE": "closed"})}),
         (
             "climate",
-            {"curr_temp_t": "s", "curr_temp_tpl": "{{ value_json.now }}", "temp_unit": "C"},
-            {"now": Field("Temperature", "°C", "temperature")},
+            {"curr_temp_t": "s", "val_tpl": "{{ value_json.now }}", "temp_unit": "C"},
+            {"now": Field("Temperature", "°C", "temperature", False)},
         ),
     ],
 )  # fmt: skip
 def test_an_entity_describes_its_field(home, platform, entity, fields):
     home.publish(f"homeassistant/{platform}/x/config", {"stat_t": "s"} | entity)
     assert home.shown("s").fields == fields
+
+
+@pytest.mark.parametrize("together", [False, True])
+def test_a_disabled_or_calculated_copy_does_not_spoil_a_value(home, together):
+    entities = {
+        "a": {"p": "sensor", "stat_t": "s", "val_tpl": "{{ value_json.t * 1.8 + 32 }}", "unit_of_meas": "°F"},
+        "b": {"p": "sensor", "stat_t": "s", "val_tpl": "{{ value_json.t }}", "en": False},
+        "c": {"p": "climate", "curr_temp_t": "s", "curr_temp_tpl": "{{ value_json.t }}", "temp_unit": "C"},
+    }
+    if together:
+        home.publish("homeassistant/device/d/config", {"cmps": entities})
+    else:
+        for name, entity in entities.items():
+            home.publish(f"homeassistant/{entity['p']}/{name}/config", entity)
+    field = home.shown("s").fields["t"]
+    assert (field.unit, field.diagnostic) == ("°C", False)
 
 
 def test_a_unit_in_latin_1_is_read(home):
@@ -304,6 +323,13 @@ def test_the_list_and_the_entities_of_a_zigbee_device_merge(home):
     shown = home.shown("zigbee2mqtt/door")
     assert (shown.device_name, shown.group, home.counts()) == ("door", "Hall", (1, 1))
     assert shown.fields == {"contact": Field("Contact", quantity="door", on="false", off="true")}
+
+
+def test_every_device_of_a_list_with_too_many_fields_is_stored(home):
+    exposes = [expose(f"{n:060}") for n in range(100)]
+    home.publish(LIST, [zigbee(f"{n:03}", *exposes) for n in range(110)], refused="without labels")
+    assert len(home.filters()) == 110
+    assert len(home.shown("zigbee2mqtt/000").fields) == 100
 
 
 def test_a_bad_zigbee_device_does_not_spoil_the_list(home):

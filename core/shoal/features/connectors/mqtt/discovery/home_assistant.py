@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
@@ -115,8 +116,9 @@ def parse(source: str, payload: bytes) -> Parsed | None:
         try:
             for topic, name, field in _values(platform, entity, device_name):
                 fields = by_topic.setdefault(topic, {})
-                if name is not None and (name not in fields or fields[name].unit == ""):
-                    fields[name] = field
+                if name is not None:
+                    both = (fields.get(name, field), field)
+                    fields[name] = min(both, key=lambda each: (each.unit == "", bool(each.diagnostic)))
         except ValueError as error:
             refusals.append(str(error))
     kept = {topic: most_important(fields) for topic, fields in by_topic.items()}
@@ -161,8 +163,9 @@ def _values(
         or entity.get("enabled_by_default") in (False, "false")
         or platform in _SETTINGS
     )
+    usual = entity.get("value_template") if _EXTRAS.get(platform) is _THERMOSTAT else None
     values = [
-        (f"{each.prefix}_topic", entity.get(f"{each.prefix}_template"), _extra(each, entity))
+        (f"{each.prefix}_topic", entity.get(f"{each.prefix}_template", usual), _extra(each, entity))
         for each in _EXTRAS.get(platform, ())
     ]
     if platform in _WITH_STATE:
@@ -201,8 +204,13 @@ def _state_template(platform: str, entity: dict[str, Any]) -> Any:
 def _state(platform: str, entity: dict[str, Any], device_name: str | None, template: Any) -> FieldDescription:
     label, quantity = as_text(entity.get("name")), as_text(entity.get("device_class"))
     # Older publishers put the device's name in front of the entity's.
-    if label and device_name and f"{label} ".lower().startswith(f"{device_name} ".lower()):
-        rest = label[len(device_name) :].strip()
+    if (
+        label
+        and device_name
+        and label.startswith(device_name)
+        and re.match(r"[ _-]|$", label[len(device_name) :])
+    ):
+        rest = label[len(device_name) :].replace("_", " ").strip(" -")
         label = rest[:1].upper() + rest[1:] or None
 
     def state(*keys: str, default: str) -> str | None:
@@ -223,12 +231,13 @@ def _state(platform: str, entity: dict[str, Any], device_name: str | None, templ
             for word in _STATE_WORDS[platform]
         }
         return FieldDescription(label, words={key: word for key, word in states.items() if key})
-    state_class = entity.get("state_class")
+    state_class, unit = entity.get("state_class"), as_text(entity.get("unit_of_measurement"))
+    if quantity == "power" and unit in ("Wh", "kWh"):  # Z-Wave JS UI has called its energy meters so
+        quantity = "energy"
     # Any other total may also fall, as a balance or a net consumption does.
     grows = state_class == "total_increasing" or (
         state_class == "total" and quantity in ("energy", "gas", "water", "precipitation", "volume")
     )
-    unit = as_text(entity.get("unit_of_measurement"))
     return FieldDescription(label, unit, quantity, counter=grows if state_class else None)
 
 
@@ -236,7 +245,8 @@ def _extra(extra: _Extra, entity: dict[str, Any]) -> FieldDescription:
     unit = "%" if extra is _HUMIDITY else None
     if "temperature" in extra.prefix and entity.get("temperature_unit") in ("C", "F"):
         unit = f"°{entity['temperature_unit']}"
-    return FieldDescription(extra.label, unit, extra.quantity)
+    # Zigbee2MQTT repeats a thermostat's temperature as a disabled sensor, which must not make it a diagnostic.
+    return FieldDescription(extra.label, unit, extra.quantity, diagnostic=False)
 
 
 def _calculated(field: FieldDescription) -> FieldDescription:

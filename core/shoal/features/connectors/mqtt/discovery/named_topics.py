@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from shoal.features.connectors.mqtt.discovery.rules import check_topic
+
 MAX_MATCHES: Final = 50
 """The most topics that one filter with wildcards may bring."""
 
@@ -60,9 +62,10 @@ class NamedTopics:
         return [each for each in candidates if each != topic and each in self._matches]
 
     def admit(self, topic: str) -> None:
-        """Count a topic towards a filter that matches it. Raises ValueError if all of those are full."""
+        """Count a topic towards a filter that matches it. Raises ValueError if it is too long or they are full."""
         if topic in self._uses or self.has_admitted(topic) or not (filters := self.covering(topic)):
             return
+        check_topic(topic)
         matches = min((self._matches[each] for each in filters), key=len)
         if len(matches) >= MAX_MATCHES:
             raise ValueError(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import accumulate
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from shoal.features.connectors.mqtt.discovery.rules import check_topic
 from shoal.features.connectors.mqtt.discovery.values import (
@@ -25,6 +27,9 @@ MAX_DEVICES: Final = 1_000
 
 _ENTRIES: Final = 20_000
 _DEVICE_BYTES: Final = 256 << 10
+_FIELD_BYTES: Final = 1 << 20
+_COMMAS: Final = 600_000
+"""Limits the memory for the entries of a list. A real one has a comma in every 20 bytes or so."""
 _DEPTH: Final = 4
 _PUBLISHED, _SETTABLE = 1, 2
 _COUNTERS: Final = frozenset({"energy", "produced_energy", "water_consumed", "gas", "precipitation"})
@@ -45,13 +50,13 @@ _CONTROLS: Final = frozenset(
 def parse(source: str, payload: bytes) -> Parsed:
     """Read the list on the topic `source`. Raises ValueError."""
     base = source.removesuffix("/bridge/devices")
+    if payload.count(b",") > _COMMAS:
+        raise ValueError("it has too many values")
     # Decode one device at a time, because the objects of a whole list take many times its size.
     try:
-        entries = msgspec.json.decode(payload, type=list[msgspec.Raw]) if _is_short(payload) else None
+        entries = msgspec.json.decode(payload, type=list[msgspec.Raw])
     except (ValueError, RecursionError):
-        entries = None
-    if entries is None:
-        raise ValueError("it is not a JSON array of devices")
+        raise ValueError("it is not a JSON array of devices") from None
     found: dict[str, StreamDescription] = {}
     refusals = []
     for entry in entries[:_ENTRIES]:
@@ -68,12 +73,18 @@ def parse(source: str, payload: bytes) -> Parsed:
             break
     if refusals and not found:
         raise ValueError(refusals[0])
-    return Parsed([found[topic] for topic in sorted(found)], refusals)
+    return Parsed(_within_budget([found[topic] for topic in sorted(found)], refusals), refusals)
 
 
-def _is_short(payload: bytes) -> bool:
-    """Whether the array's entries fit into memory. Real lists have a comma in every 20 bytes or so."""
-    return payload.count(b",") <= 600_000
+def _within_budget(devices: list[StreamDescription], refusals: list[str]) -> list[StreamDescription]:
+    """Leave out the fields of the last devices if need be, so that at least their topics are stored."""
+    sizes = accumulate(len(msgspec.json.encode(each.fields)) for each in devices)
+    fitting = sum(size <= _FIELD_BYTES for size in sizes)
+    if fitting < len(devices):
+        refusals.insert(
+            0, f"it has too many fields: {len(devices) - fitting} devices are stored without labels"
+        )
+    return devices[:fitting] + [replace(each, fields={}) for each in devices[fitting:]]
 
 
 def _device(base: str, entry: msgspec.Raw) -> StreamDescription | None:
