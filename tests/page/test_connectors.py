@@ -119,6 +119,10 @@ def test_an_edit_keeps_the_login_and_the_other_options(page, visit, node, store_
     press(page, "Edit")
     save(page, {"User": "ada", "Password": PASSWORD})
     expect(results(page)).to_contain_text("can be reached")
+    press(page, "Edit")
+    expect(page.get_by_label("Password")).to_have_attribute("placeholder", "Saved")
+    page.get_by_label("Address").press("Enter")
+    expect(results(page)).to_contain_text("Nothing changed")
 
     press(page, "Edit")
     fill(page, {"Topics": "plugs/+"})
