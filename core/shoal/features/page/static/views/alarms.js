@@ -20,6 +20,8 @@ import {
 	time,
 	warning,
 } from "../widgets.js";
+import { offerChoices } from "./alarm-fields.js";
+import { pastIncidents } from "./incidents.js";
 
 const SHOWN_SUBJECTS = 10;
 
@@ -61,12 +63,14 @@ export function alarmsView(_parameters, signal) {
 	if (!hasGlobalRole("read"))
 		return [heading("Alarms"), notice("To see alarms, sign in with a token for all streams.")];
 	const results = h("div", { class: "stack", role: "status" });
+	const incidents = pastIncidents(() => list.refresh());
 	const list = polled(signal, 2000, async () => {
 		const { alarms } = await get(inStore("alarms"));
 		if (alarms.length)
-			return cards(
-				alarms.map((alarm) => alarmCard(alarm, hasGlobalRole("admin") && actions(alarm, results, list.refresh))),
-			);
+			return [
+				cards(alarms.map((alarm) => alarmCard(alarm, hasGlobalRole("admin") && actions(alarm, results, list.refresh)))),
+				await incidents(alarms),
+			];
 		return card(
 			"No alarms yet",
 			hint(
@@ -83,10 +87,10 @@ export function alarmsView(_parameters, signal) {
 
 function alarmCard(alarm, controls) {
 	const { name, description, notify, firing, more, delivery_error } = alarm;
-	const state = firing.length ? "firing" : alarm.warning ? "check it" : "quiet";
+	const state = firing.length ? "firing" : alarm.warning ? "warning" : "ok";
 	return card(
 		null,
-		row(h("h2", {}, text(name)), badge(state === "quiet", state)),
+		row(h("h2", {}, text(name)), badge(state === "ok", state)),
 		facts({
 			Rule: text(description, 400),
 			Notifies: notify.length ? notify.map((target) => h("div", {}, text(target, 200))) : "only on this page",
@@ -130,12 +134,14 @@ function actions(alarm, results, refresh) {
 /** The dialog for changing `existing`, or for a new alarm whose fields start with the values in `suggested`. */
 export function openAlarmDialog(refresh, existing, suggested) {
 	const details = stack();
-	function choose(kind) {
+	function choose(kind, values) {
 		const { fields, minutes } = KINDS[kind];
 		details.replaceChildren(
 			...fields(),
 			limit("For at least (minutes)", "minutes", { required: true, min: 0, value: minutes }),
 		);
+		for (const input of details.querySelectorAll("input")) input.value = values?.[input.name] ?? input.value;
+		offerChoices(details);
 	}
 	async function save({ name, minutes, notify, ...typed }) {
 		const { alarms } = await get(inStore("alarms"));
@@ -151,11 +157,10 @@ export function openAlarmDialog(refresh, existing, suggested) {
 		});
 		await refresh();
 	}
-	choose(existing?.condition.kind ?? "value");
 	const values = existing
 		? { ...(existing.full_condition ?? existing.condition), minutes: existing.for_ms / 60_000 }
 		: suggested;
-	for (const input of details.querySelectorAll("input")) input.value = values?.[input.name] ?? input.value;
+	choose(existing?.condition.kind ?? "value", values);
 	const kinds = Object.entries(KINDS).map(([kind, { label }]) => [kind, label]);
 	const content = [
 		field("Name", "name", {

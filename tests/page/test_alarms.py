@@ -1,0 +1,74 @@
+"""Browser tests for past incidents, and for the suggestions in the form of an alarm."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta
+
+from playwright.sync_api import expect
+
+from shoal import ANY_VERSION, NewEvent
+from tests.support.fixtures.page import card, check_view, fill, press
+
+HOT = {"condition": {"kind": "value", "field": "celsius", "above": 30}, "for_ms": 0, "notify": []}
+
+
+def measure(store, stream: str, **data) -> None:
+    store.streams.append(stream, ANY_VERSION, [NewEvent("measured", data)])
+
+
+def test_an_incident_that_has_ended_is_listed_under_the_title_of_its_stream(
+    page, visit, node, store, store_name
+) -> None:
+    measure(store, "bed-1", celsius=35)
+    node.call("PATCH", f"/v1/stores/{store_name}/overrides?stream=bed-1", {"title": "Tomatoes"})
+    node.call("PUT", f"/v1/stores/{store_name}/alarms/hot", HOT)
+    visit("alarms")
+    expect(card(page, "hot").locator(".badge")).to_have_text("firing")
+    expect(card(page, "Past incidents")).to_contain_text("No incident has ended")
+    measure(store, "bed-1", celsius=20)
+    expect(card(page, "hot").locator(".badge")).to_have_text("ok")
+    expect(page.locator("tbody tr")).to_have_text(re.compile(r"hotTomatoesbed-1.*\+05:30.*\+05:30\d+ second"))
+    check_view(page, "incidents")
+
+
+def test_the_incidents_of_all_alarms_are_paged_newest_first(page, visit, node, store_name) -> None:
+    def incident(hour: int) -> dict[str, str]:
+        since = datetime(2026, 3, 1, tzinfo=UTC) + timedelta(hours=hour)
+        until = since + timedelta(minutes=hour + 2)
+        return {"subject": f"gone-{hour}", "since": since.isoformat(), "until": until.isoformat()}
+
+    alarm = node.call("PUT", f"/v1/stores/{store_name}/alarms/hot", HOT)
+    alarms = [
+        alarm | {"name": name, "past": [incident(hour) for hour in range(first, 25, 2)]}
+        for first, name in enumerate(("even", "odd"))
+    ]
+    page.route("**/alarms", lambda route: route.fulfill(json={"alarms": alarms}))
+    visit("alarms")
+    subjects = page.locator("td[data-label=For]")
+    expect(subjects).to_have_text([f"gone-{hour}" for hour in range(24, 4, -1)])
+    press(page, "Older incidents")
+    expect(subjects).to_have_text([f"gone-{hour}" for hour in range(4, -1, -1)])
+    expect(page.locator("tbody tr").last.locator("td")).to_have_text(
+        ["even", "gone-0", "2026-03-01 05:30:00 +05:30", "2026-03-01 05:32:00 +05:30", "2 minutes"]
+    )
+    press(page, "Newer incidents")
+    expect(subjects).to_have_count(20)
+    page.unroute_all(behavior="wait")
+
+
+def test_the_form_offers_streams_by_their_titles_and_fields_by_their_labels(
+    page, visit, node, store, store_name
+) -> None:
+    measure(store, "bed-1", t1=21.5, humidity=40)
+    override = {"title": "Tomatoes", "fields": {"t1": {"label": "Soil", "unit": "°C"}}}
+    node.call("PATCH", f"/v1/stores/{store_name}/overrides?stream=bed-1", override)
+    visit("alarms")
+    press(page, "New alarm")
+    expect(page.locator("option[value=bed-1]")).to_have_text("Tomatoes")
+    fill(page, {"Name": "warm", "Stream": "bed-*", "Above": "30"})
+    press(page, "Soil (°C)")
+    expect(page.get_by_role("dialog")).to_contain_text("Soil is now 21.5 °C")
+    check_view(page, "alarm-fields")
+    press(page, "Save")
+    expect(card(page, "warm")).to_contain_text("t1 in bed-* is above 30")
