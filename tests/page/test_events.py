@@ -102,7 +102,7 @@ def test_100_000_streams_are_paged_and_their_flood_does_not_stop_the_live_view(
     follow(page, "Streams")
     follow(page, "More streams")
     expect(streams).to_have_text([f"cow-{number:05}" for number in range(50, 100)])
-    fill(page, {"Name begins with": "cow-7777"})
+    fill(page, {"Name or title": "cow-7777"})
     page.keyboard.press("Enter")
     expect(streams).to_have_text([f"cow-7777{digit}" for digit in range(10)])
     check_view(page, "streams")

@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent
 from tests.support.farm import record
-from tests.support.fixtures.page import card, check_view, follow, press
+from tests.support.fixtures.page import card, check_view, fill, follow, press
 
 
 @pytest.mark.usefixtures("farm")
@@ -33,7 +33,7 @@ def test_a_stream_is_listed_with_its_last_event_and_has_charts_a_table_and_a_dow
     assert {row["field"] for row in rows} == {"celsius", "humidity"}
     assert max(float(row["max"]) for row in rows if row["field"] == "celsius") == 48.5
     follow(page, "celsius")
-    expect(page.locator("h1")).to_have_text("air-greenhouse: celsius")
+    expect(page.locator("h1")).to_have_text("air-greenhouse: Temperature")
     page.go_back()
     page.locator("td[data-label=Type] a").first.click()
     follow(page, "humidity")
@@ -121,3 +121,20 @@ def test_the_age_of_a_long_value_stays_on_one_line(page, visit, store) -> None:
     for width in range(320, 420, 20):
         page.set_viewport_size({"width": width, "height": 740})
         assert age.evaluate("(age) => age.getClientRects().length") == 1
+
+
+def test_the_search_finds_any_part_of_a_name_or_title_on_any_page(
+    page, visit, node, store, store_name
+) -> None:
+    long_name = "zigbee2mqtt/Ground floor/Living room/Window sensor on the left"
+    for stream in (*(f"a-{number}" for number in range(51)), long_name, "zz"):
+        store.streams.append(stream, ANY_VERSION, [NewEvent("seen", {})])
+    node.call("PATCH", f"/v1/stores/{store_name}/overrides?stream=zz", {"title": "Küche", "hidden": True})
+    visit("streams")
+    for typed, found in (("KÜCH", "^Küche"), (" living ROOM", long_name)):
+        fill(page, {"Name or title": typed})
+        press(page, "Search")
+        expect(page.locator("td[data-label=Stream]")).to_have_text([re.compile(found)])
+    check_view(page, "streams-search")
+    visit("events")
+    expect(page.get_by_role("link", name=long_name, exact=True)).to_be_visible()

@@ -1,18 +1,36 @@
 // The list of streams, and one stream with its charts, its history, its snapshots and its aggregate.
 
-import { getLocal, inStore, read } from "../api.js";
+import { getLocal, hasGlobalRole, inStore, read } from "../api.js";
 import { Chart, keepLive } from "../charts/chart.js";
 import { csvButton } from "../charts/csv.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
 import { fieldCharts, fittingRange, incompleteWarning, latestValue, lateWarning } from "../charts/sensors.js";
-import { h } from "../dom.js";
-import { EVENT_COLUMNS, PAGE_EVENTS, streamLink } from "../event-list.js";
+import { h, patch } from "../dom.js";
+import { EVENT_COLUMNS, PAGE_EVENTS } from "../event-list.js";
 import { count, duration, number, visible } from "../format.js";
 import { field, labelled, searchForm } from "../forms.js";
+import { loadSection } from "../loading.js";
 import { region } from "../polling.js";
 import { nodeNowMs } from "../status.js";
-import { address, card, cards, heading, hint, json, link, payload, row, table, text, time } from "../widgets.js";
+import {
+	address,
+	button,
+	card,
+	cards,
+	heading,
+	hint,
+	json,
+	link,
+	payload,
+	problem,
+	row,
+	stack,
+	table,
+	text,
+	time,
+} from "../widgets.js";
 import { appendButton } from "./append.js";
+import { remarks, titledLink } from "./titles.js";
 
 const STREAM_CHARTS = 24;
 const PAGE_STREAMS = 50;
@@ -21,26 +39,27 @@ const SHOWN_FIELDS = 20;
 
 const latest = (query) => getLocal(inStore("latest"), query);
 
-export async function streamsView({ prefix, after }) {
-	const { streams, next } = await latest({ prefix, after, limit: PAGE_STREAMS });
+export async function streamsView({ search, prefix, after }) {
+	const { streams, next } = await latest({ search, prefix, after, limit: PAGE_STREAMS });
 	const columns = {
-		Stream: (each) => streamLink(each.stream_id),
+		Stream: (each) => titledLink(each),
 		"Last event": (each) => each.time && h("div", {}, time(each.time), lateWarning(each)),
 		Age: (each) => each.time && duration(Math.max(0, nodeNowMs() - each.epoch_us / 1000) / 1000),
 		Version: (each) => number(each.version),
 	};
-	const empty = prefix
-		? "No stream begins with that. Try a shorter text."
-		: "There are no streams yet. Appending an event creates one.";
+	const empty =
+		search || prefix
+			? "No stream has that in its name or title. Try a shorter text."
+			: "There are no streams yet. Appending an event creates one.";
 	return [
-		heading("Streams", appendButton()),
-		searchForm(field("Name begins with", "prefix", { value: prefix }), (values) =>
-			location.assign(address("streams", values)),
+		heading("Streams", hasGlobalRole("admin") && link("retention", {}, "Retention"), appendButton()),
+		searchForm(field("Name or title", "search", { type: "search", value: search }), (values) =>
+			location.assign(address("streams", { search: values.search.trim() })),
 		),
 		card(
 			null,
 			streams.length ? table(columns, streams) : !next && hint(empty),
-			next && link("streams", { prefix, after: next }, "More streams"),
+			next && link("streams", { search, prefix, after: next }, "More streams"),
 		),
 	];
 }
@@ -48,9 +67,14 @@ export async function streamsView({ prefix, after }) {
 export async function streamView({ id, from, range }, signal) {
 	const page = await read(inStore("streams", id), { from, direction: "backward", limit: PAGE_EVENTS });
 	const [first] = (await read(inStore("streams", id), { limit: 1 })).events;
-	const [stream] = from ? [] : (await latest({ stream: id })).streams; // older pages begin with their table
+	const [found] = (await latest({ stream: id })).streams;
+	const stream = from ? null : found; // older pages begin with their table
+	const title = (found?.title ?? id) === id ? ["Stream ", text(id, 1024)] : text(found.title);
+	const errors = stack();
 	return [
-		heading(["Stream ", text(id, 1024)], appendButton(id)),
+		heading(title, found && hasGlobalRole("admin") && editButton(id, errors), appendButton(id)),
+		found && remarks(found),
+		errors,
 		lateWarning(stream),
 		incompleteWarning(stream),
 		stream?.fields.length > 0 && charts(stream, RANGES.has(range) ? range : fittingRange([stream]), signal),
@@ -66,6 +90,16 @@ export async function streamView({ id, from, range }, signal) {
 			card("Snapshots", snapshots(id)),
 		),
 	];
+}
+
+function editButton(id, errors) {
+	const showAgain = () => dispatchEvent(new Event("hashchange"));
+	return button("Edit", () =>
+		loadSection("describe").then(
+			(module) => module.openDescriptionDialog(id, showAgain),
+			(error) => patch(errors, problem(error)),
+		),
+	);
 }
 
 function charts(stream, range, signal) {
@@ -95,7 +129,7 @@ function history(events) {
 	const columns = { Version, Time, Type };
 	for (const name of names.slice(0, SHOWN_FIELDS)) {
 		// Trailing spaces make the key unique, and stop JavaScript from sorting numeric keys first.
-		let label = `${visible(name, 40)} `;
+		let label = `${visible(name, 256)} `;
 		while (label in columns) label += " ";
 		columns[label] = (event) => {
 			const value = values.get(event).get(name);
