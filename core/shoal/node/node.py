@@ -160,6 +160,7 @@ class Node:
             self._journal, journal_worker, release_reserve=release_reserve, failed=self.fail
         )
         self._engine.write_ahead = self._cache.write
+        self._journal.on_full = self._free_space.journal_is_full
         own = Own(self._journal.identity.node_id, self._journal.identity.incarnation)
         self.consensus = await open_consensus(
             Resources(

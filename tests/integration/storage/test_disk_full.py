@@ -58,11 +58,28 @@ async def test_appends_are_refused_reads_work_and_recovery_is_automatic(tmp_path
             await store.streams.append("t", NO_STREAM, events(1, size=9_000))
         with pytest.raises(DiskFull):
             await store.snapshots.save("s", 1, {"pad": "x" * 9_000})
+        assert node.info()["disk_full"]
         files.free = None
+        node._free_space._on_reserve(await asyncio.to_thread(node._free_space._hold))
         assert await store.streams.append("s", stored - 1, events(1, size=9_000)) == stored
         assert not node.failed.done()
     async with opened(small(tmp_path)) as node:
         assert len(await node.store("main").streams.read("s", count=1_000)) == stored + 1
+
+
+async def test_a_journal_without_room_is_reported_although_the_reserve_exists(tmp_path):
+    files = FailingFiles()
+    async with opened(small(tmp_path, reserve_bytes=4 * SEGMENT), dependencies(files)) as node:
+        assert await hold_reserve(node)
+        files.free = 2 * SEGMENT
+        await append_until_full(node.store("main"))
+        node._free_space._on_reserve(await asyncio.to_thread(node._free_space._hold))
+        assert (tmp_path / "reserve").exists()
+        assert node.info()["disk_full"]
+        files.free = 3 * SEGMENT
+        node._free_space._on_reserve(await asyncio.to_thread(node._free_space._hold))
+        assert not node.info()["disk_full"]
+        await node.store("main").streams.append("s", ANY_VERSION, events(1, size=4_000))
 
 
 async def test_a_delete_uses_the_reserve_when_no_space_is_free(tmp_path):

@@ -1,7 +1,7 @@
 """Monitors free disk space, and refuses appends while the disk is full.
 
 The node keeps a reserve: a preallocated file that it deletes when it needs space. The disk counts as full while the
-reserve cannot be allocated.
+reserve cannot be allocated, or while the journal has no room for its next segment.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ class FreeSpace:
         self._failed = failed
         self._loop = asyncio.get_running_loop()
         self._closed = False
+        self._journal_waits = False
         self._timer: asyncio.TimerHandle | None = None
         self.full: DiskFull | None = None
         """The reason why appends are refused, or None while they are accepted."""
@@ -83,6 +84,11 @@ class FreeSpace:
         self._reserve.release()
         self._loop.call_soon_threadsafe(self.mark_full)
 
+    def journal_is_full(self) -> None:
+        """Refuse appends until the journal's next segment fits. Safe to call from any thread."""
+        self._journal_waits = True
+        self._loop.call_soon_threadsafe(self.mark_full)
+
     def mark_full(self) -> None:
         """Refuse appends because the disk is full, and schedule the next check."""
         if self._closed:
@@ -101,9 +107,18 @@ class FreeSpace:
             self._timer.cancel()
 
     def _hold(self) -> bool:
-        if self._wanted_bytes:
-            return self._reserve.hold()
-        return self.full is None or self._reserve.free_bytes >= self._needed_bytes
+        reserve = self._reserve
+        if not self._wanted_bytes:
+            return self.full is None or reserve.free_bytes >= self._needed_bytes
+        # Once a removal has released the reserve, the journal has begun its segment, and only the reserve counts.
+        if (
+            self._journal_waits
+            and reserve.held
+            and reserve.free_bytes < self._needed_bytes + reserve.floor_bytes
+        ):
+            return False
+        self._journal_waits = False
+        return reserve.hold()
 
     def _on_reserve(self, held: object) -> None:
         if isinstance(held, BaseException):

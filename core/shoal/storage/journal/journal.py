@@ -72,6 +72,8 @@ class Journal:
         self._segment_files = segment_files
         self._segment_bytes = segment_bytes
         self.floor_bytes = floor_bytes
+        self.on_full: Callable[[], None] | None = None
+        """Called on the appending thread when the disk has no room for a segment of the usual size."""
         self._segments: list[_Segment] = []
         self._stale: list[_Segment] = []
         self._spare_lock = threading.Lock()
@@ -333,6 +335,8 @@ class Journal:
             size = max(self._segment_bytes, HEADER_BYTES + need)
             spare = self._segment_files.has_spare() and size == self._segment_bytes
             if not spare and not use_reserve and not self._segment_files.has_space(size + self.floor_bytes):
+                if self.on_full is not None and size == self._segment_bytes:
+                    self.on_full()
                 raise DiskFull(DISK_FULL)
             self._start_segment(self._next_head(size), spare=spare)
 
