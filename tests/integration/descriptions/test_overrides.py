@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -12,6 +14,7 @@ import pytest
 
 from shoal.model.descriptions import overrides
 from shoal.model.descriptions.types import FieldDescription, StreamDescription
+from shoal.node import feature_level
 from shoal.server.shoald import Shoald
 from shoal.storage.transfer.backup_file import BackupFile
 from tests.support.fixtures.backups import restored
@@ -81,6 +84,32 @@ async def test_a_wrong_change_is_refused(tmp_path: Path, monkeypatch: pytest.Mon
         assert "DELETE /v1/overrides" in (await node.call("PATCH", PATH, {"hidden": True})).json["detail"]
         await node.call("DELETE", "/v1/overrides?stream=t")
         assert (await node.call("PATCH", PATH, {"hidden": True})).json["override"] == {"hidden": True}
+
+
+async def test_an_older_feature_level_has_defaults_but_no_overrides(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feature_level, "LATEST_LEVEL", 3)
+    async with running_node(tmp_path) as node:
+        await append(node, "s")
+        assert "shoal cluster confirm" in (await node.call("PATCH", PATH, {"hidden": True})).json["detail"]
+        assert (await latest(node))[0]["fields"][0]["label"] == "Temperature"
+        assert (await node.call("DELETE", "/v1/streams/s?hard=true")).status == 204
+
+
+async def test_a_hard_delete_leaves_no_title_in_the_database(tmp_path: Path) -> None:
+    async with running_node(tmp_path) as node:
+        await append(node, "s")
+        for title in ("Private one", "Private two"):
+            await node.call("PATCH", PATH, {"title": title})
+        await node.call("DELETE", "/v1/streams/s?hard=true")
+
+    def stored() -> bytes:
+        (path,) = tmp_path.rglob("main-*.db")
+        with closing(sqlite3.connect(path)) as connection:
+            return b"".join(row[0] for row in connection.execute("SELECT data FROM snapshot"))
+
+    assert await asyncio.to_thread(stored) == b"{}"
 
 
 async def test_search_finds_any_part_of_an_id_a_title_or_a_group(tmp_path: Path) -> None:

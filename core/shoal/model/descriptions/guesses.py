@@ -106,7 +106,7 @@ def _by_name(steps: tuple[str, ...], kind: str) -> Guess:
         known = known._replace(rank=max(known.rank, table.MINOR))
     # An unknown name, such as `x` or `total`, means little without the key of its object.
     own = names[-1:] if is_exact else [each for each in names if each != "params"][-2:] or names
-    label = known.label or readable(" ".join(map(_words, own)))
+    label = known.label or readable(" ".join(map(_words, own))).strip() or "Value"
     return Guess(known, " ".join((label, *items)), key, is_exact)
 
 

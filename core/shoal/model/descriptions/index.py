@@ -24,6 +24,7 @@ class DescriptionIndex:
         self.patterns: list[StreamDescription] = []
         self._by_ending: dict[str, list[tuple[Callable[[str], bool], StreamDescription]]] = defaultdict(list)
         self._devices: dict[str, tuple[str | None, str | None]] = {}
+        self._cached: dict[str, StreamDescription] = {}
         for each in descriptions:
             if each.is_pattern:
                 self.patterns.append(each)
@@ -39,6 +40,13 @@ class DescriptionIndex:
 
     def described(self, stream_id: str) -> StreamDescription:
         """Return what all sources together say about a stream. Those that name it win over patterns."""
+        if stream_id not in self.exact:  # these are not cached, because their number has no limit
+            return self._described(stream_id)
+        if stream_id not in self._cached:
+            self._cached[stream_id] = self._described(stream_id)
+        return self._cached[stream_id]
+
+    def _described(self, stream_id: str) -> StreamDescription:
         found = [*self.exact.get(stream_id, ())]
         for key in dict.fromkeys((stream_id.rpartition("/")[2], "")):
             found += (each for matches, each in self._by_ending.get(key, ()) if matches(stream_id))

@@ -21,6 +21,7 @@ T = TypeVar("T")
 MAX_FIELDS: Final = 24
 """The maximum number of fields for each stream in a list of streams."""
 _NOTHING_SAID: Final = FieldDescription()
+_ONLY_DIAGNOSTIC: Final = FieldDescription(diagnostic=True)
 _NOTHING_SET: Final = FieldOverride()
 _STATE_PAIRS: Final = (("true", "false"), ("1", "0"), ("ON", "OFF"), ("on", "off"))
 
@@ -107,7 +108,9 @@ def _device(topic: Topic) -> str | None:
 
 def needed_fields(said: StreamDescription, override: Override) -> set[str]:
     """Return the fields that `shown` needs even if their values look like ids, times or constant labels."""
-    return {*said.fields, *override.fields, *table.TASMOTA_UNITS}
+    # A description that only marks a diagnostic does not make a time or an id worth showing.
+    described = (name for name, each in said.fields.items() if each != _ONLY_DIAGNOSTIC)
+    return {*described, *override.fields, *table.TASMOTA_UNITS}
 
 
 def shown(stream: LatestStream, said: StreamDescription, override: Override) -> ShownStream:

@@ -63,4 +63,4 @@ def last_name(stream_id: str) -> str:
 def readable(name: str) -> str:
     """Return a name with spaces between its words, beginning with a capital unless it has its own."""
     words = " ".join(re.sub(r"[_/]", " ", name).split()) or name
-    return words[0].upper() + words[1:] if words[:2].islower() or words.islower() else words
+    return words[:1].upper() + words[1:] if words[:2].islower() or words.islower() else words

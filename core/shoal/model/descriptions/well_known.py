@@ -80,7 +80,7 @@ NUMBERS: Final = _table(
         "yieldday": Known(145, "Yield today", "Wh", counter=True),
         "produced_energy water_consumed": Known(145, counter=True),
         "ret_aenergy.total": Known(MINOR, "Returned energy", "Wh", counter=True),
-        "temperature temp local_temperature": Known(200, "Temperature"),
+        "temperature temp tmp local_temperature": Known(200, "Temperature"),
         "tc tempc celsius": Known(200, "Temperature", "°C"),
         "tf tempf fahrenheit": Known(202, "Temperature", "°F"),
         "humidity hum rh relative_humidity": Known(210, "Humidity", "%"),
@@ -96,7 +96,7 @@ NUMBERS: Final = _table(
         "voltage": Known(300, "Voltage"),
         "current": Known(310, "Current"),
         "brightness color_temp dimmer": Known(SWITCH + 10),
-        "battery batt battery_level battery.percent": BATTERY,
+        "battery batt bat battery_level battery.percent": BATTERY,
         "linkquality": Known(DIAGNOSTIC + 10, "Link quality"),
         "rssi": Known(DIAGNOSTIC + 10, "RSSI"),
     }
@@ -129,7 +129,9 @@ _DIAGNOSTICS: Final = (
 )
 DIAGNOSTICS: Final = frozenset(_DIAGNOSTICS.split())
 """The names that make a field a diagnostic, as its whole name or as its last word."""
-DIAGNOSTIC_OBJECTS: Final = frozenset({"update", "wifi", "sys", "cloud", "mqtt", "esp32", "devicepower"})
+DIAGNOSTIC_OBJECTS: Final = frozenset(
+    {"device", "update", "wifi", "sys", "cloud", "mqtt", "esp32", "devicepower"}
+)
 """The keys of objects whose fields are all diagnostics."""
 
 SUFFIXES: Final = {

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.shown import ShownStream, heading, needed_fields, shortened, shown
@@ -67,6 +69,7 @@ def summary(stream: ShownStream) -> str:
         ("home/node/status", "online", "-Status"),
         ("home/tank/level", 3, "Level"),
         ("humidity,room=a", 50, "Humidity %"),
+        ("s", {"device": {"networkAddress": 7}, "hum": {"value": 4}}, "Humidity %, -Device network address"),
         ("tank-1", 3, "Value"),
     ],
 )  # fmt: skip
@@ -122,6 +125,11 @@ def test_a_description_wins_over_the_table() -> None:
     ]
 
 
+def test_a_constant_text_is_shown_if_it_is_described_as_more_than_a_diagnostic() -> None:
+    described = {"a": FieldDescription("Mode"), "b": FieldDescription(diagnostic=True)}
+    assert summary(show("s", dict.fromkeys("abc", "x12"), **described)) == "Mode"
+
+
 def test_a_plain_entity_wins_over_one_that_calculates() -> None:
     entities = (FieldDescription("Cost", "", counter=True), FieldDescription("Power", "W"))
     index = DescriptionIndex([StreamDescription("s", fields={"p": each}) for each in entities], {})
@@ -149,3 +157,34 @@ def test_the_topics_of_known_publishers_give_titles(stream: str, title: str, gro
 def test_a_bare_value_is_named_after_its_device_once(label: str) -> None:
     said = StreamDescription("s", fields={"value": FieldDescription(label)}, device_name="Attic")
     assert heading("s", said, Override()) == ("Attic Humidity", "Attic", "Attic")
+
+
+PARTS = (
+    "",
+    " ",
+    "_",
+    "/",
+    "0",
+    "²",
+    "٣",
+    "value",
+    "params",
+    "battery",
+    "_mm",
+    "zigbee2mqtt/",
+    "shellies/",
+    "/state",
+)
+NAMES = st.lists(st.sampled_from(PARTS), max_size=4).map("".join)
+VALUES = st.sampled_from([0, 1e308, True, "ON"])
+
+
+@given(
+    NAMES.filter(bool),
+    st.dictionaries(NAMES, VALUES | st.dictionaries(NAMES, VALUES, max_size=2), max_size=3),
+)
+@example("zigbee2mqtt//a", {"": 1, "value": 1})
+def test_any_name_has_a_label_and_any_stream_a_title(stream: str, data: Any) -> None:
+    found = show(stream, data)
+    assert found.title
+    assert all(each.label for each in found.fields)
