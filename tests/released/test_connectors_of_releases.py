@@ -111,3 +111,37 @@ async def test_gathering_needs_level_4_and_does_not_disturb_a_release(tmp_path):
         command = [sys.executable, "-c", OLD_LISTING, node.url]
         listed = await asyncio.to_thread(subprocess.check_output, command, env=environ_of(release), text=True)
         assert listed == "['gathers']\n"
+
+
+OLD_SETTING_AGAIN = """
+import asyncio, sys, shoal
+from shoal.features.connectors.definitions import InputDefinition
+
+async def main():
+    async with shoal.connect(sys.argv[1]) as store:
+        (listed,) = (await store.inputs.list()).inputs
+        fields = {name: getattr(listed, name) for name in InputDefinition.__struct_fields__}
+        await store.inputs.set("home", InputDefinition(**fields | {"exclude": ("a",)}))
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+async def test_discovery_needs_level_4_and_survives_being_set_again_by_a_release(tmp_path):
+    try:
+        release = await asyncio.to_thread(build, "99698b2")
+    except NoHistory as reason:
+        pytest.skip(str(reason))
+    definition = InputDefinition("mqtt://127.0.0.1:1", discover=True)
+    for node in released_node(tmp_path / "board", release), running_node(tmp_path / "board"):
+        async with node as running, shoal.connect(running.url) as store:
+            with pytest.raises(InvalidRequest, match="discover needs feature level 4"):
+                await store.inputs.set("home", definition)
+    async with running_node(tmp_path / "new") as node, shoal.connect(node.url) as store:
+        listed = await store.inputs.set("home", definition)
+        assert "Nothing changed" in (await store.inputs.set("home", listed)).status.last_change
+        command = [sys.executable, "-c", OLD_SETTING_AGAIN, node.url]
+        await asyncio.to_thread(subprocess.check_call, command, env=environ_of(release))
+        (changed,) = (await store.inputs.list()).inputs
+        assert (changed.discover, changed.topics, changed.exclude) == (True, listed.topics, ("a",))

@@ -12,17 +12,15 @@ from shoal.features.connectors.definitions import InputDefinition, OutputDefinit
 class Refusal(msgspec.Struct, frozen=True):
     """A message that an input could not store, or an event that an output parked.
 
-    `subject` is the message's topic or the event's id. If `reason` advises excluding the topic, `exclude` is the
-    filter to add to the input's `exclude`.
+    `subject` is the message's topic or the event's id.
     """
 
     subject: str
     reason: str
-    exclude: str | None = None
 
 
 class Discovered(msgspec.Struct, frozen=True):
-    """How many devices an input has discovered, and how many topics it stores for them.
+    """How many devices an input has discovered, and how many topics they have.
 
     `settled` is false until the input has read what the broker retains.
     """

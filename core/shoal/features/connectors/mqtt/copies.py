@@ -7,7 +7,7 @@ from typing import Final
 
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.redeliveries import digest
-from shoal.features.connectors.mqtt.topics import overlapping, pattern_of
+from shoal.features.connectors.mqtt.topics import has_wildcard, overlapping, pattern_of
 
 _RECENT: Final = 1_000
 _LARGEST_ID: Final = (1 << 28) - 1
@@ -15,25 +15,36 @@ _LARGEST_ID: Final = (1 << 28) - 1
 
 def subscription_ids(filters: Sequence[str]) -> dict[str, int]:
     """Return an id for each filter that overlaps another. It depends only on the filter, as queued messages keep it."""
-    return {text: int(digest(text.encode()), 16) % _LARGEST_ID + 1 for text in overlapping(filters)}
+    return {text: _id_of(text) for text in overlapping(filters)}
+
+
+def ids_for_all(filters: Sequence[str]) -> dict[str, int]:
+    """Return an id for every filter, because a later one may overlap it. Exact topics never overlap, and share one."""
+    return {text: _id_of(text if has_wildcard(text) else "") for text in filters}
+
+
+def _id_of(text: str) -> int:
+    return int(digest(text.encode()), 16) % _LARGEST_ID + 1
 
 
 class Copies:
     """Detects copies on one connection, by the subscription ids of MQTT 5.
 
-    Equal messages for different subscriptions are copies. Equal messages for the same subscription are not.
+    Equal messages for different subscriptions are copies. Equal messages for the same subscription are not. If the
+    filters are `changing`, every id counts.
     """
 
-    def __init__(self, filters: Sequence[str]) -> None:
-        ids = subscription_ids(filters)
-        self._ids = frozenset(ids.values())
+    def __init__(self, filters: Sequence[str], *, changing: bool = False) -> None:
+        ids = subscription_ids([*filter(has_wildcard, filters)] if changing else filters)
+        self._ids = None if changing else frozenset(ids.values())
         self._patterns = {text: pattern_of([text]) for text in ids}
         self._recent: dict[str, frozenset[int]] = {}
         self._previous: Message | None = None
 
     def is_copy(self, message: Message) -> bool:
         """Return whether the message has arrived for another subscription already, and remember it."""
-        if not (ids := self._ids.intersection(message.subscription_ids)):
+        ids = frozenset(message.subscription_ids)
+        if not (ids := ids if self._ids is None else ids & self._ids):
             return False
         content = digest(message.topic, message.payload)
         earlier = self._recent.pop(content, frozenset())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Final
@@ -16,14 +16,15 @@ from shoal.base.backoff import backoff
 from shoal.base.futures import cancel_and_wait
 from shoal.errors import InvalidRequest
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
-from shoal.features.connectors.definitions import InputDefinition, server_of
+from shoal.features.connectors.definitions import MAX_TOPICS, InputDefinition, server_of
+from shoal.features.connectors.mqtt.discoverer import LARGEST_DESCRIPTION, STANDING, Discoverer, forget
 from shoal.features.connectors.mqtt.inbox import Inbox
 from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
 from shoal.features.connectors.mqtt.mapping import Mapping
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.receiver import HINT, Receiver, subscribe
 from shoal.features.connectors.mqtt.recorder import Recorder, SavedSession
-from shoal.features.connectors.mqtt.topics import without_covered
+from shoal.features.connectors.mqtt.topics import combined, without_covered
 from shoal.features.connectors.views import Counts, Refusal
 from shoal.outbound.attempt import ExchangeFailed, reason_for
 from shoal.outbound.mqtt import ConnectionEnded, Session
@@ -38,6 +39,7 @@ MQTT subscriptions that the broker denied are also retried at this interval.
 
 _TAKEOVER_CONNECTIONS: Final = 3
 """After this many short-lived connections in a row, assume that another MQTT client uses the same client id."""
+_CHECKED_AT_ONCE: Final = 200
 _TAKEN_OVER: Final = 0x8E
 _INTERRUPTED_FETCHES: Final = 2
 """After this many interruptions in a row, assume that a second connection makes the broker close the first."""
@@ -60,7 +62,12 @@ class MqttInput:
         self._context = context
         self._mapping = Mapping(context.name, definition, context.store.limits)
         self._recorder = Recorder(self._mapping, context, sparing=definition.gather_ms > 0)
-        self._filters = without_covered(definition.topics)
+        self._filters = self._own_filters = without_covered(definition.topics)
+        self._largest = self._mapping.max_bytes
+        self._discoverer: Discoverer | None = None
+        if definition.discover:
+            self._discoverer = Discoverer(definition, self._mapping, context)
+            self._filters, self._largest = self._discoverer.filters, max(self._largest, LARGEST_DESCRIPTION)
         self._gather_ms = definition.gather_ms
         self._inbox: Inbox | None = None
         self._denied: dict[str, str] = {}
@@ -69,13 +76,25 @@ class MqttInput:
 
     async def run(self) -> None:
         """Store messages until cancelled, and reconnect whenever the connection fails."""
+        if self._discoverer is None:
+            await forget(self._context)
+            await self._stay_connected()
+        else:
+            await self._discoverer.load()
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._discoverer.keep_saving())
+                await self._stay_connected()
+
+    async def _stay_connected(self) -> None:
         failures = 0
         while True:
+            if self._discoverer is not None:
+                self._filters = self._discoverer.filters
             saved = await self._recorder.prepare(self._filters)
             connected_ms = None
             try:
                 session = Session(saved.client_id, persistent=True)
-                with closing(await open_link(self._server, session, self._mapping.max_bytes)) as link:
+                with closing(await open_link(self._server, session, self._largest)) as link:
                     connected_ms = self._context.clock.monotonic_ms()
                     await self._transfer(link)
             except (ExchangeFailed, OSError) as error:
@@ -153,19 +172,34 @@ class MqttInput:
 
     async def _read(self, link: Link, session: SavedSession, inbox: Inbox) -> None:
         """Subscribe, and put the received messages into `inbox`, which is closed at the end."""
-        clock = self._context.clock
+        clock, discoverer = self._context.clock, self._discoverer
 
         async def put(messages: list[Message]) -> None:
             # An event's own time cannot be corrected later, so a clock that may be far off must not supply it.
             if self._gather_ms and (now := clock.wall()).quality != "unknown":
                 messages = [each._replace(arrived_us=now.epoch_us) for each in messages]
+            if discoverer is not None:
+                before, messages = discoverer.filters, await discoverer.read(messages)
+                if discoverer.filters is not before:
+                    receiver.add(discoverer.filters)  # at once, because a state often follows its description
             await inbox.put(messages, in_response=link.in_response)
 
-        receiver = Receiver(link, self._filters, put, inbox, shows_retain=session.shows_retain)
+        receiver = Receiver(
+            link,
+            self._filters,
+            put,
+            inbox,
+            shows_retain=session.shows_retain,
+            changing=discoverer is not None,
+        )
         checked_ms = clock.monotonic_ms()
         try:
             await self._subscribe(link, receiver, session)
+            if discoverer is not None:
+                await self._check_removals(receiver, discoverer)
             while True:
+                while discoverer is not None and discoverer.is_due:
+                    await self._follow(receiver, discoverer)
                 await receiver.receive()
                 self._recorder.heard_ms = clock.epoch_ms()
                 if clock.monotonic_ms() - checked_ms >= STABLE_MS:
@@ -180,45 +214,95 @@ class MqttInput:
 
     async def _subscribe(self, link: Link, receiver: Receiver, session: SavedSession) -> None:
         """Bring the session's subscriptions up to date, and store what has changed since the last connection."""
-        new = [each for each in self._filters if each not in (session.subscribed or ())]
+        discoverer, subscribed = self._discoverer, {*(session.subscribed or ())}
+        if discoverer is not None:
+            discoverer.connected(session.began_ms or 0)
+        new = [each for each in self._filters if each not in subscribed]
         # A broker that crashed may have lost the latest subscriptions, but only MQTT 5 repeats them without a replay.
         self._denied = await receiver.subscribe(self._filters if link.is_version_5 else new)
-        if self._denied:
+        if self._is_failure(self._denied):
             self._context.activity.failed(_describe(self._denied))
-        if former := [each for each in session.filters if each not in self._filters]:
-            link.client.unsubscribe(former)
-        await self._save_granted()
+        receiver.keep_only([*self._filters, *(discoverer.filters if discoverer else ())], session.filters)
+        await self._recorder.subscribed(self._filters, self._denied)
         await receiver.catch_up()
+        if discoverer is not None:
+            self._recorder.unsubscribed(self._filters)
+            discoverer.begin_fetch()
         missed_nothing = session.fetched and not new and receiver.had_short_backlog
         await self._fetch_retained(receiver, self._filters, missed_nothing=missed_nothing)
+
+    async def _check_removals(self, receiver: Receiver, discoverer: Discoverer) -> None:
+        """Remove the descriptions whose empty message the input has missed. Call this after the first fetch."""
+        discoverer.fetched(receiver.retained)
+        # A broker may cut a long replay short, so ask for each of them again, and for few at a time.
+        missing = [] if self._denied else discoverer.missing()
+        for at in range(0, len(missing), _CHECKED_AT_ONCE):
+            asked = missing[at : at + _CHECKED_AT_ONCE]
+            await self._fetch_retained(receiver, asked, missed_nothing=False, newer=())
+            discoverer.fetched(receiver.retained)
+            if gone := {*asked} & {*discoverer.missing()}:
+                await discoverer.read([Message(topic.encode(), b"", 0) for topic in gone])
+        discoverer.is_due = True
+
+    async def _follow(self, receiver: Receiver, discoverer: Discoverer) -> None:
+        """Bring the subscriptions up to date with the descriptions, and fetch the retained states that are new."""
+        discoverer.is_due = False
+        former, self._filters = {*self._filters}, discoverer.filters
+        receiver.add(self._filters)
+        unsubscribed = receiver.keep_only(self._filters)
+        denied = self._denied | await receiver.added()
+        self._denied = {each: denied[each] for each in self._filters if each in denied}
+        if self._is_failure(self._denied):
+            self._context.activity.failed(_describe(self._denied))
+        await self._recorder.subscribed(self._filters, self._denied)
+        if unsubscribed:
+            await receiver.catch_up()
+            self._recorder.unsubscribed(self._filters)
+        new = {*self._filters} - former - self._denied.keys()
+        if wanted := combined(sorted(new | discoverer.take_to_fetch())):
+            await receiver.catch_up()
+            await self._fetch_retained(receiver, wanted, missed_nothing=False, newer=discoverer.live)
+            discoverer.fetched(receiver.retained)
+            discoverer.is_due = True  # The fetch may have left subscriptions behind.
+        elif not discoverer.is_due:
+            discoverer.live.clear()
+            await discoverer.settle()
+
+    def _is_failure(self, denied: dict[str, str]) -> bool:
+        """Return whether a denial is a failure. An ACL may leave out the makes of sensors that a home lacks."""
+        if self._discoverer is None or not denied:
+            return bool(denied)
+        return not denied.keys() < {*STANDING}.intersection(self._filters).difference(self._own_filters)
 
     async def _retry_denied(self, receiver: Receiver) -> None:
         asked = [*self._denied]
         self._denied = await receiver.subscribe(asked)
         await receiver.catch_up()
         if granted := [each for each in asked if each not in self._denied]:
-            await self._save_granted()
+            await self._recorder.subscribed(self._filters, self._denied)
             await self._fetch_retained(receiver, granted, missed_nothing=False)
 
-    async def _save_granted(self) -> None:
-        await self._recorder.change_session(
-            subscribed=[each for each in self._filters if each not in self._denied]
-        )
-
-    async def _fetch_retained(self, receiver: Receiver, filters: list[str], *, missed_nothing: bool) -> None:
-        connect = partial(open_link, self._server, None, self._mapping.max_bytes)
+    async def _fetch_retained(
+        self,
+        receiver: Receiver,
+        filters: list[str],
+        *,
+        missed_nothing: bool,
+        newer: Collection[bytes] | None = None,
+    ) -> None:
+        connect = partial(open_link, self._server, None, self._largest)
         separately = not self._one_connection and self._interrupted_fetches < _INTERRUPTED_FETCHES
 
         async def done() -> None:
             await self._recorder.change_session(fetched=True)
             self._interrupted_fetches, self._crowded = 0, receiver.crowded
-            if not self._denied and self._short_connections < _TAKEOVER_CONNECTIONS:
+            if not self._is_failure(self._denied) and self._short_connections < _TAKEOVER_CONNECTIONS:
                 self._succeeded()
 
         await self._recorder.change_session(fetched=missed_nothing)
         self._interrupted_fetches += separately
         await receiver.fetch_retained(
-            filters, connect if separately else None, done, missed_nothing=missed_nothing
+            filters, connect if separately else None, done, missed_nothing=missed_nothing, newer=newer
         )
 
     async def _store(self, link: Link, inbox: Inbox) -> None:
@@ -228,6 +312,8 @@ class MqttInput:
         """
         while batch := await inbox.take():
             stored = await self._recorder.record(batch)
+            if self._discoverer is not None:
+                await self._discoverer.before_acknowledging(batch)
             for message in batch:
                 link.client.ack(message.packet_id, 1 if message.packet_id else 0)
             if self._gather_ms:
@@ -236,7 +322,7 @@ class MqttInput:
             inbox.done()
             self._uncounted += stored
             # A new input counts as running once it has the retained messages.
-            if self._context.activity.state != "starting" and (stored or not self._denied):
+            if self._context.activity.state != "starting" and (stored or not self._is_failure(self._denied)):
                 self._succeeded()
 
     def _succeeded(self) -> None:
@@ -249,9 +335,8 @@ class MqttInput:
         A separate MQTT client id is used, so the running input is not disconnected.
         """
         with _as_connector_error(), closing(await open_link(self._server)) as link:
-            if denied := await subscribe(
-                link, self._filters, partial(link.receive, HINT), SubscribeOptions(1)
-            ):
+            denied = await subscribe(link, self._filters, partial(link.receive, HINT), SubscribeOptions(1))
+            if self._is_failure(denied):
                 raise ConnectorError(_describe(denied))
 
     async def status(self) -> Counts:
@@ -259,10 +344,12 @@ class MqttInput:
         counts = self._recorder.problems.counts
         denied = [Refusal(text, _describe({text: why})) for text, why in self._denied.items()]
         crowded = [_CROWDED] if self._crowded else []
-        return msgspec.structs.replace(counts, refusals=[*counts.refusals, *denied, *crowded])
+        counts = msgspec.structs.replace(counts, refusals=[*counts.refusals, *denied[:MAX_TOPICS], *crowded])
+        return counts if self._discoverer is None else self._discoverer.added_to(counts)
 
     async def remove(self) -> None:
-        """End the session, so that the broker stops queueing messages for it."""
+        """End the session, so that the broker stops queueing messages for it, and forget what was discovered."""
+        await forget(self._context)
         saved = (await self._recorder.session()).value
         if saved.input_id == self._context.id and saved.client_id:
             with _as_connector_error():

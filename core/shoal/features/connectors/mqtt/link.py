@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final, cast
 
 from paho.mqtt.enums import MQTTProtocolVersion
+from paho.mqtt.reasoncodes import ReasonCode
 
 from shoal.base.futures import resolve
 from shoal.features.connectors.mqtt.packets import Message, PacketReader
@@ -40,6 +41,11 @@ class Link:
         client.on_socket_close = self._stop_writing
         self._pings = self._pongs = self._awaited = self._marked = 0
         self.in_response = False
+        self.granted: dict[int | None, list[ReasonCode]] = {}
+        """The broker's responses to requests to subscribe, by packet id."""
+        client.on_subscribe = lambda _client, _data, number, reasons, _: self.granted.update(
+            {number: reasons}
+        )
         self._keep_alive()
 
     def ping(self) -> None:

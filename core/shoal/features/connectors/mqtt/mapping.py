@@ -56,6 +56,7 @@ class Mapping:
             for index, text in enumerate(filters):
                 check_filter(text, f"/{field}/{index}")
         self._name, self._limits = name, limits
+        self.discovers = definition.discover
         self._wanted, self._excluded = pattern_of(definition.topics), pattern_of(definition.exclude)
         self._stream = definition.stream_template or "{name}/{topic}"
         self._type = definition.type_template or "message"
@@ -84,7 +85,8 @@ class Mapping:
     def event_of(self, message: Message, event_id: bytes, now_us: int) -> Mapped | None:
         """Return the event for a message, or None if it is empty or not wanted. Raises InvalidRequest."""
         short = len(message.topic) <= self._limits.stream_id_bytes
-        names = (self._cached_names if short else self._names)(message.topic) if message.size else None
+        find = self._cached_names if short else self._names
+        names = find(message.topic, discovered=message.discovered) if message.size else None
         if names is None:
             return None
         if message.size > self.max_bytes:
@@ -109,13 +111,30 @@ class Mapping:
         event = TimedEvent(event_id, False, event_type, data, content_type, metadata, None, None, occurred_us)  # noqa: FBT003
         return Mapped(stream_id, event, warning)
 
-    def _names(self, encoded_topic: bytes) -> tuple[str, str, bytes] | None:
+    def is_own_topic(self, topic: str) -> bool:
+        """Return whether the topic matches one of the definition's `topics`."""
+        return self._wanted.fullmatch(topic) is not None
+
+    def excludes(self, topic: str) -> bool:
+        """Return whether the topic matches one of the definition's `exclude`."""
+        return self._excluded.fullmatch(topic) is not None
+
+    def stream_of(self, topic: str) -> str | None:
+        """Return the stream id for a topic, or None if it has no valid one, which `event_of` reports."""
+        try:
+            stream_id = self._fill(self._stream, topic)
+            check_writable_stream_id(stream_id, self._limits, "the stream id")
+        except InvalidRequest:
+            return None
+        return stream_id
+
+    def _names(self, encoded_topic: bytes, *, discovered: bool) -> tuple[str, str, bytes] | None:
         """Return the stream id, event type and metadata for a topic, or None if the topic is not wanted."""
         try:
             topic = encoded_topic.decode()
         except UnicodeDecodeError:
             raise InvalidRequest("the topic is not valid UTF-8") from None
-        if not self._wanted.fullmatch(topic) or self._excluded.fullmatch(topic):
+        if not (discovered or self.is_own_topic(topic)) or self.excludes(topic):
             return None
         stream_id, event_type = self._fill(self._stream, topic), self._fill(self._type, topic)
         check_writable_stream_id(stream_id, self._limits, "the stream id")

@@ -24,10 +24,10 @@ _HEADER_BYTES: Final = 1 << 17
 class Message(NamedTuple):
     """A received message. `packet_id` is 0 at QoS 0. `payload` is incomplete if it is shorter than `size`.
 
-    The input sets the last four fields. `replayed` marks a retained message that was sent because of a
+    The input sets the last five fields. `replayed` marks a retained message that was sent because of a
     subscription, and `outdated` one that the session has got before, or has got a newer one for. If `shows_retain` is
     true, new messages have the flag `retained` as their publisher set it. A message that may have to wait has
-    `arrived_us`.
+    `arrived_us`. `discovered` says that discovery wants the message stored.
     """
 
     topic: bytes
@@ -41,6 +41,7 @@ class Message(NamedTuple):
     outdated: bool = False
     shows_retain: bool = False
     arrived_us: int | None = None
+    discovered: bool = False
 
 
 class PacketReader:

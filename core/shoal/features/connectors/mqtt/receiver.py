@@ -7,21 +7,20 @@ They are therefore fetched on a second, temporary connection, at QoS 0.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import closing
 from typing import Any, Final, TypeVar
 
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
-from paho.mqtt.reasoncodes import ReasonCode
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from shoal.base.futures import cancel_and_wait
-from shoal.features.connectors.mqtt.copies import subscription_ids
+from shoal.features.connectors.mqtt.copies import ids_for_all, subscription_ids
 from shoal.features.connectors.mqtt.inbox import Inbox
 from shoal.features.connectors.mqtt.link import Link
 from shoal.features.connectors.mqtt.packets import Message
-from shoal.features.connectors.mqtt.topics import pattern_of
+from shoal.features.connectors.mqtt.topics import has_wildcard, pattern_of
 from shoal.outbound.attempt import ExchangeFailed
 
 T = TypeVar("T")
@@ -34,6 +33,7 @@ LINGER_S: Final = 1.0
 
 _SHORT_BACKLOG: Final = 10
 """A broker that has queued fewer messages than this is assumed to have dropped none."""
+_BATCH_FILTERS: Final = 50
 _HELD_BYTES: Final = 1 << 25
 _POLL_S: Final = 0.05
 
@@ -42,43 +42,57 @@ class _ReplayFailed(Exception):
     """The temporary connection has failed."""
 
 
-async def subscribe(
-    link: Link,
-    filters: Sequence[str],
-    receive: Callable[[], Awaitable[object]],
-    options: SubscribeOptions,
-    ids: dict[str, int] | None = None,
-) -> dict[str, str]:
-    """Subscribe, and call `receive` until the broker has responded. Return the denied filters with the reasons."""
+Requests = dict[int | None, Sequence[str]]
+"""The filters of requests to subscribe, by packet id."""
+
+
+def _batches(filters: Sequence[str]) -> list[list[str]]:
+    return [[*filters[at : at + _BATCH_FILTERS]] for at in range(0, len(filters), _BATCH_FILTERS)]
+
+
+def _request(link: Link, filters: Sequence[str], options: SubscribeOptions, ids: dict[str, int]) -> Requests:
     groups: dict[int, list[str]] = {}
     for text in filters:
-        groups.setdefault((ids or {}).get(text, 0), []).append(text)
-    responses: dict[int | None, list[ReasonCode]] = {}
-    link.client.on_subscribe = lambda _client, _data, number, reasons, _: responses.update({number: reasons})
-    requests = {}
+        groups.setdefault(ids.get(text, 0), []).append(text)
+    requests: Requests = {}
     for subscription_id, group in groups.items():
         properties = None
         if subscription_id:
             properties = Properties(PacketTypes.SUBSCRIBE)  # type: ignore[no-untyped-call]
             properties.SubscriptionIdentifier = subscription_id
-        wanted: list[Any] = [(text, options if link.is_version_5 else options.QoS) for text in group]
-        requests[link.client.subscribe(wanted, properties=properties)[1]] = group
+        for batch in _batches(group):
+            wanted: list[Any] = [(text, options if link.is_version_5 else options.QoS) for text in batch]
+            requests[link.client.subscribe(wanted, properties=properties)[1]] = batch
     link.flush()
-    while requests.keys() - responses.keys():
+    return requests
+
+
+async def _denied(
+    link: Link, requests: Requests, receive: Callable[[], Awaitable[object]], qos: int
+) -> dict[str, str]:
+    while requests.keys() - link.granted.keys():
         await receive()
     return {
         text: str(reason).lower() if reason.is_failure else "it grants only QoS 0"
         for number, group in requests.items()
-        for text, reason in zip(group, responses[number], strict=False)
-        if reason.value != options.QoS
+        for text, reason in zip(group, link.granted.pop(number), strict=False)
+        if reason.value != qos
     }
+
+
+async def subscribe(
+    link: Link, filters: Sequence[str], receive: Callable[[], Awaitable[object]], options: SubscribeOptions
+) -> dict[str, str]:
+    """Subscribe, and call `receive` until the broker has responded. Return the denied filters with the reasons."""
+    return await _denied(link, _request(link, filters, options, {}), receive, options.QoS)
 
 
 class Receiver:
     """Reads one connection. Its methods raise ExchangeFailed and OSError, and only one may run at a time.
 
     `put` adds messages to `inbox`. `shows_retain` says whether the session's subscriptions keep the RETAIN flag of new
-    messages. `crowded` becomes true if many retained messages had to pass through the session's queue.
+    messages. `crowded` becomes true if many retained messages had to pass through the session's queue. `changing`
+    says that filters will be added. `retained` has the topics that the last fetch found on the temporary connection.
     """
 
     def __init__(
@@ -89,12 +103,17 @@ class Receiver:
         inbox: Inbox,
         *,
         shows_retain: bool,
+        changing: bool,
     ) -> None:
         self._link, self._put, self._inbox, self._shows_retain = link, put, inbox, shows_retain
         has_ids = link.is_version_5 and getattr(
             link.client.broker_limits, "SubscriptionIdentifierAvailable", True
         )
-        self._ids = subscription_ids(filters) if has_ids else {}
+        self._ids = subscription_ids(filters) if has_ids and not changing else {}
+        self._ids_for_all = has_ids and changing
+        self._subscribed = {*filters}
+        self._requests: Requests = {}
+        self.retained: set[bytes] = set()
         self._replaying = self._missed_nothing = False
         self._received = 0
         self.crowded = False
@@ -131,11 +150,37 @@ class Receiver:
     async def subscribe(self, filters: Sequence[str], *, replay: bool = False) -> dict[str, str]:
         """Subscribe at QoS 1, and return the denied filters. MQTT 3.1.1 always replays the retained messages."""
         self._replaying = bool(filters) and (replay or not self._link.is_version_5)
+        return await _denied(self._link, self._request(filters, replay=replay), self.receive, 1)
+
+    def _request(self, filters: Sequence[str], *, replay: bool) -> Requests:
+        self._subscribed.update(filters)
         handling = (
             SubscribeOptions.RETAIN_SEND_ON_SUBSCRIBE if replay else SubscribeOptions.RETAIN_DO_NOT_SEND
         )
         options = SubscribeOptions(1, retainAsPublished=self._shows_retain, retainHandling=handling)
-        return await subscribe(self._link, filters, self.receive, options, self._ids)
+        return _request(
+            self._link, filters, options, ids_for_all(filters) if self._ids_for_all else self._ids
+        )
+
+    def add(self, filters: Sequence[str]) -> None:
+        """Subscribe to the new ones among `filters`, without waiting. This may be called from `put`."""
+        self._requests |= self._request(
+            [each for each in filters if each not in self._subscribed], replay=False
+        )
+
+    async def added(self) -> dict[str, str]:
+        """Wait for the broker's responses to `add`, and return the denied filters."""
+        requests, self._requests = self._requests, {}
+        return await _denied(self._link, requests, self.receive, 1)
+
+    def keep_only(self, filters: Sequence[str], former: Sequence[str] = ()) -> bool:
+        """Unsubscribe from all other filters, including `former` ones. Return whether there were any."""
+        gone = sorted({*self._subscribed, *former} - {*filters})
+        self._subscribed.difference_update(gone)
+        for batch in _batches(gone):
+            self._link.client.unsubscribe(batch)
+        self._link.flush()
+        return bool(gone)
 
     async def catch_up(self, *, gathering: bool = False) -> None:
         """Receive the messages that wait at the broker. With `gathering`, do not hurry those in the inbox.
@@ -163,18 +208,23 @@ class Receiver:
         done: Callable[[], Awaitable[None]],
         *,
         missed_nothing: bool,
+        newer: Collection[bytes] | None = None,
     ) -> None:
         """Pass on the retained messages, after `catch_up`. Without `connect`, use the input's own connection.
 
         `missed_nothing` says that the session has got every message of QoS 1 since the last fetch. `done` is called
         when the messages are stored, although this method then waits a little for further ones.
+
+        A later fetch on the same connection gives the topics that have had a new message as `newer`. Its filters
+        need not be subscriptions of the session, but become so if the temporary connection fails.
         """
         self._missed_nothing = missed_nothing
-        self._newer, shared = self._newer or set(), True
+        self._newer, shared = {*(self._newer or ()), *(newer or ())}, True
+        self.retained = set()
         try:
             if connect is not None:
                 with closing(await self._meanwhile(connect())) as other:
-                    filters = await self._fetch(other, filters, done)
+                    filters = await self._fetch(other, filters, done, first=newer is None)
                 shared = False
         except _ReplayFailed:
             pass  # The broker may allow only one connection, so use that one.
@@ -187,7 +237,7 @@ class Receiver:
         await done()
 
     async def _fetch(
-        self, other: Link, filters: Sequence[str], done: Callable[[], Awaitable[None]]
+        self, other: Link, filters: Sequence[str], done: Callable[[], Awaitable[None]], *, first: bool
     ) -> Sequence[str]:
         """Pass on the retained messages from `other`. Return the filters to subscribe to again on the own link."""
         found: list[Message] = []
@@ -206,23 +256,25 @@ class Receiver:
 
         await self._meanwhile(subscribe(other, filters, receive, SubscribeOptions(0)))
         await self._meanwhile(read())
-        if len(found) <= FEW_RETAINED and not self._shows_retain:
+        if first and len(found) <= FEW_RETAINED and not self._shows_retain:
             # The session's own connection shows the QoS of each message, which can prove that the message is old.
             return filters
         # With MQTT 3.1.1, repeat the subscriptions that cost nothing, in case the broker has lost them in a crash.
-        unused = {} if self._link.is_version_5 else {text: pattern_of([text]) for text in filters}
+        unused = {*filters} if first and not self._link.is_version_5 else set()
         for after_s in (0, LINGER_S):
             await self._meanwhile(read(after_s))
             while found:
-                topics = [each.topic.decode(errors="replace") for each in found]
-                unused = {text: each for text, each in unused.items() if not any(map(each.fullmatch, topics))}
+                topics = {each.topic.decode(errors="replace") for each in found}
+                wide = [text for text in unused if has_wildcard(text)]
+                unused -= topics | {text for text in wide if any(map(pattern_of([text]).fullmatch, topics))}
+                self.retained.update(each.topic for each in found)
                 await self._pass_on(found)
                 found.clear()
                 await self._meanwhile(read())
             # This also shows whether the input's own connection has survived.
             await self.catch_up(gathering=True)
             await done()
-        return [*unused]
+        return [text for text in filters if text in unused]
 
     async def _pass_on(self, retained: list[Message]) -> None:
         # A message that has arrived on the input's own connection meanwhile is the same one, or a newer one.

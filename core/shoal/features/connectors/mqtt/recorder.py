@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from itertools import count
 from typing import Final
 
@@ -26,7 +26,7 @@ from shoal.outbound.mqtt import new_client_id
 from shoal.store.documents import Revision
 from shoal.types import ANY_VERSION, timestamp
 
-_FILTERS: Final = 256
+_FORMER_FILTERS: Final = 4_096
 _TIMED_TOPICS: Final = 10_000
 
 
@@ -62,6 +62,11 @@ class _LastBatch(msgspec.Struct):
     id: bytes = b""
     recent: dict[int, str] = {}
     topics: Topics = msgspec.field(default_factory=Topics)
+
+
+def _known(earlier: Sequence[str], filters: Sequence[str]) -> list[str]:
+    current = {*filters}
+    return [*[each for each in earlier if each not in current][-_FORMER_FILTERS:], *filters]
 
 
 def _decode_session(content: bytes | None, secrets: bytes | None) -> SavedSession:
@@ -111,15 +116,15 @@ class Recorder:
             if base.value.input_id == self._context.id
             else SavedSession(self._context.id, began_ms=None)
         )
-        known = [*(each for each in old.filters if each not in filters), *filters][-_FILTERS:]
+        current = {*filters}
         # An earlier release put its current filters at the end of the list.
         subscribed = old.filters[-len(filters) :] if old.subscribed is None else old.subscribed
         session = replace(
             old,
-            filters=known,
+            filters=_known(old.filters, filters),
             client_id=old.client_id or new_client_id(),
-            subscribed=[each for each in subscribed if each in filters],
-            fetched=old.fetched and {*filters} <= {*subscribed},
+            subscribed=[each for each in subscribed if each in current],
+            fetched=old.fetched and current <= {*subscribed},
         )
         await self._save_session(base, session)
         return session
@@ -134,7 +139,7 @@ class Recorder:
 
         `resumed` is true if the broker has resumed the previous MQTT session.
         """
-        self._resumed, self._copies = resumed, Copies(filters)
+        self._resumed, self._copies = resumed, Copies(filters, changing=self._mapping.discovers)
         batch, base = await self._last_batch(), await self.session()
         self._redeliveries = Redeliveries(batch.value.recent if resumed else {})
         session, now_ms = base.value, self._context.clock.epoch_ms()
@@ -157,6 +162,15 @@ class Recorder:
         """Save new values for fields of `SavedSession`. This may run beside `record`. Raises Unavailable."""
         base = await self.session()
         await self._save_session(base, replace(base.value, **fields))
+
+    async def subscribed(self, filters: Sequence[str], denied: Container[str]) -> None:
+        """Save the filters that the broker was asked for. This may run beside `record`. Raises Unavailable."""
+        known = _known((await self.session()).value.filters, filters)
+        await self.change_session(filters=known, subscribed=[each for each in filters if each not in denied])
+
+    def unsubscribed(self, filters: Sequence[str]) -> None:
+        """Continue with the remaining `filters`, so that a message for one is no copy of one for its predecessor."""
+        self._copies = Copies(filters, changing=self._mapping.discovers)
 
     async def _last_batch(self) -> Revision[_LastBatch]:
         return await self._store.documents.load(f"inputs/{self._context.name}/batch", _decode_batch)

@@ -47,9 +47,21 @@ def without_covered(filters: Iterable[str]) -> list[str]:
     """Leave out each filter whose topics all match one of the other filters."""
     kept: list[str] = []
     for text in filters:
-        if not any(_covers(other, text) for other in kept):
-            kept = [*(other for other in kept if not _covers(text, other)), text]
+        if not any(covers(other, text) for other in kept):
+            kept = [*(other for other in kept if not covers(text, other)), text]
     return kept
+
+
+def has_wildcard(text: str) -> bool:
+    """Return whether a filter stands for more than one topic."""
+    return "+" in text or "#" in text
+
+
+def combined(filters: Sequence[str]) -> list[str]:
+    """Do as `without_covered` does, but fast if few of many filters have wildcards."""
+    wide = without_covered(filter(has_wildcard, filters))
+    covered = pattern_of(wide).fullmatch
+    return [*wide, *dict.fromkeys(each for each in filters if not has_wildcard(each) and not covered(each))]
 
 
 def overlapping(filters: Sequence[str]) -> list[str]:
@@ -57,7 +69,8 @@ def overlapping(filters: Sequence[str]) -> list[str]:
     return [text for text in filters if any(other != text and _overlap(text, other) for other in filters)]
 
 
-def _covers(wide: str, narrow: str) -> bool:
+def covers(wide: str, narrow: str) -> bool:
+    """Return whether every topic of the filter `narrow` matches the filter `wide`."""
     if wide.startswith("$") != narrow.startswith("$"):
         return False
     for outer, inner in zip_longest(wide.split("/"), narrow.split("/")):

@@ -1,0 +1,342 @@
+"""Passes an input's messages through the catalogue of descriptions, and keeps in the store what it learns."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.base.backoff import backoff
+from shoal.errors import Unavailable
+from shoal.features.connectors.connector import ConnectorContext
+from shoal.features.connectors.definitions import InputDefinition
+from shoal.features.connectors.mqtt.discovery.catalogue import Catalogue, Changes
+from shoal.features.connectors.mqtt.discovery.rules import FILTERS, description_limit
+from shoal.features.connectors.mqtt.mapping import Mapping
+from shoal.features.connectors.mqtt.packets import Message
+from shoal.features.connectors.mqtt.topics import combined, covers, has_wildcard, pattern_of
+from shoal.features.connectors.views import Counts, Discovered, Refusal
+from shoal.model.descriptions.types import StreamDescription
+from shoal.store.documents import Revision
+
+SAVE_AFTER_S: Final = 0.5
+"""Descriptions come in bursts, so they wait this long to share their writes."""
+LARGEST_DESCRIPTION: Final = description_limit("zigbee2mqtt/bridge/devices") or 0
+STANDING: Final = (*FILTERS, "zigbee2mqtt/+")
+"""Zigbee2MQTT does not retain states, and sends one right after a description, which is too soon to subscribe."""
+
+_LAST_SAVE_S: Final = 2.0
+_INLINE_BYTES: Final = 1 << 14
+_TOPICS: Final = 10_000
+_SHOWN: Final = 10
+_NOTHING_FOUND: Final = (
+    "no sensors were found yet. Devices that retain nothing appear with their next message. Otherwise, check that "
+    "this user may read homeassistant/#, zigbee2mqtt/# and tele/# (the broker's ACL), and that the devices have "
+    "discovery turned on, with the prefix homeassistant. Add the topics of other sensors to the input yourself"
+)
+
+_log = logging.getLogger("shoal.connectors")
+
+
+class _Retained(msgspec.Struct, frozen=True):
+    """The topics of the descriptions that the broker was seen to retain during one session of one input."""
+
+    input_id: str = ""
+    began_ms: int = 0
+    topics: frozenset[str] = frozenset()
+
+
+def _decode(content: bytes | None, _secrets: bytes | None) -> _Retained:
+    return msgspec.json.decode(content or b"{}", type=_Retained)
+
+
+async def _saved(context: ConnectorContext) -> Revision[_Retained]:
+    return await context.store.documents.load(f"inputs/{context.name}/retained", _decode)
+
+
+class _Read(NamedTuple):
+    """What the catalogue made of some messages. `problems` has the refusals of each description, which may be none."""
+
+    messages: list[Message]
+    problems: dict[str, list[str]]
+    changes: Changes
+    filters: list[str] | None
+    counts: tuple[int, int] | None
+
+
+def _read(catalogue: Catalogue, messages: Sequence[Message], topics: Sequence[str]) -> _Read:
+    marked, problems = [], {}
+    for message, topic in zip(messages, topics, strict=True):
+        limit = description_limit(topic)
+        if limit is not None and message.size > min(limit, len(message.payload)):
+            problems[topic] = [f"it has {message.size} bytes, but the limit is {limit}"]
+        elif topic and ((reasons := catalogue.read(topic, message.payload)) or limit is not None):
+            problems[topic] = reasons
+        marked.append(message._replace(discovered=bool(topic) and catalogue.stores(topic, message.payload)))
+    changes = catalogue.changes()
+    return _Read(
+        marked,
+        problems,
+        changes,
+        catalogue.filters() if changes.filters else None,
+        catalogue.counts() if changes.sources or changes.filters else None,
+    )
+
+
+def _text(topic: bytes) -> str:
+    """Return "" for a topic that is not valid UTF-8."""
+    try:
+        return topic.decode()
+    except UnicodeDecodeError:
+        return ""
+
+
+class Discoverer:
+    """The discovery of one input. Call `load` first, run `keep_saving`, and give `read` every message in order.
+
+    `filters` is what the input should subscribe to. `is_due` is set when the subscriptions must be brought up to date,
+    or retained messages must be fetched. `live` has the topics that have had a new message since the caller cleared it.
+    """
+
+    def __init__(self, definition: InputDefinition, mapping: Mapping, context: ConnectorContext) -> None:
+        self._definition, self._mapping, self._context = definition, mapping, context
+        self._catalogue = Catalogue({})
+        self.filters = combined([*definition.topics, *STANDING])
+        self.is_due = self._settled = False
+        self.live: set[bytes] = set()
+        self._named: list[str] = []
+        self._counts = (0, 0)
+        self._unsaved: dict[str, list[StreamDescription]] = {}
+        self._refused: dict[str, str] = {}
+        self._not_kept: dict[str, str] = {}
+        self._save_error: str | None = None
+        self._changed, self._saving = asyncio.Event(), asyncio.Lock()
+        self._retained: set[str] = set()
+        self._began_ms = 0
+        self._seen: set[str] = set()
+        self._asked: set[str] = set()
+        self._passed_over: set[str] = set()
+        self._to_fetch: set[str] = set()
+
+    async def load(self) -> None:
+        """Load what was discovered, which the messages in the broker's queue need. Raises Unavailable."""
+        context = self._context
+        stored = await context.store.descriptions.of_input(context.name)
+        catalogue = self._catalogue = await asyncio.to_thread(Catalogue, stored)
+        filters, self._counts = await asyncio.to_thread(lambda: (catalogue.filters(), catalogue.counts()))
+        self._set_filters(filters)
+        if (saved := await _saved(context)).value.input_id == context.id:
+            self._began_ms, self._retained = saved.value.began_ms, {*saved.value.topics}
+        else:  # This tells `forget` that there may be descriptions.
+            await context.store.documents.save(saved, msgspec.json.encode(_Retained(context.id)))
+        # The stream template may have changed.
+        self._unsaved = {source: self._with_streams(each) for source, each in stored.items()}
+        self._changed.set()
+
+    def connected(self, session_began_ms: int) -> None:
+        """Prepare for a new connection."""
+        self._asked = set()
+        if session_began_ms != self._began_ms:
+            # A broker that has lost the session has probably lost its retained messages too, which removes nothing.
+            self._began_ms, self._retained = session_began_ms, set()
+
+    async def read(self, messages: Sequence[Message]) -> list[Message]:
+        """Learn from the messages, and return them with `discovered` set."""
+        topics = [_text(each.topic) for each in messages]
+        pairs = zip(messages, topics, strict=True)
+        if sum(len(each.payload) for each, topic in pairs if description_limit(topic)) > _INLINE_BYTES:
+            result = await asyncio.to_thread(_read, self._catalogue, messages, topics)
+        else:
+            result = _read(self._catalogue, messages, topics)
+        for message, topic in zip(result.messages, topics, strict=True):
+            self._note(message, topic)
+        for topic, reasons in result.problems.items():
+            self._refuse(self._refused, topic, "; ".join(reasons))
+        if result.filters is not None:
+            self._set_filters(result.filters)
+        if result.counts is not None:
+            self._counts = result.counts
+            sources = result.changes.sources
+            self._unsaved |= {source: self._with_streams(each) for source, each in sources.items()}
+            self._changed.set()
+            self._fetch_again({each.topic for found in sources.values() for each in found if each.topic})
+        self.is_due = self.is_due or result.filters is not None or bool(self._to_fetch)
+        return result.messages
+
+    def _note(self, message: Message, topic: str) -> None:
+        unknown = not message.retained and not message.shows_retain
+        if description_limit(topic) is not None:
+            _add(self._seen, topic)
+            if not message.size or not unknown:
+                self._mark(topic, retained=message.retained and message.size > 0)
+            elif topic not in self._retained and _add(self._asked, topic):
+                self._to_fetch.add(topic)  # With MQTT 3.1.1, only a fetch shows whether it is retained.
+        elif message.discovered or self._mapping.is_own_topic(topic):
+            if not message.replayed:
+                _add(self.live, message.topic)
+        elif topic and (message.retained or unknown) and not self._mapping.excludes(topic):
+            _add(self._passed_over, topic)  # Its description may follow.
+
+    def _fetch_again(self, described: set[str]) -> None:
+        """Ask for the retained states that were passed over because they came before their descriptions."""
+        matches = pattern_of(filter(has_wildcard, described)).fullmatch
+        again = {topic for topic in self._passed_over if topic in described or matches(topic)}
+        self._passed_over -= again
+        self._to_fetch |= again
+
+    def _mark(self, topic: str, *, retained: bool) -> None:
+        if retained != (topic in self._retained):
+            self._changed.set()
+        if retained:
+            _add(self._retained, topic)
+        else:
+            self._retained.discard(topic)
+
+    def _set_filters(self, named: list[str]) -> None:
+        exclude = self._definition.exclude
+        self._named = [
+            text
+            for text in named
+            if not (
+                any(covers(each, text) for each in exclude)
+                if has_wildcard(text)
+                else self._mapping.excludes(text)
+            )
+        ]
+        self.filters = combined([*self._definition.topics, *STANDING, *self._named])
+
+    def _with_streams(self, descriptions: Iterable[StreamDescription]) -> list[StreamDescription]:
+        """Give each description the stream id of its topic. Those of excluded topics still describe their history."""
+        found = []
+        for each in descriptions:
+            if each.topic is None:
+                found.append(each)
+            elif (stream := self._mapping.stream_of(each.topic)) is not None:
+                is_pattern = has_wildcard(each.topic) and "+" in stream
+                found.append(
+                    replace(
+                        each, stream=stream.replace("+", "*") if is_pattern else stream, is_pattern=is_pattern
+                    )
+                )
+        return found
+
+    def _refuse(self, refused: dict[str, str], topic: str, reason: str) -> None:
+        """Remember why a description is not used, or forget it if `reason` is empty."""
+        former, safe = refused.pop(topic, None), self._context.activity.safe
+        if reason and len(refused) < _TOPICS:
+            refused[topic] = safe(f"the description is not used in full: {reason}")
+            if former is None and len(refused) <= _SHOWN:
+                _log.warning("%s, topic %s: %s", self._context.activity.label, safe(topic), refused[topic])
+
+    def begin_fetch(self) -> None:
+        """Call this before all retained messages are fetched, so that `missing` can tell which have not come."""
+        self._seen = set()
+
+    def fetched(self, topics: Iterable[bytes]) -> None:
+        """Record that the broker retains messages with these topics."""
+        for topic in map(_text, topics):
+            if description_limit(topic) is not None:
+                _add(self._seen, topic)
+                self._mark(topic, retained=True)
+
+    def missing(self) -> list[str]:
+        """Return the descriptions that the broker retained earlier in this session, but has not sent again."""
+        return sorted(self._retained - self._seen)
+
+    def take_to_fetch(self) -> set[str]:
+        """Return the topics whose retained messages are needed although their subscriptions are not new."""
+        topics, self._to_fetch = self._to_fetch, set()
+        return topics
+
+    async def settle(self) -> None:
+        """Record that the input has everything that the broker retains."""
+        if not self._settled:
+            await self.save()
+            self._settled = True
+
+    async def keep_saving(self) -> None:
+        """Save changes until cancelled."""
+        try:
+            while True:
+                await self._changed.wait()
+                await asyncio.sleep(SAVE_AFTER_S)
+                self._changed.clear()
+                await self.save()
+        except asyncio.CancelledError:
+            if self._context.store.leads:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_LAST_SAVE_S):
+                        await self.save()
+            raise
+
+    async def before_acknowledging(self, messages: Iterable[Message]) -> None:
+        """Save the changes first if the broker would not send one of these descriptions again."""
+        passing = (each for each in messages if each.packet_id and not (each.retained and each.size))
+        if any(description_limit(_text(each.topic)) for each in passing):
+            await self.save()
+
+    async def save(self) -> None:
+        """Save changes, and retry while the store is unavailable."""
+        for attempt in count(1):
+            try:
+                async with self._saving:
+                    if attempt > 1:
+                        await self._context.store.read_barrier(None)
+                    await self._save_changes()
+            except Unavailable as error:
+                self._save_error = f"the descriptions cannot be stored now: {error.detail}"
+                await asyncio.sleep(backoff(attempt, 0.05, 2))
+            else:
+                self._save_error = None
+                return
+
+    async def _save_changes(self) -> None:
+        retained = _Retained(self._context.id, self._began_ms, frozenset(self._retained))
+        if saving := dict(self._unsaved):
+            refused = await self._context.store.descriptions.replace(self._context.name, saving)
+            for topic, descriptions in saving.items():
+                self._refuse(self._not_kept, topic, refused.get(topic, ""))
+                if self._unsaved[topic] is descriptions:
+                    del self._unsaved[topic]
+        # This comes last, so that a removal that was interrupted is noticed again.
+        if (base := await _saved(self._context)).value != retained:
+            await self._context.store.documents.save(base, msgspec.json.encode(retained))
+
+    def added_to(self, counts: Counts) -> Counts:
+        """Return `counts` with what was discovered and refused."""
+        safe, refused = self._context.activity.safe, [*(self._refused | self._not_kept).items()]
+        found = Discovered(*self._counts, settled=self._settled)
+        warnings = [self._save_error] if self._save_error else []
+        if len(refused) > _SHOWN:
+            warnings.append(
+                f"{len(refused)} descriptions are not used in full, and the last {_SHOWN} are listed"
+            )
+        if self._settled and not found.topics:
+            warnings.append(_NOTHING_FOUND)
+        return replace(
+            counts,
+            refusals=[*counts.refusals, *(Refusal(safe(topic), why) for topic, why in refused[-_SHOWN:])],
+            warnings=[*counts.warnings, *warnings],
+            discovery=found,
+        )
+
+
+def _add(topics: set[Any], topic: str | bytes) -> bool:
+    """Add a topic unless the set is full, and return whether it was added."""
+    added = topic not in topics and len(topics) < _TOPICS
+    if added:
+        topics.add(topic)
+    return added
+
+
+async def forget(context: ConnectorContext) -> None:
+    """Remove what an input has discovered. Raises Unavailable."""
+    if (saved := await _saved(context)).value.input_id:
+        await context.store.descriptions.remove_input(context.name)
+        await context.store.documents.save(saved, b"{}", urgent=True)
