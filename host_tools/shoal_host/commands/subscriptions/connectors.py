@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -30,11 +31,12 @@ from shoal_host.terminal.output import note, print_json, print_result, print_tab
 
 if TYPE_CHECKING:
     from shoal.client.connectors import RemoteConnectors
-    from shoal.features.connectors.views import Input, Output
+    from shoal.features.connectors.views import Discovered, Input, Output
 
 T = TypeVar("T")
 
 URL_VARIABLE: Final = "SHOAL_CONNECTOR_URL"
+_DISCOVERY_S: Final = 15
 _COUNTS: Final = {"input": ("skipped", "lost"), "output": ("lag", "parked", "lost")}
 
 _name = click.argument("name", metavar="NAME", type=NAME)
@@ -194,6 +196,36 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
         note(one_line(f"warning: {warning}"))
     if (failure := _use(kind, target, lambda connectors: connectors.test(name)).error) is not None:
         note(one_line(f"warning: {name} is saved and keeps trying, but does not work yet: {failure}"))
+    elif fields.get("discover"):
+        _report_discovery(target, name, as_json=as_json)
+
+
+def _report_discovery(target: Target, name: str, *, as_json: bool) -> None:
+    """If the input has `discover`, wait until it has read what the broker retains, and say what it found."""
+
+    async def settled(connectors: RemoteConnectors[Any]) -> Input | None:
+        for polls in range(_DISCOVERY_S * 4):
+            inputs = getattr(await connectors.list(), "inputs", ())
+            found = next((each for each in inputs if each.name == name and each.status.discovery), None)
+            if found is None or found.status.discovery.settled or found.status.state == "failing":
+                break
+            if polls == 0 and not as_json:
+                note("looking for sensors...")
+            await asyncio.sleep(0.25)
+        return found
+
+    if (found := _use("input", target, settled)) is not None:
+        if found.status.discovery is not None and not as_json:
+            print_result(found, f"{name}: {_discovered(found.status.discovery)}", as_json=False)
+        _note_problems("input", found)
+
+
+def _discovered(found: Discovered) -> str:
+    devices, topics = (
+        f"{count} {word}{'s' * (count != 1)}"
+        for count, word in ((found.devices, "device"), (found.topics, "topic"))
+    )
+    return f"found {devices} with {topics}{'' if found.settled else ' so far'}"
 
 
 def _with_saved_start(target: Target, name: str, definition: OutputDefinition) -> OutputDefinition:
@@ -232,19 +264,25 @@ def _print_list(kind: Kind, found: list[Input | Output]) -> None:
     ]
     print_table(("name", "state", "events/s", *_COUNTS[kind], "last success", "transfers"), rows)
     for each in found:
-        status = each.status
-        if status.last_error is not None:
-            what = (
-                "is failing"
-                if status.state == "failing"
-                else f"last failed at {_to_second(status.last_error_at)}"
-            )
-            note(one_line(f"{each.name} {what}: {status.last_error}"))
-        for refusal in status.refusals:
-            what = "had a problem with" if kind == "input" else "parked"
-            note(one_line(f"{each.name} {what} {refusal.subject}: {refusal.reason}"))
-        for warning in status.warnings:
-            note(one_line(f"{each.name} warns: {warning}"))
+        if each.status.discovery is not None:
+            note(f"{each.name} has {_discovered(each.status.discovery)}")
+        _note_problems(kind, each)
+
+
+def _note_problems(kind: Kind, each: Input | Output) -> None:
+    status = each.status
+    if status.last_error is not None:
+        what = (
+            "is failing"
+            if status.state == "failing"
+            else f"last failed at {_to_second(status.last_error_at)}"
+        )
+        note(one_line(f"{each.name} {what}: {status.last_error}"))
+    for refusal in status.refusals:
+        what = "had a problem with" if kind == "input" else "parked"
+        note(one_line(f"{each.name} {what} {refusal.subject}: {refusal.reason}"))
+    for warning in status.warnings:
+        note(one_line(f"{each.name} warns: {warning}"))
 
 
 def _to_second(time: str | None) -> str:
@@ -273,6 +311,8 @@ def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
         result = _use(kind, target, lambda connectors: connectors.test(name))
         with exiting_with(0 if result.error is None else ERROR):
             print_result(result, f"{result.target}: {result.error or 'ok'}", as_json=as_json)
+        if kind == "input" and result.error is None:
+            _report_discovery(target, name, as_json=as_json)
 
     @command("remove", f"Remove the {kind} NAME. Transferred events remain.", example)
     @_name
