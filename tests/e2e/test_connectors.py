@@ -25,6 +25,10 @@ from tests.support.servers.postgresql import shared_postgresql
 MANUAL = Path(__file__).parents[2] / "docs" / "connectors.md"
 EXAMPLES = dict(re.findall(r"^```\w+ (\w+)\n(.*?)^```$", MANUAL.read_text(), re.MULTILINE | re.DOTALL))
 ZIGBEE = {"battery": 97, "linkquality": 80, "temperature": 12.5}
+DESCRIPTION = (
+    "homeassistant/sensor/cellar/config",
+    '{"stat_t": "zigbee2mqtt/cellar", "dev": {"ids": "c", "name": "Cellar"}}',
+)
 TASMOTA = {"Time": "2026-03-01T12:00:00", "ENERGY": {"Power": 41, "Voltage": 231}}
 
 IDLE_NODE = """
@@ -85,6 +89,7 @@ async def test_a_reading_goes_from_a_sensor_to_the_query_for_grafana(tmp_path, b
 
     database = await asyncio.to_thread(postgresql.new_database)
     async with running_node(tmp_path) as node:
+        await asyncio.to_thread(broker.publish, *DESCRIPTION, retain=True)
         await example("input")
         await until(node, "/v1/inputs/home", lambda status: status["state"] == "running")
         for topic, message in {"zigbee2mqtt/cellar": ZIGBEE, "tele/plug/SENSOR": TASMOTA}.items():
@@ -128,6 +133,21 @@ async def test_the_commands_report_a_broker_that_cannot_be_reached(tmp_path, mon
         )
         assert "removed home" in await shoal(node, "input remove home")
         assert json.loads(await shoal(node, "input list --json")) == {"inputs": []}
+
+
+@pytest.mark.slow
+async def test_the_commands_say_what_discovery_has_found_and_refused(tmp_path, broker):
+    async with running_node(tmp_path) as node:
+        assert "add --discover" in await shoal(node, f"input set home {broker.url}", 2)
+        assert "no sensors were found" in await shoal(node, f"input set home {broker.url} --discover")
+        for message in DESCRIPTION, ("homeassistant/sensor/bad/config", "{"):
+            await asyncio.to_thread(broker.publish, *message)
+        await until(node, "/v1/inputs/home", lambda status: status["refusals"])
+        for command in "input test home", "input list":
+            printed = await shoal(node, command)
+            assert "found 1 device with 1 topic" in printed
+            assert "problem with homeassistant/sensor/bad/config" in printed
+            assert "no sensors" not in printed
 
 
 async def test_the_time_to_gather_is_a_duration_with_a_limit(tmp_path):
