@@ -33,7 +33,8 @@ STANDING: Final = (*FILTERS, "zigbee2mqtt/+")
 
 _LAST_SAVE_S: Final = 2.0
 _INLINE_BYTES: Final = 1 << 14
-_TOPICS: Final = 10_000
+_TOPICS: Final = 5_000
+_TOPIC_LENGTH: Final = 256
 _SHOWN: Final = 10
 _NOTHING_FOUND: Final = (
     "no sensors were found yet. Devices that retain nothing appear with their next message. Otherwise, check that "
@@ -75,7 +76,9 @@ def _read(catalogue: Catalogue, messages: Sequence[Message], topics: Sequence[st
     for message, topic in zip(messages, topics, strict=True):
         limit = description_limit(topic)
         if limit is not None and message.size > min(limit, len(message.payload)):
-            problems[topic] = [f"it has {message.size} bytes, but the limit is {limit}"]
+            problems[topic] = [
+                f"the description was refused, because it has {message.size} bytes, but the limit is {limit}"
+            ]
         elif topic and ((reasons := catalogue.read(topic, message.payload)) or limit is not None):
             problems[topic] = reasons
         marked.append(message._replace(discovered=bool(topic) and catalogue.stores(topic, message.payload)))
@@ -156,6 +159,8 @@ class Discoverer:
             result = _read(self._catalogue, messages, topics)
         for message, topic in zip(result.messages, topics, strict=True):
             self._note(message, topic)
+            if message.discovered and topic not in result.problems:
+                self._refused.pop(topic, None)
         for topic, reasons in result.problems.items():
             self._refuse(self._refused, topic, "; ".join(reasons))
         if result.filters is not None:
@@ -191,12 +196,11 @@ class Discoverer:
         self._to_fetch |= again
 
     def _mark(self, topic: str, *, retained: bool) -> None:
-        if retained != (topic in self._retained):
+        if not retained and topic in self._retained:
+            self._retained.remove(topic)
             self._changed.set()
-        if retained:
-            _add(self._retained, topic)
-        else:
-            self._retained.discard(topic)
+        elif retained and _add(self._retained, topic):
+            self._changed.set()
 
     def _set_filters(self, named: list[str]) -> None:
         exclude = self._definition.exclude
@@ -228,9 +232,10 @@ class Discoverer:
 
     def _refuse(self, refused: dict[str, str], topic: str, reason: str) -> None:
         """Remember why a description is not used, or forget it if `reason` is empty."""
-        former, safe = refused.pop(topic, None), self._context.activity.safe
+        topic, safe = topic[:_TOPIC_LENGTH], self._context.activity.safe
+        former = refused.pop(topic, None)
         if reason and len(refused) < _TOPICS:
-            refused[topic] = safe(f"the description is not used in full: {reason}")
+            refused[topic] = safe(reason)
             if former is None and len(refused) <= _SHOWN:
                 _log.warning("%s, topic %s: %s", self._context.activity.label, safe(topic), refused[topic])
 
@@ -314,9 +319,7 @@ class Discoverer:
         found = Discovered(*self._counts, settled=self._settled)
         warnings = [self._save_error] if self._save_error else []
         if len(refused) > _SHOWN:
-            warnings.append(
-                f"{len(refused)} descriptions are not used in full, and the last {_SHOWN} are listed"
-            )
+            warnings.append(f"{len(refused)} descriptions were refused, and the last {_SHOWN} are listed")
         if self._settled and not found.topics:
             warnings.append(_NOTHING_FOUND)
         return replace(
@@ -328,8 +331,8 @@ class Discoverer:
 
 
 def _add(topics: set[Any], topic: str | bytes) -> bool:
-    """Add a topic unless the set is full, and return whether it was added."""
-    added = topic not in topics and len(topics) < _TOPICS
+    """Add a topic unless it is too long or the set is full, and return whether it was added."""
+    added = topic not in topics and len(topics) < _TOPICS and len(topic) <= _TOPIC_LENGTH
     if added:
         topics.add(topic)
     return added
