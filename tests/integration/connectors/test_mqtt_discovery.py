@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from shoal.features.connectors.mqtt import discoverer, receiver
+from shoal.features.connectors.mqtt.link import open_link
 from tests.integration.connectors.test_mqtt import both_versions, broker, site, until  # noqa: F401 - fixtures
 from tests.support import waiting
 from tests.support.home.house import Home
@@ -89,7 +90,10 @@ async def test_a_home_is_stored_without_its_noise(site):
         status = await connector.status()
     stored = Counter(each.metadata["topic"] for each in await site.store.streams.read_all(count=1_000))
     wanted = {each.topic: 1 + each.retained for each in home.sensors if each.topic != "zigbee2mqtt/Garden"}
-    assert stored == wanted | {"end": 1}
+    # A Tasmota without a relay reports only its own health there.
+    (health,) = wanted.keys() - stored.keys()
+    assert health.endswith("/STATE")
+    assert stored + Counter([health]) == wanted | {"end": 1}
     assert (status.discovery.devices, status.refusals, status.warnings) == (24, [], [])
 
 
@@ -179,6 +183,42 @@ async def test_more_retained_descriptions_than_the_broker_queues_all_arrive(site
     async with discovering(site) as connector:
         assert (await connector.status()).discovery.topics == len(names)
         assert sorted(await site.values()) == sorted(names)
+
+
+@both_versions
+async def test_discovery_works_with_a_broker_that_allows_one_connection(site, monkeypatch):
+    async def only_with_a_session(server, session, size):
+        if session is None:
+            raise ConnectionRefusedError
+        return await open_link(server, session, size)
+
+    monkeypatch.setattr("shoal.features.connectors.mqtt.input.open_link", only_with_a_session)
+    await send(site, ("zigbee2mqtt/b", "2"), described("a"), ("a/state", "1"), retain=True)
+    async with discovering(site):
+        await send(site, described("b", "zigbee2mqtt/b"), retain=True)
+        await stored_become(site, [1, 2])
+        await send(site, ("zigbee2mqtt/b", "3"))
+        await stored_become(site, [1, 2, 3])
+
+
+@both_versions
+async def test_a_burst_of_descriptions_shares_its_writes_and_a_repeat_writes_nothing(site, monkeypatch):
+    monkeypatch.setattr(discoverer, "SAVE_AFTER_S", 0.3)
+    calls, replace = [], site.store.descriptions.replace
+
+    async def counted(name, sources):
+        calls.append(len(sources))
+        return await replace(name, sources)
+
+    monkeypatch.setattr(site.store.descriptions, "replace", counted)
+    names = [f"s{number}" for number in range(400)]
+    async with discovering(site):
+        for _ in range(2):
+            await send(site, *map(described, names), retain=True)
+            await sources_become(site, *names)
+        await site.values()
+    assert sum(calls) == len(names)
+    assert len(calls) < 10
 
 
 async def test_a_large_list_of_devices_is_read_and_a_huge_one_is_reported(site):

@@ -104,14 +104,15 @@ class Discoverer:
     """The discovery of one input. Call `load` first, run `keep_saving`, and give `read` every message in order.
 
     `filters` is what the input should subscribe to. `is_due` is set when the subscriptions must be brought up to date,
-    or retained messages must be fetched. `live` has the topics that have had a new message since the caller cleared it.
+    or retained messages must be fetched. `live` has the topics that have had a new message on this connection, which
+    is at least as new as the retained one.
     """
 
     def __init__(self, definition: InputDefinition, mapping: Mapping, context: ConnectorContext) -> None:
         self._definition, self._mapping, self._context = definition, mapping, context
         self._catalogue = Catalogue({})
         self.filters = combined([*definition.topics, *STANDING])
-        self.is_due = self._settled = False
+        self.is_due = self._settled = self._caught_up = False
         self.live: set[bytes] = set()
         self._named: list[str] = []
         self._counts = (0, 0)
@@ -142,10 +143,10 @@ class Discoverer:
         self._unsaved = {source: self._with_streams(each) for source, each in stored.items()}
         self._changed.set()
 
-    def connected(self, session_began_ms: int) -> None:
+    def connected(self, session_began_ms: int, *, resumed: bool) -> None:
         """Prepare for a new connection."""
-        self._asked = set()
-        if session_began_ms != self._began_ms:
+        self._asked, self.live, self._caught_up = set(), set(), False
+        if not resumed or session_began_ms != self._began_ms:
             # A broker that has lost the session has probably lost its retained messages too, which removes nothing.
             self._began_ms, self._retained = session_began_ms, set()
 
@@ -157,8 +158,12 @@ class Discoverer:
             result = await asyncio.to_thread(_read, self._catalogue, messages, topics)
         else:
             result = _read(self._catalogue, messages, topics)
+        marked = []
         for message, topic in zip(result.messages, topics, strict=True):
             self._note(message, topic)
+            # With MQTT 3.1.1, a new filter also replays the topics that it shares with others.
+            old = message.replayed and not message.shows_retain and message.topic in self.live
+            marked.append(message._replace(outdated=True) if old else message)
             if message.discovered and topic not in result.problems:
                 self._refused.pop(topic, None)
         for topic, reasons in result.problems.items():
@@ -172,7 +177,7 @@ class Discoverer:
             self._changed.set()
             self._fetch_again({each.topic for found in sources.values() for each in found if each.topic})
         self.is_due = self.is_due or result.filters is not None or bool(self._to_fetch)
-        return result.messages
+        return marked
 
     def _note(self, message: Message, topic: str) -> None:
         unknown = not message.retained and not message.shows_retain
@@ -183,9 +188,10 @@ class Discoverer:
             elif topic not in self._retained and _add(self._asked, topic):
                 self._to_fetch.add(topic)  # With MQTT 3.1.1, only a fetch shows whether it is retained.
         elif message.discovered or self._mapping.is_own_topic(topic):
-            if not message.replayed:
+            if self._caught_up and not message.replayed:
                 _add(self.live, message.topic)
         elif topic and (message.retained or unknown) and not self._mapping.excludes(topic):
+            self.live.discard(message.topic)
             _add(self._passed_over, topic)  # Its description may follow.
 
     def _fetch_again(self, described: set[str]) -> None:
@@ -214,6 +220,8 @@ class Discoverer:
             )
         ]
         self.filters = combined([*self._definition.topics, *STANDING, *self._named])
+        exact, matches = {*self.filters}, pattern_of(filter(has_wildcard, self.filters)).fullmatch
+        self.live = {each for each in self.live if _text(each) in exact or matches(_text(each))}
 
     def _with_streams(self, descriptions: Iterable[StreamDescription]) -> list[StreamDescription]:
         """Give each description the stream id of its topic. Those of excluded topics still describe their history."""
@@ -241,7 +249,7 @@ class Discoverer:
 
     def begin_fetch(self) -> None:
         """Call this before all retained messages are fetched, so that `missing` can tell which have not come."""
-        self._seen = set()
+        self._seen, self._caught_up = set(), True
 
     def fetched(self, topics: Iterable[bytes]) -> None:
         """Record that the broker retains messages with these topics."""

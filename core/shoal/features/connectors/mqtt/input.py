@@ -216,7 +216,7 @@ class MqttInput:
         """Bring the session's subscriptions up to date, and store what has changed since the last connection."""
         discoverer, subscribed = self._discoverer, {*(session.subscribed or ())}
         if discoverer is not None:
-            discoverer.connected(session.began_ms or 0)
+            discoverer.connected(session.began_ms or 0, resumed=link.client.session_present)
         new = [each for each in self._filters if each not in subscribed]
         # A broker that crashed may have lost the latest subscriptions, but only MQTT 5 repeats them without a replay.
         self._denied = await receiver.subscribe(self._filters if link.is_version_5 else new)
@@ -265,7 +265,6 @@ class MqttInput:
             discoverer.fetched(receiver.retained)
             discoverer.is_due = True  # The fetch may have left subscriptions behind.
         elif not discoverer.is_due:
-            discoverer.live.clear()
             await discoverer.settle()
 
     def _is_failure(self, denied: dict[str, str]) -> bool:
