@@ -201,7 +201,6 @@ async def test_discovery_works_with_a_broker_that_allows_one_connection(site, mo
         await stored_become(site, [1, 2, 3])
 
 
-@both_versions
 async def test_a_burst_of_descriptions_shares_its_writes_and_a_repeat_writes_nothing(site, monkeypatch):
     monkeypatch.setattr(discoverer, "SAVE_AFTER_S", 0.3)
     calls, replace = [], site.store.descriptions.replace

@@ -43,6 +43,8 @@ class Copies:
 
     def is_copy(self, message: Message) -> bool:
         """Return whether the message has arrived for another subscription already, and remember it."""
+        if self._ids is None and message.replayed:
+            return False  # Its first copy may have come before it was wanted. `last_messages` recognises the others.
         ids = frozenset(message.subscription_ids)
         if not (ids := ids if self._ids is None else ids & self._ids):
             return False
