@@ -115,11 +115,11 @@ async def test_gathering_needs_level_4_and_does_not_disturb_a_release(tmp_path):
 
 OLD_SETTING_AGAIN = """
 import asyncio, sys, shoal
-from shoal.features.connectors.definitions import InputDefinition
 
 async def main():
     async with shoal.connect(sys.argv[1]) as store:
         (listed,) = (await store.inputs.list()).inputs
+        InputDefinition = type(listed).__base__
         fields = {name: getattr(listed, name) for name in InputDefinition.__struct_fields__}
         await store.inputs.set("home", InputDefinition(**fields | {"exclude": ("a",)}))
 
