@@ -13,31 +13,8 @@ def _clock(at: float) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(at))
 
 
-def _device(
-    name: str, readings: Callable[[float], dict], first: str, unit: str, start: float, *, relay: bool
-) -> Device:
-    mac = address(name).upper()
-    topic = f"tasmota_{mac[6:]}"
-
-    def state(at: float) -> str:
-        up, quality = int(at - start), 60 + 2 * int(10 * chance(name, at // HOUR))
-        uptime = f"{up // DAY}T{time.strftime('%H:%M:%S', time.gmtime(up))}"
-        wifi = {
-            "AP": 1,
-            "SSId": "home",
-            "Channel": 6,
-            "Mode": "11n",
-            "RSSI": quality,
-            "Signal": quality // 2 - 100,
-        }
-        system = {"Heap": 25, "SleepMode": "Dynamic", "Sleep": 50, "LoadAvg": 19, "MqttCount": 1}
-        return compact(
-            {"Time": _clock(at), "Uptime": uptime, "UptimeSec": up, **system}
-            | ({"POWER": "ON"} if relay else {})
-            | {"Wifi": {**wifi, "LinkCount": 1, "Downtime": "0T00:00:03"}}
-        )
-
-    config = {
+def _config(name: str, mac: str, topic: str, *, relay: bool) -> dict:
+    return {
         "ip": "192.0.2.50",
         "dn": name,
         "fn": [name, *[None] * 7],
@@ -67,6 +44,32 @@ def _device(
         },
         "ver": 1,
     }
+
+
+def _device(
+    name: str, readings: Callable[[float], dict], first: str, unit: str, start: float, *, relay: bool
+) -> Device:
+    mac = address(name).upper()
+    topic = f"tasmota_{mac[6:]}"
+
+    def state(at: float) -> str:
+        up, quality = int(at - start), 60 + 2 * int(10 * chance(name, at // HOUR))
+        uptime = f"{up // DAY}T{time.strftime('%H:%M:%S', time.gmtime(up))}"
+        wifi = {
+            "AP": 1,
+            "SSId": "home",
+            "Channel": 6,
+            "Mode": "11n",
+            "RSSI": quality,
+            "Signal": quality // 2 - 100,
+        }
+        system = {"Heap": 25, "SleepMode": "Dynamic", "Sleep": 50, "LoadAvg": 19, "MqttCount": 1}
+        return compact(
+            {"Time": _clock(at), "Uptime": uptime, "UptimeSec": up, **system}
+            | ({"POWER": "ON"} if relay else {})
+            | {"Wifi": {**wifi, "LinkCount": 1, "Downtime": "0T00:00:03"}}
+        )
+
     sample = {"sn": {"Time": _clock(start), **readings(start)}, "ver": 1}
     noise = [(f"tele/{topic}/INFO1", '{"Info1":{"Module":"Generic","Version":"14.6.0(release-tasmota)"}}')]
     if relay:
@@ -80,7 +83,7 @@ def _device(
             Sensor(f"tele/{topic}/STATE", state, "POWER" if relay else None),
         ],
         retained=[
-            (f"tasmota/discovery/{mac}/config", compact(config)),
+            (f"tasmota/discovery/{mac}/config", compact(_config(name, mac, topic, relay=relay))),
             (f"tasmota/discovery/{mac}/sensors", compact(sample)),
             (f"tele/{topic}/LWT", "Online"),
         ],
