@@ -35,7 +35,7 @@ def test_an_incident_that_has_ended_is_listed_under_the_title_of_its_stream(
 def test_the_incidents_of_all_alarms_are_paged_newest_first(page, visit, node, store_name) -> None:
     def incident(hour: int) -> dict[str, str]:
         since = datetime(2026, 3, 1, tzinfo=UTC) + timedelta(hours=hour)
-        until = since + timedelta(minutes=hour + 2)
+        until = since + timedelta(minutes=hour + 220)
         return {"subject": f"gone-{hour}", "since": since.isoformat(), "until": until.isoformat()}
 
     alarm = node.call("PUT", f"/v1/stores/{store_name}/alarms/hot", HOT)
@@ -50,7 +50,7 @@ def test_the_incidents_of_all_alarms_are_paged_newest_first(page, visit, node, s
     press(page, "Older incidents")
     expect(subjects).to_have_text([f"gone-{hour}" for hour in range(4, -1, -1)])
     expect(page.locator("tbody tr").last.locator("td")).to_have_text(
-        ["even", "gone-0", "2026-03-01 05:30:00 +05:30", "2026-03-01 05:32:00 +05:30", "2 minutes"]
+        ["even", "gone-0", "2026-03-01 05:30:00 +05:30", "2026-03-01 09:10:00 +05:30", "3 hours 40 minutes"]
     )
     press(page, "Newer incidents")
     expect(subjects).to_have_count(20)

@@ -4,7 +4,7 @@ import { getLocal, inStore } from "../api.js";
 import { h, patch } from "../dom.js";
 import { number } from "../format.js";
 import { coalesced } from "../polling.js";
-import { button, hint, row, stack, text } from "../widgets.js";
+import { button, hint, stack, text } from "../widgets.js";
 import { suggestions } from "./titles.js";
 
 const OFFERED_STREAMS = 1000;
@@ -49,6 +49,7 @@ function offerFields(input, streamInput) {
 	const suggest = suggestions(input);
 	const choices = input.parentElement.appendChild(stack());
 	let fields = [];
+	let isOneStream = false; // several have no common value
 
 	function show() {
 		const chosen = fields.find(({ field }) => field === input.value);
@@ -61,8 +62,12 @@ function offerFields(input, streamInput) {
 		patch(
 			choices,
 			fields.length > 0 &&
-				h("div", { role: "group", "aria-label": "Suggestions" }, row(fields.slice(0, FIELD_BUTTONS).map(choose))),
-			chosen && explanation(chosen),
+				h(
+					"div",
+					{ class: "row suggestions", role: "group", "aria-label": "Suggestions" },
+					fields.slice(0, FIELD_BUTTONS).map(choose),
+				),
+			chosen && isOneStream && explanation(chosen),
 		);
 	}
 
@@ -70,7 +75,9 @@ function offerFields(input, streamInput) {
 		const typed = streamInput.value;
 		const query = /[*?]/.test(typed) ? { stream_pattern: typed, limit: SAMPLED_STREAMS } : { stream: typed };
 		try {
-			const all = typed ? (await getLocal(inStore("latest"), query)).streams.flatMap((each) => each.fields) : [];
+			const streams = typed ? (await getLocal(inStore("latest"), query)).streams : [];
+			const all = streams.flatMap((each) => each.fields);
+			isOneStream = streams.length === 1;
 			fields = all.filter((info, index) => all.findIndex(({ field }) => field === info.field) === index);
 			show();
 		} catch (error) {

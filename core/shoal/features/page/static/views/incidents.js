@@ -1,11 +1,25 @@
 // The table of the incidents that have ended.
 
 import { getLocal, inStore } from "../api.js";
-import { duration, number } from "../format.js";
+import { count, number } from "../format.js";
 import { button, card, hint, row, table, text, time } from "../widgets.js";
 import { titledLink } from "./titles.js";
 
 const PAGE_INCIDENTS = 20;
+
+/** A duration in its largest unit and the next one, such as "3 hours 40 minutes". */
+function lasted(ms) {
+	const seconds = Math.round(ms / 1000);
+	const parts = Object.entries({
+		day: Math.floor(seconds / 86_400),
+		hour: Math.floor(seconds / 3600) % 24,
+		minute: Math.floor(seconds / 60) % 60,
+		second: seconds % 60,
+	});
+	const first = parts.findIndex(([, amount]) => amount > 0);
+	const shown = parts.slice(first, first + 2).filter(([, amount]) => amount > 0);
+	return shown.map(([unit, amount]) => count(amount, unit)).join(" ") || "0 seconds";
+}
 
 /** A function that makes a card with one page of the alarms' incidents. It calls `refresh` to turn the page. */
 export function pastIncidents(refresh) {
@@ -50,7 +64,7 @@ export function pastIncidents(refresh) {
 			Start: ({ sinceMs }) => time(sinceMs),
 			End: ({ untilMs }) => time(untilMs),
 			// The board's clock may have been set back in between.
-			Duration: ({ sinceMs, untilMs }) => (untilMs < sinceMs ? "unknown" : duration((untilMs - sinceMs) / 1000)),
+			Duration: ({ sinceMs, untilMs }) => (untilMs < sinceMs ? "unknown" : lasted(untilMs - sinceMs)),
 		};
 		return card(
 			"Past incidents",

@@ -6,10 +6,20 @@ import { hint, link, text } from "../widgets.js";
 
 let lists = 0;
 
+/** Untrusted text that wraps after the levels of a topic, rather than inside a word. */
+const breakable = (value) =>
+	h(
+		"bdi",
+		{},
+		visible(value, 1024)
+			.split(/(?<=\/)/)
+			.map((level) => [level, h("wbr")]),
+	);
+
 /** What belongs below the title of a stream of /v1/latest: its name, its group, and whether it is hidden. */
 export function remarks({ stream_id: id, title = id, group, hidden }) {
 	const parts = [title !== id && id, group, hidden && "hidden in Now"].filter(Boolean);
-	return parts.length > 0 && hint(parts.map((each, index) => [index > 0 && " · ", text(each)]));
+	return parts.length > 0 && hint(parts.map((each, index) => [index > 0 && " · ", breakable(each)]));
 }
 
 export const titledLink = (stream) =>
