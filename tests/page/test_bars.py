@@ -84,6 +84,7 @@ def test_the_bars_are_whole_days_of_the_browsers_zone(browser, node, store, zone
             f"{node.url}/?store={store.name}#/chart?stream=meter&field=total&from={since}&until={until}"
         )
         expect(page.locator(".bar")).to_have_count(4)
+        expect(page.locator("text.time")).to_have_text(["30 Mar", "31 Mar", "1 Apr", "2 Apr"])
         assert [tip.replace(",", "") for tip in read_bars(page)] == [
             "Sat 30 Mar 2024: 24 kWh",
             f"Sun 31 Mar 2024: {hours} kWh",

@@ -10,7 +10,7 @@ import { address, badge, hint, problem, row, stack, text } from "../widgets.js";
 import { alarmsOf } from "./alarms.js";
 import { barExtent, barShapes, barsOf, totalOf, wholePeriods } from "./bars.js";
 import { bandShapes, box, keepOnScreen, label, lineShapes, lineStyle, path, stateStyle } from "./plot.js";
-import { RANGES } from "./ranges.js";
+import { DAY_MS, RANGES } from "./ranges.js";
 import { clamp, formatValue, percent, timeTicks, valueTicks } from "./scales.js";
 import { Series } from "./series.js";
 
@@ -167,8 +167,9 @@ export class Chart {
 			summary = `States: ${visible(states.join(", "), 200)}`;
 		} else if ([...(bars?.values() ?? [])].flat().length) [shapes, ticks, summary] = this.#bars();
 		else if (values.length) [shapes, labels, ticks, summary] = this.#numbers(values, alarms.limits);
-		const fewest = until - from > 120_000 ? 4 : 2; // a short range has wider labels, with seconds
-		const times = this.compact ? [] : timeTicks(from, until, Math.max(fewest, this.#width / 80));
+		const times = this.compact ? [] : this.#timeTicks();
+		const isDated = this.period?.ms >= DAY_MS; // a date names a bar, and a time of day names its edge
+		const named = times.map(([ms, name]) => [isDated ? (ms + this.period.start(ms, 1)) / 2 : ms, name]);
 		patch(
 			this.#shapes,
 			path("grid", `M0,100H100${times.map(([ms]) => `M${x(ms)},0V100`).join("")}`),
@@ -179,13 +180,14 @@ export class Chart {
 		patch(
 			this.#labels,
 			labels,
-			times.filter(fits).map(([ms, name]) => label("time", x(ms), 100, name)),
+			named.filter(fits).map(([ms, name]) => label("time", x(ms), 100, name)),
 		);
 		patch(
 			this.#yAxis,
 			ticks.map((tick) => h("span", {}, tick)),
 		);
 		if (states) this.element.style.setProperty("--bands", lines.length);
+		this.element.classList.toggle("bars", Boolean(bars));
 		this.element.classList.toggle("states", Boolean(states));
 		this.#plot.ariaLabel = `${visible(this.title, 80)}. ${summary}. The arrow keys read single values.`;
 		patch(
@@ -195,6 +197,13 @@ export class Chart {
 		const legend = states?.slice(0, 12).map((each) => h("span", {}, key(stateStyle(each, states)), text(each)));
 		patch(this.#caption, this.#describe(shapes.length > 0, legend || `${summary}.`));
 		this.#drawCursor();
+	}
+
+	#timeTicks() {
+		const { from, until } = this.#view;
+		const fewest = until - from > 120_000 ? 4 : 2; // a short range has wider labels, with seconds
+		const most = this.period ? (1.02 * (until - from)) / this.period.ms : Infinity; // at most one for each bar
+		return timeTicks(from, until, Math.min(most, Math.max(fewest, this.#width / 80)));
 	}
 
 	/** Set a scale that covers `min` to `max`. Returns its grid and the labels of its ticks. */
@@ -213,7 +222,8 @@ export class Chart {
 		const [grid, axis] = this.#scale(lowest, highest);
 		const y = (value) => this.#view.y(lowest ? value : Math.max(0, value));
 		const group = (line, index) => h("g", { class: style(line) }, barShapes(bars.get(line), index, lines.length, x, y));
-		const summary = `Increase per ${this.period.name}, at most ${this.#format(highest)}`;
+		const legend = lines[0].label ? `. The legend has the increase ${this.#since()}` : "";
+		const summary = `Increase per ${this.period.name}, at most ${this.#format(highest)}${legend}`;
 		return [[grid, lines.map(group)], axis, summary];
 	}
 
