@@ -15,16 +15,15 @@ from tests.support.fixtures.page import check_view, follow, press
 METER = {"label": "Energy", "unit": "kWh", "counter": True}
 
 
-def describe(page: Page, title: str, description: dict) -> None:
-    """Make /v1/latest give every stream this title, and every field this description."""
+@pytest.fixture
+def describe(node, store_name):
+    """Returns a function that gives a stream a title, and one of its fields a description."""
 
-    def respond(route) -> None:
-        latest = route.fetch().json()
-        for stream in latest["streams"]:
-            stream.update(title=title, fields=[field | description for field in stream["fields"]])
-        route.fulfill(json=latest)
+    def override(stream: str, title: str, field: str, description: dict) -> None:
+        body = {"title": title, "fields": {field: description}}
+        node.call("PATCH", f"/v1/stores/{store_name}/overrides?stream={stream}", body)
 
-    page.route(re.compile(r"/latest\?"), respond)
+    return override
 
 
 def hourly(store, start: datetime, readings) -> None:
@@ -45,9 +44,9 @@ def read_bars(page: Page) -> list[str]:
     return tips
 
 
-def test_a_counter_has_live_bars_and_can_show_its_readings(page, visit, store) -> None:
-    describe(page, "Heat pump", METER)
+def test_a_counter_has_live_bars_and_can_show_its_readings(page, visit, store, describe) -> None:
     record(store, "meter", "read", [(ago, {"total": 5000 - ago / 10}) for ago in range(610, 0, -10)])
+    describe("meter", "Heat pump", "total", METER)
     visit("chart?stream=meter&field=total&range=Day")
     expect(page.locator("h1")).to_have_text("Heat pump: Energy")
     total = page.locator(".values strong")
@@ -58,6 +57,8 @@ def test_a_counter_has_live_bars_and_can_show_its_readings(page, visit, store) -
     # The meter goes on, sends a false zero, goes on, and is reset.
     for reading, expected in ((5001, 62), (0, 62), (5002, 63), (3, 66)):
         record(store, "meter", "read", [(0, {"total": reading})])
+        if not reading:
+            page.wait_for_event("requestfinished", lambda request: "/series?" in request.url)
         expect(total).to_have_text(f"{expected} kWh")
     for name, period in (("Week", "day"), ("Year", "month"), ("All", "hour")):
         follow(page, name)
@@ -66,20 +67,21 @@ def test_a_counter_has_live_bars_and_can_show_its_readings(page, visit, store) -
     press(page, "Show readings")
     expect(total).to_have_text("3 kWh")
     expect(page.locator(".bar")).to_have_count(0)
-    page.unroute_all(behavior="wait")
 
 
 @pytest.mark.parametrize(
     ("zone", "since", "hours"),
     [("Europe/Berlin", "2024-03-29T23:00Z", 23), ("Australia/Adelaide", "2024-03-29T13:30Z", 24)],
 )
-def test_the_bars_are_whole_days_of_the_browsers_zone(browser, node, store, zone, since, hours) -> None:
+def test_the_bars_are_whole_days_of_the_browsers_zone(
+    browser, node, store, describe, zone, since, hours
+) -> None:
     midnight = datetime.fromisoformat(since)
     hourly(store, midnight - timedelta(hours=1), range(1000, 1130))
     since, until = (f"{midnight + timedelta(hours=each):%FT%TZ}" for each in (5, 90))
+    describe("meter", "Meter", "total", METER)
     with browser.new_context(timezone_id=zone, locale="en-GB") as context:
         page = context.new_page()
-        describe(page, "Meter", METER)
         page.goto(
             f"{node.url}/?store={store.name}#/chart?stream=meter&field=total&from={since}&until={until}"
         )
@@ -93,10 +95,10 @@ def test_the_bars_are_whole_days_of_the_browsers_zone(browser, node, store, zone
         ]
 
 
-def test_a_small_dip_keeps_the_baseline_and_an_outage_is_named(page, visit, store) -> None:
-    describe(page, "Meter", METER)
+def test_a_small_dip_keeps_the_baseline_and_an_outage_is_named(page, visit, store, describe) -> None:
     readings = {600: 100, 540: 102, 480: 101.99, 120: 110}
     record(store, "meter", "read", [(ago, {"total": total}) for ago, total in readings.items()])
+    describe("meter", "Meter", "total", METER)
     visit("chart?stream=meter&field=total&range=Day")
     expect(page.locator(".values strong")).to_have_text("10 kWh")
     expect(page.locator(".axis span").last).to_have_text("0")
@@ -105,24 +107,24 @@ def test_a_small_dip_keeps_the_baseline_and_an_outage_is_named(page, visit, stor
     assert "8.01 kWh since the reading of" in after_outage
 
 
-def test_bars_are_no_finer_than_the_roll_ups(page, visit, store) -> None:
-    describe(page, "Meter", METER)
+def test_bars_are_no_finer_than_the_roll_ups(page, visit, store, describe) -> None:
     start = datetime(2024, 5, 1, tzinfo=UTC)
     hourly(store, start, range(1000, 1100))
     store.retention.set("meter", max_count=100_000, roll_up_ms=DAY * 60_000)
     store.streams.scavenge("meter", keep_versions=1, require_snapshot=False)
+    describe("meter", "Meter", "total", METER)
     visit("chart?stream=meter&field=total&from=2024-05-02T00:00Z&until=2024-05-03T12:00Z")
     expect(page.locator(".chart")).to_contain_text("Increase per day, at most 24 kWh")
 
 
-def test_a_sample_has_no_bars_and_no_total(page, visit, store) -> None:
-    describe(page, "Meter", METER)
+def test_a_sample_has_no_bars_and_no_total(page, visit, store, describe) -> None:
     record(store, "meter", "read", [(9, {"total": 4}), (1, {"total": 6})])
     sampled = True
     page.route(
         re.compile(r"/series\?"),
         lambda route: route.fulfill(json=route.fetch().json() | {"sampled": sampled}),
     )
+    describe("meter", "Meter", "total", METER)
     visit("chart?stream=meter&field=total")
     expect(page.locator(".chart")).to_contain_text("still adding up")
     expect(page.locator(".values strong")).to_have_text("–")  # noqa: RUF001 - the page shows this dash
@@ -131,8 +133,15 @@ def test_a_sample_has_no_bars_and_no_total(page, visit, store) -> None:
     page.unroute_all(behavior="wait")
 
 
+def test_the_lines_of_a_pattern_have_their_titles_and_units(page, visit, store, describe) -> None:
+    for stream, title, unit in (("a", "Attic", "°C"), ("b", "Barn", "°F"), ("c", "Barn", "°F")):
+        record(store, stream, "read", [(5, {"air": 20})])
+        describe(stream, title, "air", {"unit": unit})
+    visit("chart?stream_pattern=*&field=air")
+    expect(page.locator(".values button bdi")).to_have_text(["Attic", "20 °C", "b", "20 °F", "c", "20 °F"])
+
+
 def test_states_are_shown_in_their_words(page, visit, store) -> None:
-    describe(page, "Front door", {"label": "Door", "words": {"true": "closed", "false": "open"}})
     record(store, "door", "moved", [(50, {"contact": False}), (30, {"contact": True})])
     visit("chart?stream=door&field=contact&range=Hour")
     expect(page.locator(".values strong")).to_have_text("closed")

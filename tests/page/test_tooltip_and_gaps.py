@@ -60,7 +60,7 @@ def test_the_tooltip_has_the_lines_that_are_drawn_at_the_pointer(page, visit, st
         point_at(page, share)
         expect(page.locator(".tip b")).to_have_text(values[:lines])
     for key in ("End", "ArrowLeft", "Home", "ArrowRight"):
-        page.get_by_role("img", name="celsius").press(key)
+        page.get_by_role("img", name="Temperature").press(key)
         expect(page.locator(".tip b")).to_have_text(values)
     check_view(page, "chart-tooltip")
 

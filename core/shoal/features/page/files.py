@@ -47,7 +47,7 @@ class PageFiles:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._digest: str | None = None
+        self._digest = ""
 
     def matches(self, path: str) -> bool:
         """Whether the path has the form of a file of the page."""

@@ -5,7 +5,6 @@ import { Chart, keepLive } from "../charts/chart.js";
 import { csvButton } from "../charts/csv.js";
 import { addToDashboard } from "../charts/dashboard.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
-import { unitOf } from "../charts/sensors.js";
 import { day, timeOfDay } from "../format.js";
 import { field, form } from "../forms.js";
 import { address, button, heading, hint, row, text } from "../widgets.js";
@@ -24,16 +23,7 @@ function list(json) {
 }
 
 export async function chartView(parameters, signal) {
-	const {
-		stream,
-		stream_pattern,
-		type,
-		field: name,
-		min_field,
-		max_field,
-		raw,
-		unit = name && unitOf(name),
-	} = parameters;
+	const { stream, stream_pattern, type, field: name, min_field, max_field, raw, unit } = parameters;
 	const query = { stream, stream_pattern, type, field: name, min_field, max_field };
 	const lines = list(parameters.lines) ?? [{ query }];
 	if (!lines[0]?.query?.field) throw new Error("The address names no field. Open a chart from Now or from a stream.");
@@ -92,7 +82,8 @@ export async function chartView(parameters, signal) {
 function titleOf({ titles, lines, query }, { stream, stream_pattern, type }) {
 	const labels = new Set(lines.map(({ info }) => info?.label));
 	const label = (labels.size === 1 && [...labels][0]) || query.field;
-	return `${titles.get(stream) ?? stream ?? stream_pattern ?? type ?? "*"}: ${label}`;
+	const source = titles.get(stream) ?? stream ?? stream_pattern ?? type ?? "*";
+	return source === label ? label : `${source}: ${label}`;
 }
 
 const counterSwitch = (raw, navigate) =>
