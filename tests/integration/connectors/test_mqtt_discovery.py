@@ -220,6 +220,38 @@ async def test_a_burst_of_descriptions_shares_its_writes_and_a_repeat_writes_not
     assert len(calls) < 10
 
 
+@pytest.mark.parametrize("site", [4], indirect=True)
+async def test_a_broker_that_sends_unmarked_copies_gets_no_overlapping_filters(site):
+    await asyncio.to_thread(site.broker.start, "allow_duplicate_messages true")
+    await send(site, described("a"), described("b", "zigbee2mqtt/b"), retain=True)
+    async with discovering(site, "a/#", "zigbee2mqtt/b"):
+        await send(site, ("a/state", "1"), ("zigbee2mqtt/b", "2"))
+        assert await site.values() == [1, 2]
+
+
+@pytest.mark.parametrize(("denied", "state"), [("shellies/#", "running"), ("a/state", "failing")])
+async def test_a_denial_is_listed_and_is_a_failure_only_for_a_known_sensor(site, monkeypatch, denied, state):
+    responses = receiver._denied
+
+    async def denying(link, requests, *others):
+        asked = any(denied in each for each in requests.values())
+        return await responses(link, requests, *others) | ({denied: "not authorized"} if asked else {})
+
+    monkeypatch.setattr(receiver, "_denied", denying)
+    await send(site, described("a"), retain=True)
+    async with discovering(site) as connector:
+        assert [each.subject for each in (await connector.status()).refusals] == [denied]
+        assert site.activity.state == state
+
+
+async def test_an_unretained_description_is_saved_before_it_is_acknowledged(site, monkeypatch):
+    monkeypatch.setattr(discoverer, "SAVE_AFTER_S", 600)
+    async with discovering(site):
+        await send(site, described("a"))
+        await site.use_up_first_packet_id()
+        assert source("a") in await site.store.descriptions.of_input("home")
+
+
 async def test_a_large_list_of_devices_is_read_and_a_huge_one_is_reported(site):
     topic, home = "zigbee2mqtt/bridge/devices", Home(time.time(), extra=300)
     devices = dict(home.retained())[topic].ljust(2 << 20)
