@@ -114,7 +114,7 @@ class Erasure:
         if not self.is_pending:
             return []
         until = _DAMAGED if self._engine.damage else self._waits_until
-        state = f"waits until {until}" if until else "is under way"
+        state = f"waits until {until}" if until else "is in progress"
         return [f"erasure is pending: deleted data is still in this node's files, and erasing it {state}"]
 
     def copy_is_sent(self, index: int) -> None:

@@ -35,8 +35,10 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def erase(node: Node, stream: str = "person") -> None:
+    before = node.erasure.erased_index
     await node.store("main").streams.delete(stream, hard=True)
-    assert "erasure is pending" in node.info()["erasure"][0]
+    # The erasure may already be complete, because the delete goes on to look for descriptions of the stream.
+    assert node.info()["erasure"] or node.erasure.erased_index > before
     await erased(node)
     assert node.info()["erasure"] == []
 
