@@ -128,7 +128,7 @@ async def test_erasure_waits_for_a_long_read_and_leaves_it_its_rows(tmp_path: Pa
     async with opened(small(tmp_path)) as node:
         await fill(node, 10)
         await commit(node)
-        node.engine.stores["main"].db.connection.set_busy_timeout(1)
+        await node._writer.commit_and(lambda: node.engine.stores["main"].db.connection.set_busy_timeout(1))
         path = node.engine.path_of("main")
         with closing(await asyncio.to_thread(open_connection, path, cache_bytes=0, read_only=True)) as reader:
             before = await asyncio.to_thread(lambda: reader.execute("BEGIN; SELECT data FROM event").get)
