@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 
 from shoal.model.descriptions import well_known as table
 from shoal.model.descriptions.guesses import BARE, Guess, Surroundings, guess
-from shoal.model.descriptions.topics import Topic, readable, topic_of
+from shoal.model.descriptions.topics import Topic, readable, series_names, topic_of
 from shoal.model.descriptions.types import FieldDescription, FieldOverride, Override, StreamDescription
 from shoal.model.descriptions.well_known import Known
 from shoal.model.reads.latest import LatestField, LatestStream
@@ -94,6 +94,8 @@ def heading(stream_id: str, said: StreamDescription, override: Override) -> Head
         group = readable(topic.device.rpartition("/")[0]) if "/" in topic.device else None
     else:
         group = device if topic.publisher or BARE in said.fields else None
+    if not title and (series := series_names(stream_id)):
+        title, group = series
     return Heading(
         override.title or said.title or title or stream_id,
         _first(override.group, said.group or group or "") or None,
@@ -161,9 +163,11 @@ def _field(
     if diagnostic != (rank >= table.DIAGNOSTIC):
         rank = table.OTHER_DIAGNOSTIC if diagnostic else table.MINOR
     words = _words(field, known, said)
+    # Theengs names an entity after its model and its field, as in `LYWSD03MMC-hum`.
+    is_generated = guessed.is_exact and (said.label or "").endswith(f"-{field.field}")
     return ShownField(
         **asdict(field),
-        label=override.label or said.label or label,
+        label=override.label or (label if is_generated else said.label or label),
         unit=unit or None,
         rank=_first(override.rank, rank),
         diagnostic=diagnostic,

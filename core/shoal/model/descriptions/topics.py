@@ -20,6 +20,8 @@ _SHAPES: Final[tuple[tuple[Publisher, str], ...]] = (
     ("esphome", rf"(?P<device>[^/]+)/(?:{_ESPHOME_KINDS})/(?P<part>[^/]+)/state"),
 )
 _PATTERNS: Final = [(publisher, re.compile(rf"(?:^|/){shape}\Z")) for publisher, shape in _SHAPES]
+_SERIES: Final = re.compile(r"[^\\/,=]+(?:,[^\\/,=]+=[^\\,=]+)+")
+_ROOM_TAGS: Final = ("room", "area", "location")
 
 
 class Topic(NamedTuple):
@@ -48,6 +50,20 @@ def topic_of(stream_id: str) -> Topic:
         if found := pattern.search(stream_id):
             return Topic(publisher, found["device"], found["part"] or "")
     return Topic()
+
+
+def series_names(stream_id: str) -> tuple[str, str | None] | None:
+    """Return a title and a room for a line protocol series with tags, or None for any other stream."""
+    if not _SERIES.fullmatch(stream_id := stream_id.replace("\\ ", " ")):
+        return None
+    measurement, *pairs = stream_id.split(",")
+    tags = dict(pair.split("=") for pair in pairs)
+    # A number or a single letter means little without its key.
+    values = (
+        f"{key} {value}" if value.isdecimal() or len(value) < 2 else value for key, value in tags.items()
+    )
+    room = next((readable(tags[key]) for key in _ROOM_TAGS if key in tags), None)
+    return " ".join((readable(measurement), *values)), room
 
 
 def last_name(stream_id: str) -> str:

@@ -95,6 +95,8 @@ NUMBERS: Final = _table(
         "dewpoint dew_point": Known(270, "Dew point"),
         "voltage": Known(300, "Voltage"),
         "current": Known(310, "Current"),
+        "usage_active usage_user": Known(MEASUREMENT - 10, unit="%"),
+        "usage_system usage_idle usage_iowait": Known(MEASUREMENT, unit="%"),
         "brightness color_temp dimmer": Known(SWITCH + 10),
         "battery batt bat battery_level battery.percent": BATTERY,
         "linkquality": Known(DIAGNOSTIC + 10, "Link quality"),

@@ -71,6 +71,8 @@ def summary(stream: ShownStream) -> str:
         ("humidity,room=a", 50, "Humidity %"),
         ("s", {"device": {"networkAddress": 7}, "hum": {"value": 4}}, "Humidity %, -Device network address"),
         ("tank-1", 3, "Value"),
+        ("cpu,host=nas", {"usage_guest": 0, "usage_idle": 93, "usage_user": 4},
+         "Usage user %, Usage idle %, Usage guest"),
     ],
 )  # fmt: skip
 def test_names_decide_the_order_labels_and_units(stream: str, data: Any, wanted: str) -> None:
@@ -188,3 +190,23 @@ def test_any_name_has_a_label_and_any_stream_a_title(stream: str, data: Any) -> 
     found = show(stream, data)
     assert found.title
     assert all(each.label for each in found.fields)
+
+
+@pytest.mark.parametrize(
+    ("stream", "title", "group"),
+    [
+        ("weather,floor=1,room=shed", "Weather floor 1 shed", "Shed"),
+        (r"air,location=living\ room", "Air living room", "Living room"),
+        ("disk,host=nas,path=/data", "Disk nas /data", None),
+        (r"air,place=a\,b", r"air,place=a\,b", None),
+        ("orders,returns", "orders,returns", None),
+    ],
+)
+def test_a_line_protocol_series_is_named_by_its_tags(stream, title, group):
+    found = show(stream, {"temperature": 3})
+    assert (found.title, found.group) == (title, group)
+
+
+def test_a_label_made_of_a_model_and_the_fields_name_gives_way_to_the_table():
+    said = {"hum": FieldDescription("LYWSD03MMC-hum", "%"), "uv": FieldDescription("LYWSD03MMC-uv")}
+    assert summary(show("home/gateway/A4C138", {"hum": 40, "uv": 2}, **said)) == "Humidity %, LYWSD03MMC-uv"
