@@ -35,7 +35,7 @@ class Device:
     retained: list[Message] = field(default_factory=list)
     """Its descriptions and its availability."""
     noise: list[Message] = field(default_factory=list)
-    """Commands, replies and logs, which are not retained."""
+    """Commands, replies, logs and reports on its own health, which are not retained."""
 
 
 def compact(value: object, *, sort_keys: bool = False) -> str:

@@ -74,13 +74,15 @@ def _device(
     noise = [(f"tele/{topic}/INFO1", '{"Info1":{"Module":"Generic","Version":"14.6.0(release-tasmota)"}}')]
     if relay:
         noise += [(f"cmnd/{topic}/POWER", "ON"), (f"stat/{topic}/RESULT", '{"POWER":"ON"}')]
+    else:
+        noise.append((f"tele/{topic}/STATE", state(start)))
     return Device(
         name,
         [
             Sensor(
                 f"tele/{topic}/SENSOR", lambda at: compact({"Time": _clock(at), **readings(at)}), first, unit
             ),
-            Sensor(f"tele/{topic}/STATE", state, "POWER" if relay else None),
+            *([Sensor(f"tele/{topic}/STATE", state, "POWER")] if relay else []),
         ],
         retained=[
             (f"tasmota/discovery/{mac}/config", compact(_config(name, mac, topic, relay=relay))),

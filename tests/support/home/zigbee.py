@@ -67,6 +67,7 @@ def _paired(
     device = Device(
         name,
         [Sensor(topic, payload, **shown)],
+        room=name.rpartition("/")[0].capitalize() or None,
         retained=[(f"{topic}/availability", '{"state":"online"}')],
         noise=commands if any("features" in expose for expose in exposes) else [],
     )

@@ -1,0 +1,59 @@
+"""Sets up a node for the simulated home with the commands that a user would type."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import shoal.sync
+from tests.support.home.house import INPUT, Home, stream_of
+from tests.support.processes.shoald import PATIENCE_S, BlockingNode, clean_environ, running
+from tests.support.servers.mosquitto import Mosquitto
+
+
+def _shoal(node: BlockingNode, *arguments: str) -> None:
+    command = [sys.executable, "-m", "shoal_host.cli", *arguments, "--url", node.url]
+    done = subprocess.run(command, env=clean_environ(), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+def _import_history(home: Home, node: BlockingNode, file: Path) -> None:
+    node.call("PUT", "/v1/stores/earlier")
+    with shoal.sync.connect(node.url, store="earlier", timeout_ms=60_000) as earlier:
+        home.record_history(earlier)
+    _shoal(node, "export", str(file), "--store", "earlier")
+    _shoal(node, "import", str(file))
+
+
+def _await_readings(home: Home, node: BlockingNode, since: float) -> None:
+    deadline = time.monotonic() + PATIENCE_S
+    while True:
+        streams = node.call("GET", "/v1/latest?limit=200")["streams"]
+        fresh = {
+            stream["stream_id"]
+            for stream in streams
+            if any(field["epoch_us"] >= since * 1e6 for field in stream["fields"])
+        }
+        if not (missing := set(map(stream_of, home.sensors)) - fresh):
+            return
+        assert time.monotonic() < deadline, f"no reading arrived for {sorted(missing)}"
+        time.sleep(0.2)
+
+
+@contextmanager
+def connected(home: Home, directory: Path) -> Iterator[tuple[BlockingNode, Mosquitto]]:
+    """Run a node and a broker, import the home's history, add the input, and store a reading of each sensor."""
+    with running(directory, "home") as (node,), closing(Mosquitto()) as broker:
+        broker.start()
+        broker.publish_all(home.retained(), retain=True)
+        _import_history(home, node, directory / "history.jsonl")
+        _shoal(node, "input", "set", INPUT, broker.url, "--discover")
+        now = time.time()
+        # The noise goes first, so that the input has seen it once the readings are stored.
+        broker.publish_all(home.noise() + home.readings(now))
+        _await_readings(home, node, now)
+        yield node, broker
