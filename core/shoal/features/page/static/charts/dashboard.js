@@ -5,7 +5,7 @@ import { h, patch } from "../dom.js";
 import { keysOf } from "../fields.js";
 import { count } from "../format.js";
 import { confirmButton, field, labelled, openDialog, select } from "../forms.js";
-import { coalesced, repeat } from "../polling.js";
+import { coalesced, pause, repeat } from "../polling.js";
 import { address, button, cards, hint, notice, problem, row, stack } from "../widgets.js";
 import { Chart } from "./chart.js";
 
@@ -102,10 +102,13 @@ function offerPins(pinned, refresh) {
 	);
 }
 
-/** Return the dashboard's `element` and `charts`. It polls for edits, and calls `changed` after each. */
-export function dashboard(rangeMs, changed, signal) {
+/**
+ * Return the dashboard's `element` and `charts`, and a promise `ready` of its first read. `section` makes the element
+ * from its content. The dashboard polls for edits, and calls `changed` with the new charts after each.
+ */
+export function dashboard(rangeMs, section, changed, signal) {
 	const [content, errors] = [stack(), stack()];
-	const view = { element: stack(content, errors), charts: [] };
+	const view = { element: section(stack(content, errors)), charts: [] };
 	view.element.hidden = true;
 	let [shared, shown] = [[], "[[],[]]"];
 
@@ -118,8 +121,8 @@ export function dashboard(rangeMs, changed, signal) {
 			(chart, index) => new Chart({ ...chart, lines: [{ query: chart.query }], control: edit(chart, index) }, rangeMs),
 		);
 		const grid = cards(view.charts.map((chart) => chart.element));
-		content.replaceChildren(h("h2", {}, "Dashboard"), pinned.length ? offerPins(pinned, refresh) : "", grid);
-		changed();
+		content.replaceChildren(pinned.length ? offerPins(pinned, refresh) : "", grid);
+		changed(view.charts);
 	}
 
 	const refresh = coalesced(async () => {
@@ -136,6 +139,7 @@ export function dashboard(rangeMs, changed, signal) {
 		patch(errors, failure && problem(failure));
 		view.element.hidden = !view.charts.length && !failure;
 	});
-	repeat(signal, POLL_MS, refresh);
+	view.ready = refresh();
+	pause(POLL_MS).then(() => repeat(signal, POLL_MS, refresh));
 	return view;
 }

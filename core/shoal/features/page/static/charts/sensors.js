@@ -1,4 +1,4 @@
-// Chooses charts and a time range for the streams that /v1/latest describes.
+// Chooses charts, words and a time range for the streams that /v1/latest describes.
 
 import { h } from "../dom.js";
 import { keysOf } from "../fields.js";
@@ -10,6 +10,7 @@ import { RANGES } from "./ranges.js";
 const SHOWN_READINGS = 200;
 const MIN_READINGS = 10;
 const USUAL_INTERVAL_US = 300e6;
+const MISSED_READINGS = 3.5;
 const HOUR_MS = 3_600_000;
 // Only a name that ends with a unit has one. A "temperature" may be in Celsius or Fahrenheit.
 const UNITS = new Map(
@@ -32,23 +33,39 @@ export const incompleteWarning = (stream) => stream?.incomplete && warning(INCOM
 /** Words for the fields that a list of streams leaves out, if there are any. */
 export const moreFields = (stream) => stream.omitted_fields > 0 && count(stream.omitted_fields, "more field");
 
+/** A field's latest value without its unit. A state is given in words if they are known. */
+export const valueText = ({ kind, value, words = {} }) =>
+	Object.hasOwn(words, value) ? words[value] : kind === "number" ? number(value) : String(value);
+
+export const ageMs = ({ epoch_us }) => Math.max(0, nodeNowMs() - epoch_us / 1000);
+export const ago = (dated) => (ageMs(dated) < 120_000 ? "just now" : `${duration(ageMs(dated) / 1000)} ago`);
+
+/** Whether a sensor has missed the readings that it usually sends. */
+export function isSilent(stream) {
+	const [first] = stream.fields;
+	if (!first) return false;
+	const missedMs = (MISSED_READINGS * first.interval_us) / 1000;
+	if (first.regular) return ageMs(first) > Math.max(60_000, missedMs);
+	// A sensor may report only changes. But one that also reports its own health does that at least daily.
+	const reportsHealth = !first.diagnostic && stream.fields.some(({ diagnostic }) => diagnostic);
+	return reportsHealth && ageMs(stream) > Math.max(25 * HOUR_MS, missedMs);
+}
+
 /** A field's latest value, as a link to its chart. It has its age if the stream has gone on for long without it. */
-export function latestValue({ title, unit = "", lines: [{ query, info }] }, stream) {
-	const value = info.kind === "number" ? number(info.value) : info.value;
-	const isOld = (stream.epoch_us - info.epoch_us) / 1000 > HOUR_MS;
-	const age = isOld && ` (${duration(Math.max(0, nodeNowMs() - info.epoch_us / 1000) / 1000)} ago)`;
-	return h("small", {}, link("chart", { ...query, unit }, text(title, 30)), " ", text(`${value} ${unit}`), age);
+export function latestValue({ title, unit, lines: [{ query, info }] }, stream) {
+	const age = (stream.epoch_us - info.epoch_us) / 1000 > HOUR_MS && ` (${ago(info)})`;
+	const value = h("span", {}, text(`${valueText(info)} ${unit}`.trim()), age);
+	return h("small", {}, link("chart", { ...query, unit }, text(title, 40)), " ", value);
 }
 
 /** A chart definition for each field of a stream. */
 export function fieldCharts({ stream_id: stream, fields }) {
 	return fields.map((info) => {
-		const { field, type } = info;
-		const name = keysOf(field).join(" ") || "value";
+		const { field, type, label, unit } = info;
 		const repeated = fields.some((other) => other.field === field && other.type !== type);
 		return {
-			title: repeated ? `${name} (${type})` : name,
-			unit: unitOf(field),
+			title: repeated ? `${label} (${type})` : label,
+			unit: unit ?? "",
 			lines: [{ query: { stream, type, field }, info }],
 		};
 	});

@@ -1,27 +1,25 @@
-// The first view: the dashboard, a card for each stream that has values, and the board's own readings.
+// The first view: the dashboard, a tile for each stream that has values, and the board's own readings.
 
-import { getLocal, inStore, session } from "../api.js";
+import { getLocal, hasGlobalRole, inStore, session } from "../api.js";
 import { BOARD_PREFIX, boardCharts, findBoard, isAgentStream, isReading } from "../charts/board.js";
 import { Chart, keepLive } from "../charts/chart.js";
 import { dashboard } from "../charts/dashboard.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
-import {
-	fieldCharts,
-	fittingRange,
-	incompleteWarning,
-	latestValue,
-	lateWarning,
-	moreFields,
-} from "../charts/sensors.js";
+import { fittingRange } from "../charts/sensors.js";
+import { PHONE } from "../charts/tile.js";
+import { isProminent, sensorTiles } from "../charts/tiles.js";
 import { h, patch } from "../dom.js";
 import { select } from "../forms.js";
 import { onEvents } from "../live.js";
-import { coalesced, pause } from "../polling.js";
-import { address, card, cards, heading, hint, link, problem, row, stack, text } from "../widgets.js";
+import { coalesced, pause, repeat } from "../polling.js";
+import { address, card, cards, heading, hint, link, problem, row, stack } from "../widgets.js";
 
-const PAGE_STREAMS = 12;
+export const hasStyleSheet = true;
+
+const PAGE_STREAMS = 500;
+const REQUEST_STREAMS = 200;
 const MAX_REQUESTS = 10;
-const CARD_CHARTS = 4;
+const POLL_MS = 60_000; // changed descriptions do not arrive as live events
 
 const remembered = (name) => localStorage.getItem(`${name}/${session.store}`);
 
@@ -37,31 +35,29 @@ export async function nowView(parameters, signal) {
 	if (RANGES.has(parameters.range)) remember("range", parameters.range);
 	const chosen = [parameters.range, remembered("range")].find((name) => RANGES.has(name));
 	const page = await readSensors(parameters);
-	const range = chosen ?? fittingRange(page.streams.length ? page.streams : (await findBoard()).boards);
-	const rangeMs = RANGES.get(range);
+	const prominent = page.streams.filter(isProminent);
+	const range = chosen ?? fittingRange(prominent.length ? prominent : (await findBoard()).boards);
 	const fitsLater = !chosen && !page.streams.length && !parameters.search && !parameters.after;
-	const shared = dashboard(rangeMs, () => load(), signal);
-	const sensors = sensorCards(rangeMs);
-	const board = boardSection(rangeMs, parameters, () => load());
-	const load = keepLive(() => [...shared.charts, ...sensors.charts(), ...board.charts()], signal);
+	const { shared, sensors, board } = sections(RANGES.get(range), parameters, () => update(), signal);
 	const [ranges, errors, paging] = [row(), stack(), stack()];
+	const welcome = welcomeSection(signal);
 
 	function show(page) {
 		patch(ranges, rangeLinks("now", { ...parameters, range }));
-		sensors.show(page.streams);
+		sensors.show(page.streams, parameters.search);
 		patch(paging, describePage(page, parameters));
+		return welcome.show(!page.streams.length && !page.next && !parameters.search && !parameters.after);
 	}
 
 	// One read at a time, so that a slow response cannot replace that of a later search.
 	const update = coalesced(async () => {
 		if (signal.aborted) return;
 		try {
+			sensors.beginRead();
 			const page = await readSensors(parameters);
 			if (fitsLater && page.streams.length) return dispatchEvent(new Event("hashchange"));
-			show(page);
-			await board.update();
+			await show(page);
 			patch(errors);
-			load();
 		} catch (error) {
 			patch(errors, problem(error));
 			if (error.retryable) refresh();
@@ -72,12 +68,13 @@ export async function nowView(parameters, signal) {
 		await pause(1000);
 		const startedMs = performance.now();
 		await update();
-		await pause(Math.min(10 * (performance.now() - startedMs), 10_000));
+		await pause(Math.min(10 * (performance.now() - startedMs), 15_000));
 	});
-	onEvents(
-		signal,
-		({ events, gap }) => (gap || board.isLoading() || events.some((each) => !isReading(each))) && refresh(),
-	);
+	onEvents(signal, ({ events, gap }) => {
+		sensors.add(events);
+		if (gap || events.some((each) => !isReading(each))) refresh();
+	});
+	pause(POLL_MS).then(() => repeat(signal, POLL_MS, refresh));
 
 	function oninput({ target }) {
 		Object.assign(parameters, { search: target.value.trim(), after: null });
@@ -85,18 +82,71 @@ export async function nowView(parameters, signal) {
 		update();
 	}
 
-	show(page);
-	load().then(update); // the board's section is last, so it waits for the sensors' charts
-	const label = "Search streams";
+	// The dashboard is on top, so what is on the screen is known only after it has been read.
+	await Promise.all([show(page), shared.ready]);
+	refresh(); // for the events between the first read and the start of the live ones
+	const label = "Search sensors";
 	const search = { type: "search", "aria-label": label, placeholder: label, value: parameters.search, oninput };
-	return [heading("Now", h("input", search), ranges), shared.element, errors, sensors.element, paging, board.element];
+	const parts = [shared.element, errors, welcome.element, sensors.element, paging, board.element];
+	return h("div", { class: "stack now" }, heading("Now", h("input", search), ranges), parts);
+}
+
+/** The parts of the view that have charts. Only those on the screen are loaded and kept live, from the top. */
+function sections(rangeMs, parameters, edited, signal) {
+	const screen = watchScreen(() => load(), signal);
+	// An open dashboard would fill the first screen of a phone.
+	const section = (content) => fold("dashboard", "Dashboard", !PHONE.matches, content);
+	function watchCharts(charts) {
+		for (const chart of charts) screen.watch(chart.element, (shown) => shown || missEvents([chart]));
+	}
+	const shared = dashboard(rangeMs, section, watchCharts, signal);
+	const sensors = sensorTiles({ rangeMs, screen, edited, changed: () => load() }, signal);
+	const board = boardSection(rangeMs, parameters, screen, () => load(), signal);
+	const load = keepLive(
+		() => [...shared.charts.filter(({ element }) => screen.shows(element)), ...sensors.charts(), ...board.charts()],
+		signal,
+	);
+	return { shared, sensors, board };
+}
+
+/** Make charts that get no more events load again when they return. */
+function missEvents(charts) {
+	for (const chart of charts) chart.add({ events: [], gap: true });
+}
+
+/** Tracks which elements are on the screen or near it. After a change, it calls their listeners and then `changed`. */
+function watchScreen(changed, signal) {
+	const [listeners, shown] = [new WeakMap(), new WeakSet()];
+	function note(entries) {
+		for (const { target, isIntersecting } of entries) {
+			if (isIntersecting === shown.has(target)) continue;
+			shown[isIntersecting ? "add" : "delete"](target);
+			listeners.get(target)(isIntersecting);
+		}
+		changed();
+	}
+	const observer = new IntersectionObserver(note, { rootMargin: "0px 0px 150px" });
+	signal.addEventListener("abort", () => observer.disconnect());
+	function watch(element, listener) {
+		listeners.set(element, listener);
+		observer.observe(element);
+	}
+	return { watch, shows: (element) => shown.has(element) };
+}
+
+/** A section that can be closed. The browser remembers the user's choice under `name`. */
+function fold(name, title, usuallyOpen, content) {
+	const onclick = () => remember(name, element.open ? "closed" : "open");
+	const open = remembered(name) ? remembered(name) === "open" : usuallyOpen;
+	const element = h("details", { open }, h("summary", { onclick }, h("h2", {}, title)), content);
+	return element;
 }
 
 /** A page of the streams with values. The node limits each scan, so this may take several requests. */
 async function readSensors({ search, after: next }) {
 	const streams = [];
 	for (let requests = 0; requests < MAX_REQUESTS && streams.length < PAGE_STREAMS; requests++) {
-		const query = { search, after: next, with_values: true, limit: requests ? 100 : PAGE_STREAMS + 4 };
+		const query = { search, after: next, with_values: true, limit: REQUEST_STREAMS };
 		const page = await getLocal(inStore("latest"), query);
 		streams.push(...page.streams.filter((each) => !isAgentStream(each)));
 		next = page.next;
@@ -106,58 +156,41 @@ async function readSensors({ search, after: next }) {
 	return { streams, next };
 }
 
-/** A card for each stream. Cards are reused, so that they keep their focus and their charts are not loaded again. */
-function sensorCards(rangeMs) {
-	const element = h("div", { class: "sensors" });
-	let known = new Map();
-	function newCard(id, definitions) {
-		const charts = definitions.map((definition) => new Chart({ ...definition, small: true }, rangeMs));
-		const others = stack();
-		const element = card(link("stream", { id }, text(id, 60)), cards(charts.map((chart) => chart.element)), others);
-		element.style.setProperty("--charts", charts.length);
-		return { element, charts, others };
-	}
-	function cardOf(stream) {
-		const others = fieldCharts(stream);
-		const charted = others.splice(0, CARD_CHARTS);
-		const key = JSON.stringify([stream.stream_id, charted.map(({ title }) => title).sort()]);
-		const sensor = known.get(key) ?? newCard(stream.stream_id, charted);
-		const values = others.map((each) => latestValue(each, stream));
-		const more = moreFields(stream) && link("stream", { id: stream.stream_id }, moreFields(stream));
-		patch(sensor.others, values.length > 0 && row(values, more), lateWarning(stream), incompleteWarning(stream));
-		return [key, sensor];
-	}
-	function show(streams) {
-		const before = known;
-		known = new Map(streams.map(cardOf));
-		for (const [key, sensor] of before) if (!known.has(key)) sensor.element.remove();
-		for (const [index, sensor] of [...known.values()].entries())
-			if (!sensor.element.parentNode) element.insertBefore(sensor.element, element.children[index]);
-	}
-	return { element, show, charts: () => [...known.values()].flatMap(({ charts }) => charts) };
-}
-
 function describePage({ streams, next }, parameters) {
 	const { search, after } = parameters;
 	const to = (label, after) => link("now", { ...parameters, after }, label);
-	const none =
-		search || after || next
-			? hint(`No stream with values was found${next ? " so far" : ""}.`)
-			: card("No sensors yet", hint("A stream appears here as soon as its events have numbers or states."));
-	return [!streams.length && none, (after || next) && row(after && to("First page"), next && to("Next page", next))];
+	const isNone = streams.every(({ hidden }) => hidden && !hasGlobalRole("admin"));
+	return [
+		isNone && (search || after || next) && hint(`No stream with values was found${next ? " so far" : ""}.`),
+		isNone && streams.length > 0 && !search && hint("An admin has hidden these sensors. Streams lists them."),
+		(after || next) && row(after && to("First page"), next && to("Next page", next)),
+	];
 }
 
-/** The board's own charts, in a section that can be closed. It calls `load` when it is opened. */
-function boardSection(rangeMs, parameters, load) {
-	const content = stack(hint("Loading…"));
-	let [charts, known] = [[], -1];
-	function ontoggle() {
-		remember("board", element.open ? "open" : "closed");
-		if (element.open) load();
-		else for (const chart of charts) chart.add({ events: [], gap: true }); // they get no events from now on
+/** The first steps for a store without sensors. They hold a form, so they are made only once. */
+function welcomeSection(signal) {
+	const element = stack();
+	let shown = null;
+	async function show(isEmpty) {
+		if (isEmpty && !shown) {
+			const { welcome } = await import("./welcome.js");
+			shown = new AbortController();
+			signal.addEventListener("abort", () => shown?.abort());
+			if (!signal.aborted) element.replaceChildren(welcome(shown.signal));
+		} else if (!isEmpty) {
+			shown?.abort();
+			shown = null;
+			element.replaceChildren();
+		}
 	}
-	const summary = h("summary", {}, h("h2", {}, "The board"));
-	const element = h("details", { open: remembered("board") !== "closed", ontoggle }, summary, content);
+	return { element, show };
+}
+
+/** The board's own charts, in a section that can be closed. It calls `changed` when it has new charts. */
+function boardSection(rangeMs, parameters, screen, changed, signal) {
+	const [content, errors] = [stack(), stack()];
+	const body = h("div", { class: "stack" }, content, errors);
+	let [charts, known] = [[], -1];
 	function build({ boards, shown, readings }) {
 		const remedy = "To record them, run `python -m shoal_device.agent` on the board, or start it with `make run`.";
 		if (!readings.length) return card("No readings of the board yet", hint(remedy));
@@ -170,13 +203,22 @@ function boardSection(rangeMs, parameters, load) {
 			!Object.keys(readings[0].data?.temperatures_celsius ?? {}).length && hint("This board reports no temperature."),
 		);
 	}
-	// Two readings are needed to know the interval, and so the rates.
-	const isLoading = () => known < 2;
-	async function update() {
-		if (!isLoading()) return;
-		const found = await findBoard(parameters.board);
-		if (found.readings.length > known) content.replaceChildren(build(found));
-		known = found.readings.length;
-	}
-	return { element, isLoading, update, charts: () => (element.open ? charts : []) };
+	const update = coalesced(async () => {
+		// Two readings are needed to know the interval, and so the rates.
+		if (known >= 2 || signal.aborted) return;
+		try {
+			const found = await findBoard(parameters.board);
+			if (found.readings.length > known) content.replaceChildren(build(found));
+			known = found.readings.length;
+			patch(errors);
+			changed();
+		} catch (error) {
+			patch(errors, problem(error));
+		}
+		await pause(1000);
+	});
+	update();
+	onEvents(signal, ({ events, gap }) => (gap || events.some((each) => isReading(each))) && update());
+	screen.watch(body, (shown) => shown || missEvents(charts));
+	return { element: fold("board", "The board", true, body), charts: () => (screen.shows(body) ? charts : []) };
 }

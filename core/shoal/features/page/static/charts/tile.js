@@ -1,0 +1,212 @@
+// The tile of one stream. On a phone, it is a row of a list that opens to show its charts.
+
+import { hasGlobalRole } from "../api.js";
+import { h, patch } from "../dom.js";
+import { eventMs, numberAt, valueAt } from "../fields.js";
+import { count, visible } from "../format.js";
+import { badge, link, problem, text } from "../widgets.js";
+import { Chart } from "./chart.js";
+import {
+	ageMs,
+	ago,
+	fieldCharts,
+	incompleteWarning,
+	isSilent,
+	latestValue,
+	lateWarning,
+	moreFields,
+	valueText,
+} from "./sensors.js";
+
+export const PHONE = matchMedia("(max-width: 37.5rem)");
+
+const LISTED_VALUES = 4;
+const PHONE_CHARTS = 4;
+const LONG_WORD = 20;
+const STATE_CHARACTERS = 32;
+const OLD_MS = 3_600_000;
+
+/** Text that wraps only between words and the levels of a topic. A long name also wraps after `_`, `-` and `.`. */
+export function wholeWords(title) {
+	const parts = visible(title, 200)
+		.split(/(?<=[/\s])/)
+		.flatMap((part) => (part.length > LONG_WORD ? part.split(/(?<=[-_.:])/) : part));
+	const unbroken = (part) => [h("span", {}, part.trimEnd()), /\s$/.test(part) ? " " : h("wbr")];
+	return h("bdi", { class: "words", title: visible(title, 200) }, parts.map(unbroken));
+}
+
+/** The warnings of a stream's fields, such as "low battery". */
+export const warningsOf = ({ fields }) => [...new Set(fields.map(({ warning }) => warning).filter(Boolean))];
+
+/** The value that an event has for a field of /v1/latest, or null. */
+function valueIn({ event_type, data }, { type, field, kind }) {
+	if (event_type !== type) return null;
+	if (kind === "number") return numberAt(data, field);
+	const value = valueAt(data, field);
+	if (kind === "boolean") return typeof value === "boolean" ? value : null;
+	return typeof value === "string" && value && value.length <= STATE_CHARACTERS ? value : null;
+}
+
+export class Tile {
+	#head = h("div", { class: "head" });
+	#plots = h("div", { class: "plots" });
+	#values = h("div", { class: "others" });
+	#summary = h("summary");
+	#folded = h("div", { class: "others" });
+	#fold = h("details", {}, this.#summary, this.#folded);
+	#notes = h("div", { class: "stack" });
+	#actions = h("div", { class: "actions" });
+	#charts = new Map();
+	#context;
+	#isOpen = false;
+	#failure = null;
+	stream;
+	/** The group's name, if the tile has to say it because the group has no heading. */
+	group = null;
+
+	/** `context` has the view's `rangeMs` and `screen`, and its callbacks for `changed` charts and `edited` streams. */
+	constructor(context) {
+		this.#context = context;
+		const foot = h("div", { class: "foot" }, this.#fold, this.#actions);
+		const body = h("div", { class: "body" }, this.#plots, this.#values, this.#notes, foot);
+		this.element = h("section", { class: "tile" }, this.#head, body);
+		this.#head.onclick = () => PHONE.matches && this.#toggle();
+		context.screen.watch(this.element, (shown) => (shown ? this.draw() : this.#missEvents()));
+	}
+
+	/** The charts that can be seen. */
+	get charts() {
+		return this.#showsCharts ? [...this.#charts.values()].map(({ chart }) => chart) : [];
+	}
+
+	get #showsCharts() {
+		return this.#context.screen.shows(this.element) && (this.#isOpen || !PHONE.matches);
+	}
+
+	#missEvents() {
+		for (const { chart } of this.#charts.values()) chart.add({ events: [], gap: true });
+	}
+
+	#toggle() {
+		this.#isOpen = !this.#isOpen;
+		this.#missEvents();
+		this.draw();
+		this.#context.changed();
+	}
+
+	/** Take the values of a live event, unless newer ones are known. */
+	add(event) {
+		// As in /v1/latest, an event that is dated after its arrival counts with its arrival time.
+		const epoch_us = Math.min(eventMs(event), Date.parse(event.timestamp)) * 1000;
+		for (const info of this.stream.fields) {
+			const value = valueIn(event, info);
+			if (value !== null && epoch_us > info.epoch_us - 1000) Object.assign(info, { value, epoch_us });
+		}
+		this.stream.epoch_us = Math.max(this.stream.epoch_us, epoch_us);
+	}
+
+	draw() {
+		const { stream } = this;
+		const [first, ...rest] = fieldCharts(stream);
+		const infoOf = ({ lines }) => lines[0].info;
+		const measured = rest.filter((each) => !infoOf(each).diagnostic);
+		const listed = measured.slice(0, LISTED_VALUES);
+		const folded = rest.filter((each) => !listed.includes(each));
+		// A plug leads with its power, but what it consumed needs bars of its own.
+		const counter = first && !infoOf(first).counter && measured.find((each) => infoOf(each).counter);
+		const further = PHONE.matches ? measured.slice(0, PHONE_CHARTS - 1) : [];
+		if (this.#showsCharts) this.#plot([...new Set([first, ...further, counter])].filter(Boolean));
+
+		this.element.classList.toggle("open", this.#isOpen);
+		patch(this.#head, this.#headline(first));
+		patch(
+			this.#values,
+			listed.map((each) => latestValue(each, stream)),
+		);
+		const more = moreFields(stream) && h("small", {}, link("stream", { id: stream.stream_id }, moreFields(stream)));
+		patch(
+			this.#folded,
+			folded.map((each) => latestValue(each, stream)),
+			more,
+		);
+		const unlisted = measured.length - listed.length;
+		patch(this.#summary, unlisted ? count(folded.length + (stream.omitted_fields ?? 0), "more value") : "Diagnostics");
+		this.#fold.hidden = !folded.length;
+		patch(this.#notes, lateWarning(stream), incompleteWarning(stream), this.#failure && problem(this.#failure));
+		const edit = { type: "button", "aria-label": `Edit ${visible(stream.title, 80)}`, onclick: () => this.#edit() };
+		patch(
+			this.#actions,
+			PHONE.matches && link("stream", { id: stream.stream_id }, "Events"),
+			hasGlobalRole("admin") && h("button", edit, "Edit"),
+		);
+	}
+
+	#headline(first) {
+		const { stream } = this;
+		const title = wholeWords(stream.title);
+		const control = PHONE.matches
+			? h("button", { type: "button", "aria-expanded": String(this.#isOpen) }, title)
+			: link("stream", { id: stream.stream_id }, title);
+		const info = stream.fields[0];
+		if (!info) return h("h3", {}, control);
+		const silent = isSilent(stream);
+		const repeatsTitle = stream.title.toLowerCase().endsWith(first.title.toLowerCase());
+		const about = [
+			PHONE.matches && this.group && text(this.group, 40),
+			!repeatsTitle && text(first.title, 40),
+			(!PHONE.matches || silent || ageMs(info) > OLD_MS) && ago(info),
+		].filter(Boolean);
+		const unit = first.unit && [" ", h("span", {}, text(first.unit, 20))];
+		const warnings = [...warningsOf(stream), silent && "silent"].filter(Boolean);
+		return [
+			h("h3", {}, control),
+			h("strong", { class: silent && "old" }, text(valueText(info), 40), unit),
+			h(
+				"small",
+				{},
+				warnings.map((each) => [badge(false, text(each, 40)), " "]),
+				about.map((each, index) => [index > 0 && " · ", each]),
+			),
+		];
+	}
+
+	/** Show a chart for each definition. Charts are reused, so that they keep their focus and are not loaded again. */
+	#plot(definitions) {
+		const before = this.#charts;
+		const entry = (definition, index) => {
+			const { title, unit, lines } = definition;
+			const { kind, counter, words } = lines[0].info;
+			const key = JSON.stringify([index > 0, title, unit, lines[0].query, kind, counter, words]);
+			if (before.has(key)) return [key, before.get(key)];
+			const chart = new Chart({ ...definition, compact: true }, this.#context.rangeMs);
+			return [key, { chart, element: h("div", {}, index > 0 && h("small", {}, text(title, 40)), chart.element) }];
+		};
+		this.#charts = new Map(definitions.map(entry));
+		arrange(
+			this.#plots,
+			[...this.#charts.values()].map(({ element }) => element),
+		);
+	}
+
+	async #edit() {
+		try {
+			const { openDescriptionDialog } = await import("../views/describe.js");
+			await openDescriptionDialog(this.stream.stream_id, this.#context.edited);
+			this.#failure = null;
+		} catch (error) {
+			this.#failure = error;
+		}
+		this.draw();
+	}
+}
+
+/** Make `children` the content of `parent`. Those that are in place are not moved, which would lose their focus. */
+export function arrange(parent, children) {
+	const wanted = new Set(children);
+	for (const child of [...parent.children]) if (!wanted.has(child)) child.remove();
+	let next = parent.firstElementChild;
+	for (const child of children) {
+		if (child === next) next = next.nextElementSibling;
+		else parent.insertBefore(child, next);
+	}
+}
