@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
 import shoal.sync
 from shoal.security.tokens import TokenFile
-from tests.support.farm import DAY, HOSTILE_STATE, HOUR, every_five_minutes, record, record_hostile
+from tests.support.farm import DAY, HOUR, every_five_minutes, record, record_hostile
 from tests.support.fixtures.page import card, check_view, fill, follow, press
 from tests.support.processes.emulated_board import until
 
-PAGE = 12
+PAGE = 500
 FARM = ["air-cellar", "air-greenhouse", "door", "pump", "tank", "thermostat"]
 
 
 def sensors(page: Page) -> Locator:
-    return page.locator(".sensors h2")
+    return page.locator(".tile h3")
 
 
 def shown_range(page: Page) -> Locator:
@@ -29,15 +31,16 @@ def test_a_week_of_six_sensors_appears_by_itself(page, visit) -> None:
     expect(sensors(page)).to_have_text(FARM)
     expect(shown_range(page)).to_have_text("Week")
     greenhouse = card(page, "air-greenhouse")
-    expect(greenhouse.locator("h3")).to_have_text(["celsius", "humidity"])
+    expect(greenhouse.locator(".others a")).to_have_text(["Humidity"])
     expect(greenhouse.get_by_role("img", name="highest 48.5 °C")).to_be_visible()
     expect(greenhouse).to_contain_text("minutes ago")
     expect(card(page, "pump").get_by_role("img", name="States: OFF, ON")).to_be_visible()
     expect(card(page, "door").get_by_role("img", name="States: false, true")).to_be_visible()
-    expect(page.locator(".sensors section", has_text="silent").locator("h2")).to_have_text(["tank"])
+    expect(page.locator(".sensors section", has_text="silent").locator("h3")).to_have_text(["tank"])
     check_view(page, "first-view")
     cellar = card(page, "air-cellar").locator(".line").first
     assert cellar.get_attribute("d").count("M") == 2, "the outage is a gap, and the late batch is none"
+    page.set_viewport_size({"width": 1280, "height": 720})
     follow(page, "Hour")
     expect(
         card(page, "thermostat").get_by_role("img", name="Lowest 19.5 °C, highest 19.5 °C")
@@ -80,7 +83,7 @@ def test_the_view_opens_when_the_browsers_storage_is_full(page, visit, store) ->
         "Storage.prototype.setItem = () => { throw new DOMException('', 'QuotaExceededError') }"
     )
     visit("now?range=Day")
-    expect(card(page, "well").locator("strong")).to_have_text("3")
+    expect(card(page, "well").locator(".head strong")).to_have_text("3")
 
 
 def test_new_streams_and_fields_appear_while_the_view_is_open(page, visit, store) -> None:
@@ -91,7 +94,7 @@ def test_new_streams_and_fields_appear_while_the_view_is_open(page, visit, store
     record(
         store, "hive", "weighed", [(ago, {"scale/1": {"net.kg": 31.5}}) for ago in every_five_minutes(DAY)]
     )
-    expect(card(page, "hive").locator("strong")).to_have_text("31.5")
+    expect(card(page, "hive").locator(".head strong")).to_have_text("31.5")
     expect(shown_range(page)).to_have_text("Day")
     plot = card(page, "hive").locator("[role=img]")
     plot.focus()
@@ -99,22 +102,24 @@ def test_new_streams_and_fields_appear_while_the_view_is_open(page, visit, store
     expect(sensors(page)).to_have_text(["bath", "hive"])
     expect(plot).to_be_focused()
     record(store, "hive", "checked", [(0, {"bees": 9000})])
-    expect(card(page, "hive").locator("strong")).to_have_count(2)
+    expect(card(page, "hive")).to_contain_text("9,000")
 
 
-def test_fields_beyond_the_first_four_show_their_latest_value(page, visit, store) -> None:
+def test_the_other_fields_show_their_latest_value(page, visit, store) -> None:
     values = {"a": 1, "b": 2, "c": 3, "d": 4, "battery_percent": 80, "state": "ON"}
     record(store, "plug", "reported", [(ago, values) for ago in every_five_minutes(HOUR)])
     record_hostile(store)
     visit("now")
-    expect(card(page, "plug").locator("[role=img]")).to_have_count(4)
+    expect(card(page, "plug").locator("[role=img]")).to_have_count(1)
     record(store, "plug", "reported", [(0, values | {"battery_percent": 79})])
-    expect(card(page, "plug")).to_contain_text("battery_percent 79 %")
-    expect(card(page, "x<img src=x").get_by_role("img", name=HOSTILE_STATE)).to_be_visible()
+    expect(card(page, "plug")).to_contain_text("Battery 79 %")
+    expect(card(page, "x<img src=x")).to_contain_text(re.compile(r"<i>ON</i>|=1\+1"))
     expect(page.locator("main").locator("img, script, i")).to_have_count(0)
+    card(page, "plug").locator("summary").click()
     check_view(page, "first-view-hostile")
-    follow(page, "battery_percent")
-    expect(page.locator("h1")).to_have_text("plug: battery_percent")
+    press(page, "plug")
+    follow(page, "Battery")
+    expect(page.locator("h1")).to_contain_text(re.compile("plug: battery", re.IGNORECASE))
 
 
 def test_1000_streams_are_paged_and_searched(page, visit, node, store_name) -> None:
@@ -149,4 +154,4 @@ def test_a_token_for_some_streams_sees_only_their_sensors(own_node, page) -> Non
     fill(page, {"Token": token})
     press(page, "Sign in")
     expect(sensors(page)).to_have_text(["bed-1"])
-    expect(card(page, "bed-1").locator("strong")).to_have_text("40")
+    expect(card(page, "bed-1").locator(".head strong")).to_have_text("40")

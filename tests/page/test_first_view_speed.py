@@ -37,7 +37,7 @@ def drawn_ms(browser, url: str, requests: list[str]) -> float:
 
 
 @pytest.mark.timeout(900)
-def test_50_sensors_with_a_month_each_cost_one_page_of_series(browser, tmp_path, monkeypatch) -> None:
+def test_50_sensors_with_a_month_each_cost_one_screen_of_series(browser, tmp_path, monkeypatch) -> None:
     try:
         release = build("b6116b1")
     except NoHistory as error:
@@ -61,4 +61,4 @@ def test_50_sensors_with_a_month_each_cost_one_page_of_series(browser, tmp_path,
     old_ms, new_ms = map(min, zip(*rounds, strict=True))
     print(f"first view: {new_ms:.0f} ms with 50 sensors, {old_ms:.0f} ms before")  # noqa: T201 - the measurement
     # Timings are too noisy to assert, so check how many streams were requested instead.
-    assert len(set(re.findall(r"series\?stream=(room-\d+)", " ".join(requests)))) == 12
+    assert 8 <= len(set(re.findall(r"series\?stream=(room-\d+)", " ".join(requests)))) <= 16

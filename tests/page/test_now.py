@@ -66,7 +66,7 @@ def test_only_the_agents_streams_feed_the_boards_charts(page, visit, store) -> N
     visit("now")
     temperature = card(page, "Temperature of cpu").locator("strong")
     expect(temperature).to_have_text("50 °C")
-    expect(page.locator(".sensors h2")).to_have_text(["board-room", "hive"])
+    expect(page.locator(".tile h3")).to_have_text(["board-room", "hive"])
     boards = page.get_by_label("Board", exact=True)
     expect(boards.locator("option")).to_have_text(["attic", "barn"])
     boards.select_option("attic")
@@ -86,7 +86,7 @@ def test_the_boards_section_stays_closed_and_then_reads_no_series(page, visit, s
     page.on("request", lambda request: urls.append(request.url))
     store.streams.append("board-barn", ANY_VERSION, [NewEvent(MEASURED, board_reading(1, 51))])
     store.streams.append("hive", ANY_VERSION, [NewEvent("weighed", {"kilograms": 31.5})])
-    expect(card(page, "hive").locator("strong")).to_have_text("31.5")
+    expect(card(page, "hive").locator(".head strong")).to_have_text("31.5")
     expect(temperature).to_be_hidden()
     assert [url for url in urls if "series?stream=board-" in url] == []
     page.get_by_text("The board", exact=True).click()
