@@ -85,11 +85,12 @@ def test_a_counter_has_bars_and_says_what_was_consumed(page, visit, store) -> No
     record(store, "meter", "read", [(ago, {"energy_kwh": kwh}) for ago, kwh in readings])
     record(store, "plug", "read", [(ago, {"energy_kwh": kwh, "power": 60}) for ago, kwh in readings])
     visit("now?range=Week")
-    expect(value(page, "meter")).to_have_text("7.5 kWh")
+    expect(card(page, "meter")).to_contain_text("7.5 kWh since")
+    assert card(page, "meter").locator(".bar").get_attribute("d").count("M") == 3
     expect(value(page, "plug")).to_contain_text("60")
-    expect(card(page, "plug").get_by_text("7.5 kWh in 7 days")).to_be_visible()
+    expect(card(page, "plug").get_by_text("7.5 kWh since")).to_be_visible()
     record(store, "meter", "read", [(0, {"energy_kwh": 4.5})])
-    expect(value(page, "meter")).to_have_text("8.5 kWh")
+    expect(card(page, "meter")).to_contain_text("8.5 kWh since")
 
 
 def test_small_groups_share_a_row_and_charts_line_up_below_whole_words(page, visit, store, override) -> None:
