@@ -3,7 +3,7 @@
 import { hasGlobalRole } from "../api.js";
 import { h, patch } from "../dom.js";
 import { eventMs, numberAt, valueAt } from "../fields.js";
-import { count, visible } from "../format.js";
+import { visible } from "../format.js";
 import { badge, link, problem, text } from "../widgets.js";
 import { Chart } from "./chart.js";
 import {
@@ -46,6 +46,8 @@ function valueIn({ event_type, data }, { type, field, kind }) {
 	if (kind === "boolean") return typeof value === "boolean" ? value : null;
 	return typeof value === "string" && value && value.length <= STATE_CHARACTERS ? value : null;
 }
+
+const labelled = (title, chart) => h("div", { class: "further" }, h("small", {}, text(title, 40)), chart.element);
 
 export class Tile {
 	#head = h("div", { class: "head" });
@@ -110,10 +112,10 @@ export class Tile {
 		const [first, ...rest] = fieldCharts(stream);
 		const infoOf = ({ lines }) => lines[0].info;
 		const measured = rest.filter((each) => !infoOf(each).diagnostic);
-		const listed = measured.slice(0, LISTED_VALUES);
-		const folded = rest.filter((each) => !listed.includes(each));
 		// A plug leads with its power, but what it consumed needs bars of its own.
 		const counter = first && !infoOf(first).counter && measured.find((each) => infoOf(each).counter);
+		const listed = measured.filter((each) => each !== counter).slice(0, LISTED_VALUES - (counter ? 1 : 0));
+		const folded = rest.filter((each) => !listed.includes(each));
 		const further = PHONE.matches ? measured.slice(0, PHONE_CHARTS - 1) : [];
 		if (this.#showsCharts) this.#plot([...new Set([first, ...further, counter])].filter(Boolean));
 
@@ -130,7 +132,7 @@ export class Tile {
 			more,
 		);
 		const unlisted = measured.length - listed.length;
-		patch(this.#summary, unlisted ? count(folded.length + (stream.omitted_fields ?? 0), "more value") : "Diagnostics");
+		patch(this.#summary, unlisted ? "More values" : "Diagnostics");
 		this.#fold.hidden = !folded.length;
 		patch(this.#notes, lateWarning(stream), incompleteWarning(stream), this.#failure && problem(this.#failure));
 		const edit = { type: "button", "aria-label": `Edit ${visible(stream.title, 80)}`, onclick: () => this.#edit() };
@@ -179,7 +181,7 @@ export class Tile {
 			const key = JSON.stringify([index > 0, title, unit, lines[0].query, kind, counter, words]);
 			if (before.has(key)) return [key, before.get(key)];
 			const chart = new Chart({ ...definition, compact: true }, this.#context.rangeMs);
-			return [key, { chart, element: h("div", {}, index > 0 && h("small", {}, text(title, 40)), chart.element) }];
+			return [key, { chart, element: index ? labelled(title, chart) : chart.element }];
 		};
 		this.#charts = new Map(definitions.map(entry));
 		arrange(

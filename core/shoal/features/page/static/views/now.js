@@ -189,7 +189,8 @@ function welcomeSection(signal) {
 /** The board's own charts, in a section that can be closed. It calls `changed` when it has new charts. */
 function boardSection(rangeMs, parameters, screen, changed, signal) {
 	const [content, errors] = [stack(), stack()];
-	const body = h("div", { class: "stack" }, content, errors);
+	const element = fold("board", "The board", true, stack(content, errors));
+	const isShown = () => element.open && screen.shows(element);
 	let [charts, known] = [[], -1];
 	function build({ boards, shown, readings }) {
 		const remedy = "To record them, run `python -m shoal_device.agent` on the board, or start it with `make run`.";
@@ -205,7 +206,7 @@ function boardSection(rangeMs, parameters, screen, changed, signal) {
 	}
 	const update = coalesced(async () => {
 		// Two readings are needed to know the interval, and so the rates.
-		if (known >= 2 || signal.aborted) return;
+		if (known >= 2 || !isShown() || signal.aborted) return;
 		try {
 			const found = await findBoard(parameters.board);
 			if (found.readings.length > known) content.replaceChildren(build(found));
@@ -217,8 +218,12 @@ function boardSection(rangeMs, parameters, screen, changed, signal) {
 		}
 		await pause(1000);
 	});
-	update();
 	onEvents(signal, ({ events, gap }) => (gap || events.some((each) => isReading(each))) && update());
-	screen.watch(body, (shown) => shown || missEvents(charts));
-	return { element: fold("board", "The board", true, body), charts: () => (screen.shows(body) ? charts : []) };
+	screen.watch(element, (shown) => (shown ? update() : missEvents(charts)));
+	element.ontoggle = () => {
+		if (!element.open) return missEvents(charts);
+		update();
+		changed();
+	};
+	return { element, charts: () => (isShown() ? charts : []) };
 }
