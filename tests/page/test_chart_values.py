@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from itertools import pairwise
 
@@ -29,9 +30,9 @@ def test_a_text_that_has_not_changed_is_still_a_state(page, visit, store) -> Non
 
 def test_times_with_seconds_do_not_overlap_in_a_small_chart(page, visit, store) -> None:
     record(store, "plug", "measured", [(0, {"watts": 41, "volts": 230, "amperes": 0.2, "hertz": 50})])
-    page.set_viewport_size({"width": 800, "height": 900})
-    visit("now?range=1 min")
-    chart = page.locator(".chart", has_text="volts")
+    page.set_viewport_size({"width": 320, "height": 900})
+    visit("stream?id=plug&range=1 min")
+    chart = page.locator(".chart", has_text=re.compile("volt", re.IGNORECASE))
     expect(chart.locator("strong")).to_have_text("230 V")
     expect(chart.locator("text.time").first).to_be_visible()
     boxes = chart.evaluate(

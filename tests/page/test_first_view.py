@@ -91,6 +91,7 @@ def test_new_streams_and_fields_appear_while_the_view_is_open(page, visit, store
     visit("now")
     expect(card(page, "No sensors yet")).to_be_visible()
     check_view(page, "first-view-empty")
+    page.set_viewport_size({"width": 1280, "height": 720})
     record(
         store, "hive", "weighed", [(ago, {"scale/1": {"net.kg": 31.5}}) for ago in every_five_minutes(DAY)]
     )

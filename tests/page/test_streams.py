@@ -70,6 +70,7 @@ def test_fields_that_a_tile_leaves_out_are_counted_and_shown_with_the_stream(pag
     record(store, "wide", "measured", [(1, {"spectrum": [1] * 300})])
     visit("now")
     expect(card(page, "wide")).to_contain_text("too many fields to list them all")
+    card(page, "pump").get_by_text("More values").click()
     card(page, "pump").get_by_role("link", name="2 more fields").click()
     expect(card(page, "More fields")).to_contain_text(re.compile(r"rare 77\s+\(5 days ago\)"))
 

@@ -86,7 +86,7 @@ def test_a_counter_has_bars_and_says_what_was_consumed(page, visit, store) -> No
     record(store, "plug", "read", [(ago, {"energy_kwh": kwh, "power": 60}) for ago, kwh in readings])
     visit("now?range=Week")
     expect(card(page, "meter")).to_contain_text("7.5 kWh since")
-    assert card(page, "meter").locator(".bar").get_attribute("d").count("M") == 3
+    expect(card(page, "meter").get_by_role("img", name="per day, at most 4 kWh")).to_be_visible()
     expect(value(page, "plug")).to_contain_text("60")
     expect(card(page, "plug").get_by_text("7.5 kWh since")).to_be_visible()
     record(store, "meter", "read", [(0, {"energy_kwh": 4.5})])

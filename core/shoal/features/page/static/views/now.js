@@ -68,7 +68,7 @@ export async function nowView(parameters, signal) {
 		await pause(1000);
 		const startedMs = performance.now();
 		await update();
-		await pause(Math.min(10 * (performance.now() - startedMs), 15_000));
+		await pause(Math.min(10 * (performance.now() - startedMs), 10_000));
 	});
 	onEvents(signal, ({ events, gap }) => {
 		sensors.add(events);
