@@ -22,7 +22,7 @@ def test_a_stream_is_listed_with_its_last_event_and_has_charts_a_table_and_a_dow
     expect(page.get_by_role("row", name="shed")).to_contain_text("2020-03-01 17:30:00 +05:30")
     check_view(page, "streams-farm")
     follow(page, "air-greenhouse")
-    expect(page.locator(".chart h2")).to_have_text(["celsius", "humidity"])
+    expect(page.locator(".chart h2")).to_have_text(["Temperature", "Humidity"])
     expect(page.locator("th")).to_have_text(["Version", "Time", "Type", "celsius", "humidity"])
     follow(page, "Month")
     expect(page.locator(".chart").first).to_contain_text("48.5")
@@ -32,7 +32,7 @@ def test_a_stream_is_listed_with_its_last_event_and_has_charts_a_table_and_a_dow
     rows = list(csv.DictReader(download.value.path().read_text("utf-8-sig").splitlines()))
     assert {row["field"] for row in rows} == {"celsius", "humidity"}
     assert max(float(row["max"]) for row in rows if row["field"] == "celsius") == 48.5
-    follow(page, "celsius")
+    follow(page, "Temperature")
     expect(page.locator("h1")).to_have_text("air-greenhouse: Temperature")
     page.go_back()
     page.locator("td[data-label=Type] a").first.click()
@@ -72,7 +72,7 @@ def test_fields_that_a_tile_leaves_out_are_counted_and_shown_with_the_stream(pag
     expect(card(page, "wide")).to_contain_text("too many fields to list them all")
     card(page, "pump").get_by_text("More values").click()
     card(page, "pump").get_by_role("link", name="2 more fields").click()
-    expect(card(page, "More fields")).to_contain_text(re.compile(r"rare 77\s+\(5 days ago\)"))
+    expect(card(page, "More fields")).to_contain_text(re.compile(r"[Rr]are 77\s+\(5 days ago\)"))
 
 
 def test_a_stream_whose_latest_values_are_uncertain_is_marked_in_each_view(page, visit, store) -> None:
