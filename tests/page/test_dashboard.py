@@ -35,7 +35,7 @@ def stored(node, store_name):
 
 
 def shown(page):
-    return page.locator(".stack:has(> h2:text-is('Dashboard')) .chart")
+    return page.locator("details:has(> summary > h2:text-is('Dashboard')) .chart")
 
 
 def edit(page, title: str):

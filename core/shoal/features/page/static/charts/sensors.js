@@ -1,7 +1,6 @@
 // Chooses charts, words and a time range for the streams that /v1/latest describes.
 
 import { h } from "../dom.js";
-import { keysOf } from "../fields.js";
 import { count, duration, number } from "../format.js";
 import { nodeNowMs } from "../status.js";
 import { link, text, warning } from "../widgets.js";
@@ -12,13 +11,6 @@ const MIN_READINGS = 10;
 const USUAL_INTERVAL_US = 300e6;
 const MISSED_READINGS = 3.5;
 const HOUR_MS = 3_600_000;
-// Only a name that ends with a unit has one. A "temperature" may be in Celsius or Fahrenheit.
-const UNITS = new Map(
-	Object.entries({ celsius: "°C", fahrenheit: "°F", percent: "%", hpa: "hPa", volts: "V", watts: "W", kwh: "kWh" }),
-);
-
-/** The unit that the name of a field ends with, if any. */
-export const unitOf = (field) => UNITS.get(keysOf(field).at(-1).toLowerCase().split(/[ _]/).at(-1));
 
 export const lateWarning = (stream) =>
 	stream?.sampled && warning("Too many late events to search, so newer values may exist. Check the sensor's clock.");
@@ -55,7 +47,7 @@ export function isSilent(stream) {
 export function latestValue({ title, unit, lines: [{ query, info }] }, stream) {
 	const age = (stream.epoch_us - info.epoch_us) / 1000 > HOUR_MS && ` (${ago(info)})`;
 	const value = h("span", {}, text(`${valueText(info)} ${unit}`.trim()), age);
-	return h("small", {}, link("chart", { ...query, unit }, text(title, 40)), " ", value);
+	return h("small", {}, link("chart", query, text(title, 40)), " ", value);
 }
 
 /** A chart definition for each field of a stream. */
