@@ -42,11 +42,13 @@ function brokerCard(signal) {
 	}
 	function describe(input) {
 		const { state } = input.status;
+		// An error that is over would only confuse a newcomer.
+		const status = state === "failing" ? input.status : { ...input.status, last_error: null };
 		const onclick = () => edit(input).catch((error) => patch(errors, problem(error)));
 		return stack(
 			row(text(input.url, 200), badge(state !== "failing", state)),
 			outlook(input),
-			connectorProblems("input", input, isAdmin && refresh),
+			connectorProblems("input", { ...input, status }, isAdmin && refresh),
 			row(isAdmin && button("Edit", onclick), link("connectors", {}, "All inputs and outputs")),
 		);
 	}
