@@ -81,7 +81,9 @@ def heading(stream_id: str, said: StreamDescription, override: Override) -> Head
     """Return the names of a stream. Each word in them is from the id, the description or the override."""
     topic = topic_of(stream_id)
     device = said.device_name or _device(topic)
-    part = "" if topic.part == "SENSOR" else topic.part.removeprefix("sensor/")
+    part = "" if topic.part == "SENSOR" else topic.part.removeprefix("sensor/").removesuffix(":0")
+    if topic.part == "STATE" and any(each.quantity == "switch" for each in said.fields.values()):
+        part = "switch"
     part = " ".join(part.lower().replace("_", " ").replace("/", " ").split())
     if [*said.fields] == [BARE] or (len(said.fields) == 1 and not device):
         (field,) = said.fields.values()

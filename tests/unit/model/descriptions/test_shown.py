@@ -146,7 +146,7 @@ def test_a_plain_entity_wins_over_one_that_calculates() -> None:
         ("home/tele/washer/SENSOR", "Washer", "Washer"),
         ("home/washer/tele/STATE", "Washer state", "Washer"),
         ("home/shellies/attic/sensor/humidity", "Attic humidity", "Attic"),
-        ("home/pump/status/switch:0", "Pump switch:0", "Pump"),
+        ("home/pump/status/switch:0", "Pump switch", "Pump"),
         ("home/living-room/sensor/air_quality/state", "Living room air quality", "Living room"),
         ("orders/2024_1", "orders/2024_1", None),
     ],
@@ -210,3 +210,8 @@ def test_a_line_protocol_series_is_named_by_its_tags(stream, title, group):
 def test_a_label_made_of_a_model_and_the_fields_name_gives_way_to_the_table():
     said = {"hum": FieldDescription("LYWSD03MMC-hum", "%"), "uv": FieldDescription("LYWSD03MMC-uv")}
     assert summary(show("home/gateway/A4C138", {"hum": 40, "uv": 2}, **said)) == "Humidity %, LYWSD03MMC-uv"
+
+
+def test_the_state_of_a_tasmota_with_a_relay_is_its_switch():
+    found = show("home/tele/washer/STATE", {"POWER": "ON"}, POWER=FieldDescription(quantity="switch"))
+    assert found.title == "Washer switch"
