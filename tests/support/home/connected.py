@@ -30,17 +30,17 @@ def _import_history(home: Home, node: BlockingNode, file: Path) -> None:
 
 
 def _await_readings(home: Home, node: BlockingNode, since: float) -> None:
+    """Wait until each sensor has a new reading and its device's name, which may be saved a moment later."""
+    names = {stream_of(sensor): device.name for device in home.devices for sensor in device.sensors}
     deadline = time.monotonic() + PATIENCE_S
     while True:
         streams = node.call("GET", "/v1/latest?limit=200")["streams"]
-        fresh = {
-            stream["stream_id"]
-            for stream in streams
-            if any(field["epoch_us"] >= since * 1e6 for field in stream["fields"])
+        arrived = {
+            (each["stream_id"], each.get("device")) for each in streams if each["epoch_us"] >= since * 1e6
         }
-        if not (missing := set(map(stream_of, home.sensors)) - fresh):
+        if not (missing := names.items() - arrived):
             return
-        assert time.monotonic() < deadline, f"no reading arrived for {sorted(missing)}"
+        assert time.monotonic() < deadline, f"a reading or a description is missing for {sorted(missing)}"
         time.sleep(0.2)
 
 
