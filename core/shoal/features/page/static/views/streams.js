@@ -32,6 +32,8 @@ import {
 import { appendButton } from "./append.js";
 import { remarks, titledLink } from "./titles.js";
 
+export const hasStyleSheet = true;
+
 const STREAM_CHARTS = 24;
 const PAGE_STREAMS = 50;
 const SHOWN_SNAPSHOTS = 20;
@@ -42,8 +44,8 @@ const latest = (query) => getLocal(inStore("latest"), query);
 export async function streamsView({ search, prefix, after }) {
 	const { streams, next } = await latest({ search, prefix, after, limit: PAGE_STREAMS });
 	const columns = {
-		Stream: (each) => titledLink(each),
-		"Last event": (each) => each.time && h("div", {}, time(each.time), lateWarning(each)),
+		Stream: (each) => h("div", {}, titledLink(each), lateWarning(each)),
+		"Last event": (each) => each.time && time(each.time),
 		Age: (each) => each.time && duration(Math.max(0, nodeNowMs() - each.epoch_us / 1000) / 1000),
 		Version: (each) => number(each.version),
 	};
@@ -58,7 +60,7 @@ export async function streamsView({ search, prefix, after }) {
 		),
 		card(
 			null,
-			streams.length ? table(columns, streams) : !next && hint(empty),
+			streams.length ? h("div", { class: "stream-list" }, table(columns, streams)) : !next && hint(empty),
 			next && link("streams", { search, prefix, after: next }, "More streams"),
 		),
 	];
