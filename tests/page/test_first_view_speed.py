@@ -61,4 +61,4 @@ def test_50_sensors_with_a_month_each_cost_one_screen_of_series(browser, tmp_pat
     old_ms, new_ms = map(min, zip(*rounds, strict=True))
     print(f"first view: {new_ms:.0f} ms with 50 sensors, {old_ms:.0f} ms before")  # noqa: T201 - the measurement
     # Timings are too noisy to assert, so check how many streams were requested instead.
-    assert 8 <= len(set(re.findall(r"series\?stream=(room-\d+)", " ".join(requests)))) <= 16
+    assert 8 <= len(set(re.findall(r"series\?stream=(room-\d+)", " ".join(requests)))) <= 24

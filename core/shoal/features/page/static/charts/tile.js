@@ -47,7 +47,10 @@ function valueIn({ event_type, data }, { type, field, kind }) {
 	return typeof value === "string" && value && value.length <= STATE_CHARACTERS ? value : null;
 }
 
-const labelled = (title, chart) => h("div", { class: "further" }, h("small", {}, text(title, 40)), chart.element);
+function newPlot(definition, rangeMs) {
+	const [heading, chart] = [h("div", { class: "others" }), new Chart({ ...definition, compact: true }, rangeMs)];
+	return { heading, chart, element: h("div", {}, heading, chart.element) };
+}
 
 export class Tile {
 	#head = h("div", { class: "head" });
@@ -114,10 +117,14 @@ export class Tile {
 		const measured = rest.filter((each) => !infoOf(each).diagnostic);
 		// A plug leads with its power, but what it consumed needs bars of its own.
 		const counter = first && !infoOf(first).counter && measured.find((each) => infoOf(each).counter);
-		const listed = measured.filter((each) => each !== counter).slice(0, LISTED_VALUES - (counter ? 1 : 0));
-		const folded = rest.filter((each) => !listed.includes(each));
 		const further = PHONE.matches ? measured.slice(0, PHONE_CHARTS - 1) : [];
-		if (this.#showsCharts) this.#plot([...new Set([first, ...further, counter])].filter(Boolean));
+		const charted = [...new Set([first, ...further, counter])].filter(Boolean);
+		// Charts are made when the tile is first seen. Until then, their values are listed like the others.
+		if (this.#showsCharts || this.#charts.size) this.#plot(charted);
+		const unplotted = this.#charts.size ? [] : charted.slice(1);
+		const others = measured.filter((each) => !charted.includes(each));
+		const listed = [...unplotted, ...others.slice(0, charted.length > 1 ? LISTED_VALUES / 2 : LISTED_VALUES)];
+		const folded = rest.filter((each) => !listed.includes(each) && !charted.includes(each));
 
 		this.element.classList.toggle("open", this.#isOpen);
 		patch(this.#head, this.#headline(first));
@@ -131,8 +138,7 @@ export class Tile {
 			folded.map((each) => latestValue(each, stream)),
 			more,
 		);
-		const unlisted = measured.length - listed.length;
-		patch(this.#summary, unlisted ? "More values" : "Diagnostics");
+		patch(this.#summary, folded.some((each) => measured.includes(each)) ? "More values" : "Diagnostics");
 		this.#fold.hidden = !folded.length;
 		patch(this.#notes, lateWarning(stream), incompleteWarning(stream), this.#failure && problem(this.#failure));
 		const edit = { type: "button", "aria-label": `Edit ${visible(stream.title, 80)}`, onclick: () => this.#edit() };
@@ -178,10 +184,10 @@ export class Tile {
 		const entry = (definition, index) => {
 			const { title, unit, lines } = definition;
 			const { kind, counter, words } = lines[0].info;
-			const key = JSON.stringify([index > 0, title, unit, lines[0].query, kind, counter, words]);
-			if (before.has(key)) return [key, before.get(key)];
-			const chart = new Chart({ ...definition, compact: true }, this.#context.rangeMs);
-			return [key, { chart, element: index ? labelled(title, chart) : chart.element }];
+			const key = JSON.stringify([title, unit, lines[0].query, kind, counter, words]);
+			const plot = before.get(key) ?? newPlot(definition, this.#context.rangeMs);
+			patch(plot.heading, index > 0 && latestValue(definition, this.stream));
+			return [key, plot];
 		};
 		this.#charts = new Map(definitions.map(entry));
 		arrange(
