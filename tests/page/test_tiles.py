@@ -98,7 +98,7 @@ def test_small_groups_share_a_row_and_charts_line_up_below_whole_words(page, vis
         "home/shellies/shellyht-F3A2B1/sensor/office_air_quality_monitor/humidity": "Attic",
         "b": "Bath",
         "c": "Bath",
-        "W" * 90: None,
+        "W" * 80: "W" * 80,
     }
     for stream, group in groups.items():
         record(store, stream, "measured", [(0, {"open": True} if stream == "b" else CLIMATE)])
@@ -112,6 +112,24 @@ def test_small_groups_share_a_row_and_charts_line_up_below_whole_words(page, vis
     assert page.evaluate(BROKEN_WORDS) == []
     check_view(page, "tiles-groups")
     assert page.evaluate(BROKEN_WORDS) == []
+
+
+def test_a_title_does_not_repeat_the_heading_of_its_device(page, visit, store) -> None:
+    for name in ("temperature", "humidity"):
+        record(store, f"home/attic/sensor/{name}/state", "message", [(0, {"value": 21})])
+
+    def respond(route) -> None:
+        found = route.fetch().json()
+        for each in found["streams"]:
+            each |= {"device": "Attic", "group": "Attic", "title": f"Attic {each['fields'][0]['label']}"}
+        route.fulfill(json=found)
+
+    page.route(re.compile(r"/latest\?"), respond)
+    visit("now")
+    expect(page.locator(".tile h3")).to_have_text(["Attic Temperature", "Attic Humidity"])
+    title = card(page, "Attic Humidity").locator("h3")
+    assert title.get_by_text("Humidity", exact=True).bounding_box()["x"] == title.bounding_box()["x"]
+    page.unroute_all(behavior="wait")
 
 
 def test_an_admin_hides_a_stream_and_brings_it_back(page, visit, node, store_name, override) -> None:

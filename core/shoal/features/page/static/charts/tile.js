@@ -68,6 +68,8 @@ export class Tile {
 	stream;
 	/** The group's name, if the tile has to say it because the group has no heading. */
 	group = null;
+	/** The heading above the tile, if it has one on every screen. */
+	heading = null;
 
 	/** `context` has the view's `rangeMs` and `screen`, and its callbacks for `changed` charts and `edited` streams. */
 	constructor(context) {
@@ -151,7 +153,12 @@ export class Tile {
 
 	#headline(first) {
 		const { stream } = this;
-		const title = wholeWords(stream.title);
+		// Below the heading "Garage", "Garage Door" reads "Door". Screen readers still get the whole title.
+		const prefix = `${this.heading} `;
+		const own = this.heading === stream.device && stream.title.startsWith(prefix) && stream.title.slice(prefix.length);
+		const isShortened = own && /^\p{Lu}/u.test(own);
+		const title = wholeWords(isShortened ? own : stream.title);
+		if (isShortened) title.prepend(h("span", { class: "implied" }, visible(prefix, 200)));
 		const control = PHONE.matches
 			? h("button", { type: "button", "aria-expanded": String(this.#isOpen) }, title)
 			: link("stream", { id: stream.stream_id }, title);

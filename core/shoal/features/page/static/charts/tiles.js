@@ -18,10 +18,14 @@ export const isProminent = (stream) => !stream.hidden && !hasOnlyDiagnostics(str
 
 /** Pairs of a group's name and its streams. The name is "" for those without a group, which come last. */
 function grouped(streams) {
+	const sizes = new Map();
+	for (const { group } of streams) sizes.set(group, (sizes.get(group) ?? 0) + 1);
 	const groups = new Map();
 	for (const stream of streams) {
-		if (!groups.has(stream.group ?? "")) groups.set(stream.group ?? "", []);
-		groups.get(stream.group ?? "").push(stream);
+		// A heading above a single tile of the same name would only repeat it.
+		const name = sizes.get(stream.group) === 1 && stream.group === stream.title ? "" : (stream.group ?? "");
+		if (!groups.has(name)) groups.set(name, []);
+		groups.get(name).push(stream);
 	}
 	// The streams of a device stay together, with the most important one first.
 	const device = (stream) => stream.device ?? stream.title;
@@ -52,6 +56,7 @@ function tileGrid(tileOf) {
 			group.element.classList.toggle("single", members.length === 1);
 			for (const tile of group.tiles) {
 				tile.group = members.length === 1 && !tile.stream.title.includes(name) && name;
+				tile.heading = members.length > 1 && name;
 				tile.draw();
 			}
 			arrange(group.element, [group.heading, ...group.tiles.map((tile) => tile.element)]);
@@ -90,7 +95,8 @@ function foldedGrid(title, tileOf, toggled) {
 
 /** A battery may have a stream of its own. That is folded away, but its warning must show. */
 function foldedWarnings(streams) {
-	const warned = streams.filter((stream) => warningsOf(stream).length);
+	const all = streams.filter((stream) => warningsOf(stream).length);
+	const warned = [...new Map(all.map((each) => [`${each.device ?? each.title} ${warningsOf(each)}`, each])).values()];
 	const named = (stream, index) => [
 		index > 0 && "; ",
 		link("stream", { id: stream.stream_id }, text(stream.device ?? stream.title)),
