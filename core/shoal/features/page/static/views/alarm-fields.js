@@ -4,8 +4,8 @@ import { getLocal, inStore } from "../api.js";
 import { h, patch } from "../dom.js";
 import { number } from "../format.js";
 import { coalesced } from "../polling.js";
+import { suggestions } from "../titles.js";
 import { button, hint, stack, text } from "../widgets.js";
-import { suggestions } from "./titles.js";
 
 const OFFERED_STREAMS = 1000;
 const PAGE_STREAMS = 100;

@@ -4,9 +4,9 @@ import { get, inStore, request } from "../api.js";
 import { h } from "../dom.js";
 import { checkbox, labelled, openDialog } from "../forms.js";
 import { loadSection } from "../loading.js";
+import { suggestions } from "../titles.js";
 import { button, hint, problem, stack, text } from "../widgets.js";
 import { orderChanges, textChange } from "./describe-changes.js";
-import { suggestions } from "./titles.js";
 
 export const hasStyleSheet = true;
 

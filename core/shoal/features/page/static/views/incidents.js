@@ -2,8 +2,8 @@
 
 import { getLocal, inStore } from "../api.js";
 import { count, number } from "../format.js";
+import { titledLink } from "../titles.js";
 import { button, card, hint, row, table, text, time } from "../widgets.js";
-import { titledLink } from "./titles.js";
 
 const PAGE_INCIDENTS = 20;
 

@@ -14,8 +14,6 @@ import { onEvents } from "../live.js";
 import { coalesced, pause, repeat } from "../polling.js";
 import { address, card, cards, heading, hint, link, problem, row, stack } from "../widgets.js";
 
-export const hasStyleSheet = true;
-
 const PAGE_STREAMS = 500;
 const REQUEST_STREAMS = 200;
 const MAX_REQUESTS = 10;

@@ -12,6 +12,7 @@ import { field, labelled, searchForm } from "../forms.js";
 import { loadSection } from "../loading.js";
 import { region } from "../polling.js";
 import { nodeNowMs } from "../status.js";
+import { remarks, titledLink } from "../titles.js";
 import {
 	address,
 	button,
@@ -30,7 +31,6 @@ import {
 	time,
 } from "../widgets.js";
 import { appendButton } from "./append.js";
-import { remarks, titledLink } from "./titles.js";
 
 export const hasStyleSheet = true;
 

@@ -1,8 +1,8 @@
 // Shows streams by their titles, and suggests texts for inputs.
 
-import { h } from "../dom.js";
-import { visible } from "../format.js";
-import { hint, link, text } from "../widgets.js";
+import { h } from "./dom.js";
+import { visible } from "./format.js";
+import { hint, link, text } from "./widgets.js";
 
 let lists = 0;
 
