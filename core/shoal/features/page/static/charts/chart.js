@@ -114,6 +114,10 @@ export class Chart {
 		return Math.max(0, ...this.series.map(({ response }) => response.lost ?? 0));
 	}
 
+	get wasLoaded() {
+		return this.#reloadMs > 0;
+	}
+
 	/** Whether the chart has to be loaded again. */
 	get stale() {
 		return Date.now() >= this.#reloadMs || this.series.some((series) => series.stale);

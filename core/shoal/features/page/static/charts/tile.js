@@ -91,7 +91,12 @@ export class Tile {
 	}
 
 	#missEvents() {
-		for (const { chart } of this.#charts.values()) chart.add({ events: [], gap: true });
+		const charts = [...this.#charts.values()].map(({ chart }) => chart);
+		for (const chart of charts) chart.add({ events: [], gap: true });
+		if (charts.every((chart) => chart.wasLoaded)) return;
+		// Out of sight, they would say that they are loading although they are not.
+		this.#plot([]);
+		this.draw();
 	}
 
 	#toggle() {

@@ -70,9 +70,9 @@ function tileGrid(tileOf) {
 	/** A row of tiles takes three rows of the grid: for a group's heading, the tiles' heads, and their charts. */
 	function place(columns) {
 		element.style.setProperty("--columns", columns);
-		for (const group of groups.values()) {
+		for (const [name, group] of groups) {
 			const rows = Math.ceil(group.tiles.length / columns);
-			const width = groups.size > 1 ? Math.ceil(group.tiles.length / rows) : columns;
+			const width = name && rows <= 2 ? Math.ceil(group.tiles.length / rows) : columns;
 			group.element.style.gridArea = `span ${3 * rows} / span ${width}`;
 			for (const [index, tile] of group.tiles.entries())
 				tile.element.style.gridRow = `${3 * Math.floor(index / width) + 2} / span 2`;
