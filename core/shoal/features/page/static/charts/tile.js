@@ -124,8 +124,8 @@ export class Tile {
 		const measured = rest.filter((each) => !infoOf(each).diagnostic);
 		// A plug leads with its power, but what it consumed needs bars of its own.
 		const counter = first && !infoOf(first).counter && measured.find((each) => infoOf(each).counter);
-		const further = PHONE.matches ? measured.slice(0, PHONE_CHARTS - 1) : [];
-		const charted = [...new Set([first, ...further, counter])].filter(Boolean);
+		const further = PHONE.matches ? measured.filter((each) => !infoOf(each).counter).slice(0, PHONE_CHARTS - 1) : [];
+		const charted = [first, counter, ...further].filter(Boolean);
 		// Charts are made when the tile is first seen. Until then, their values are listed like the others.
 		if (this.#showsCharts || this.#charts.size) this.#plot(charted);
 		const unplotted = this.#charts.size ? [] : charted.slice(1);

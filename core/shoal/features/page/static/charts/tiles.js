@@ -16,7 +16,7 @@ const { compare } = new Intl.Collator(undefined, { numeric: true });
 const hasOnlyDiagnostics = ({ fields }) => fields.length > 0 && fields.every(({ diagnostic }) => diagnostic);
 export const isProminent = (stream) => !stream.hidden && !hasOnlyDiagnostics(stream);
 
-/** Pairs of a group's name and its streams. The name is "" for those without a group, which come last. */
+/** Pairs of a group's name and its streams. The name is "" for those without a group. */
 function grouped(streams) {
 	const sizes = new Map();
 	for (const { group } of streams) sizes.set(group, (sizes.get(group) ?? 0) + 1);
@@ -32,7 +32,9 @@ function grouped(streams) {
 	const rank = ({ fields }) => fields[0]?.rank ?? 0;
 	for (const members of groups.values())
 		members.sort((a, b) => compare(device(a), device(b)) || rank(a) - rank(b) || compare(a.title, b.title));
-	return [...groups].sort(([a], [b]) => !a - !b || compare(a, b));
+	// Rooms come first. Devices without a room come last, as they often have only a serial number for a name.
+	const order = ([name, members]) => (!name ? 1 : members.every((each) => each.device === name) ? 2 : 0);
+	return [...groups].sort((a, b) => order(a) - order(b) || compare(a[0], b[0]));
 }
 
 /** A grid in which each group is a block of tiles, so that small groups share a row. */
@@ -72,7 +74,7 @@ function tileGrid(tileOf) {
 		element.style.setProperty("--columns", columns);
 		for (const [name, group] of groups) {
 			const rows = Math.ceil(group.tiles.length / columns);
-			const width = name && rows <= 2 ? Math.ceil(group.tiles.length / rows) : columns;
+			const width = rows <= (name ? 2 : 1) ? Math.ceil(group.tiles.length / rows) : columns;
 			group.element.style.gridArea = `span ${3 * rows} / span ${width}`;
 			for (const [index, tile] of group.tiles.entries())
 				tile.element.style.gridRow = `${3 * Math.floor(index / width) + 2} / span 2`;
