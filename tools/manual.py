@@ -152,14 +152,14 @@ def _options(command: click.Command, wanted: Callable[[str], bool]) -> str:
 
 
 SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
-    ("configuration.md", "configuration"): configuration,
-    ("upgrading.md", "levels"): levels,
-    ("operations.md", "metrics"): metrics,
-    ("firmware.md", "layout"): lambda: manual_table(card_layout()),
-    ("http.md", "errors"): problems,
-    ("cli.md", "shared options"): shared_options,
-    ("cli.md", "commands"): commands,
-    **{("python.md", name): part for name, part in python_reference.PARTS.items()},
+    ("reference/configuration.md", "configuration"): configuration,
+    ("operate/upgrading.md", "levels"): levels,
+    ("operate/monitoring.md", "metrics"): metrics,
+    ("operate/cards.md", "layout"): lambda: manual_table(card_layout()),
+    ("reference/http.md", "errors"): problems,
+    ("reference/cli.md", "shared options"): shared_options,
+    ("reference/cli.md", "commands"): commands,
+    **{("reference/python.md", name): part for name, part in python_reference.PARTS.items()},
 }
 """Maps (page, section name) to the function that generates that section of the manual."""
 

@@ -1,4 +1,4 @@
-"""Renders signatures and docstrings as Markdown, for the generated parts of docs/python.md."""
+"""Renders signatures and docstrings as Markdown, for the generated parts of docs/reference/python.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The procedures of docs/security.md."""
+"""The procedures of docs/operate/security.md."""
 
 from __future__ import annotations
 

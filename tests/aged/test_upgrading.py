@@ -1,4 +1,4 @@
-"""The procedures of docs/upgrading.md."""
+"""The procedures of docs/operate/upgrading.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the examples in docs/connectors.md against Mosquitto and PostgreSQL.
+"""Runs the examples in docs/guide/connectors.md against Mosquitto and PostgreSQL.
 
 Also checks the messages that the connector commands print.
 """
@@ -22,7 +22,7 @@ from tests.support.processes.shoald import clean_environ, free_port
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.postgresql import shared_postgresql
 
-MANUAL = Path(__file__).parents[2] / "docs" / "connectors.md"
+MANUAL = Path(__file__).parents[2] / "docs/guide/connectors.md"
 EXAMPLES = dict(re.findall(r"^```\w+ (\w+)\n(.*?)^```$", MANUAL.read_text(), re.MULTILINE | re.DOTALL))
 ZIGBEE = {"battery": 97, "linkquality": 80, "temperature": 12.5}
 DESCRIPTION = (

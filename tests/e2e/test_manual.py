@@ -48,7 +48,7 @@ class Block(NamedTuple):
         return [line.removeprefix("#> ") for line in self.text.splitlines() if line.startswith("#> ")]
 
 
-PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+PAGES = (ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md")))
 BLOCKS = [
     Block(page.stem, *found)
     for page in PAGES

@@ -18,7 +18,7 @@ from tests.support.processes.shoald import clean_environ
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).parents[2] / "docs/web-servers.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/guide/web-servers.md").read_text()
 EXAMPLES = dict(re.findall(r"^```python (\w+)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL))
 DJANGO_PROJECT = """
 from django.conf import settings

@@ -110,7 +110,7 @@ def test_a_single_board_grows_by_a_join_token_that_is_used_once(image: Path, sta
 
 
 def test_the_example_of_the_manual_works(image: Path) -> None:
-    section = (DOCS / "firmware.md").read_text().partition("## Write cards")[2]
+    section = (DOCS / "operate/cards.md").read_text().partition("## Write cards")[2]
     settings, command = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[:2]
     Path("barn.toml").write_text(settings)
     words = re.sub(r"/dev/\w+", "card.img", command).replace("build/rpi4.img", str(image)).split()[2:]

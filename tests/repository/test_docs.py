@@ -64,7 +64,7 @@ def test_named_test_functions_exist(document: Path) -> None:
 
 def shoald_commands() -> Iterator[tuple[str, dict[str, str]]]:
     """Each command that starts `shoald` in the manual, with the variables that are set before it."""
-    for page in (README, *DOCS.glob("*.md")):
+    for page in (README, *DOCS.rglob("*.md")):
         for block in re.findall(r"^```\w*[^\n]*\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL):
             variables = dict(re.findall(r"\b(SHOAL_\w+)=(\S+)", block))
             for line in re.findall(r"^(?:\S*/)?shoald (--.*)$", block, re.MULTILINE):

@@ -23,7 +23,10 @@ from shoal_host.group import main
 from tests.support.routes import ROUTES
 from tools.manual import ALL_METRICS, DOCS
 
-PAGES = (DOCS.parent / "README.md", *sorted(DOCS.glob("*.md")))
+PAGES = (
+    DOCS.parent / "README.md",
+    *sorted(page for page in DOCS.rglob("*.md") if page.parent.name != "design"),
+)
 FENCED = re.compile(r"^```[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 OPTION = re.compile(r"(?<![\w-])--[a-z][\w-]*")
 
@@ -159,7 +162,7 @@ def test_a_wrong_name_is_found(text: str, wrong: str) -> None:
 
 
 def test_the_table_of_subscription_options_names_exactly_those_that_exist() -> None:
-    table = (DOCS / "subscriptions.md").read_text().partition("## Options")[2].partition("\n## ")[0]
+    table = (DOCS / "guide/subscriptions.md").read_text().partition("## Options")[2].partition("\n## ")[0]
     first_column = " ".join(re.findall(r"^\|([^|]*)", table, re.MULTILINE))
     assert set(re.findall(r"`(\w+)`", first_column)) == set(SubscriptionOptions.__struct_fields__)
 

@@ -12,8 +12,11 @@ from shoal.config import _STORE_KEYS, Config
 from tests.support.released.surface import MODULES, NAMES, public_objects
 from tools.manual import DOCS
 
-PAGES = (DOCS.parent / "README.md", *sorted(DOCS.glob("*.md")))
-REFERENCE = (DOCS / "python.md").read_text()
+PAGES = (
+    DOCS.parent / "README.md",
+    *sorted(page for page in DOCS.rglob("*.md") if page.parent.name != "design"),
+)
+REFERENCE = (DOCS / "reference/python.md").read_text()
 PUBLIC = dict(public_objects())
 FROM_IMPORT = re.compile(r"\bfrom (shoal[\w.]*) import (\([^)]*\)|[\w, ]+)")
 MENTION = re.compile(r"(?:\bimport |`|=)(shoal(?:_[a-z]+)?(?:\.\w+)+)")
@@ -59,7 +62,7 @@ def test_every_class_in_the_signatures_of_the_reference_is_public() -> None:
 
 
 def test_every_call_of_a_microcontroller_in_the_manual_is_public() -> None:
-    calls = set(re.findall(r"\bdevice\.(\w+)\(", (DOCS / "microcontrollers.md").read_text()))
+    calls = set(re.findall(r"\bdevice\.(\w+)\(", (DOCS / "guide/microcontrollers.md").read_text()))
     assert {f"Device.{call}" for call in calls} == set(NAMES["shoal_mp.device"].split())
 
 
@@ -79,7 +82,9 @@ def test_everything_that_is_listed_exists() -> None:
 
 
 def test_the_manual_has_every_setting() -> None:
-    of_node, _, of_store = (DOCS / "configuration.md").read_text().partition("## Settings of a single store")
+    of_node, _, of_store = (
+        (DOCS / "reference/configuration.md").read_text().partition("## Settings of a single store")
+    )
     settings = set()
     for name, value in msgspec.structs.asdict(Config()).items():
         is_table = isinstance(value, msgspec.Struct)

@@ -1,6 +1,6 @@
 """Appends the temperature of each DS18B20 on the 1-Wire bus to the stream `ds18b20-SERIAL`.
 
-docs/raspberry-pi.md shows the wiring, and how to run this program as a service.
+docs/start/raspberry-pi.md shows the wiring, and how to run this program as a service.
 """
 # ruff: noqa: T201 - a program of its own, whose output is its log
 

@@ -25,7 +25,9 @@ from shoal_device.uploads import RESERVE_BYTES, Uploads
 _BACKUP_BYTES: Final = 2**40
 """In practice, the free space limits the size of a backup."""
 _WRITABLE: Final = frozenset({"ok", "full"})
-_ELSEWHERE: Final = "follow 'Replace a worn card' in docs/firmware.md, and salvage the data on the new card"
+_ELSEWHERE: Final = (
+    "follow 'Replace a worn card' in docs/operate/cards.md, and salvage the data on the new card"
+)
 
 
 def backup_uploads(paths: BoardPaths) -> Uploads:
@@ -116,8 +118,8 @@ class SalvageOrders:
         if role_of(store_config(self._paths)) != "single":
             raise InvalidRequest(
                 "other nodes have this board's events too, so repair it from them, which loses nothing: see "
-                "'Damaged data' in docs/operations.md. Only if they are lost for good, pass --alone, which makes "
-                "this board a new cluster of its own",
+                "'Damaged data' in docs/operate/backup.md. Only if they are lost for good, pass --alone, which "
+                "makes this board a new cluster of its own",
                 pointer="alone",
             )
 

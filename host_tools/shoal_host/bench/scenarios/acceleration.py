@@ -37,7 +37,9 @@ async def modules(bench: Bench) -> list[Row]:
     rows = []
     for name, (what, is_native, _) in phases[0][0].items():
         if not is_native:
-            rows.append(Row(name, what, problem="its native library is missing: see docs/acceleration.md"))
+            rows.append(
+                Row(name, what, problem="its native library is missing: see docs/reference/acceleration.md")
+            )
             continue
         pairs = [(1 / fast[name][2], 1 / pure[name][2]) for fast, pure in phases]
         rows.append(compared(name, what, "calls/s", pairs, "the pure version"))

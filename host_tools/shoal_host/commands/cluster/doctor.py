@@ -247,7 +247,7 @@ def acceleration(info: dict[str, Any]) -> Check:
     seen = "; ".join(
         f"{implementation}: {', '.join(names)}" for implementation, names in sorted(modules.items())
     )
-    remedy = "for more speed, install the C extension and leave SHOAL_PURE unset: see docs/acceleration.md"
+    remedy = "for more speed, install the C extension and leave SHOAL_PURE unset: see docs/reference/acceleration.md"
     return Check("acceleration", "ok", seen, remedy if "python" in modules else "")
 
 

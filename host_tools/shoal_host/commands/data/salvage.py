@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
 _FROM_THE_CLUSTER: Final = (
     "This node is a member of a cluster, so repair it from the other members first, which loses nothing: start it "
-    "again, or replace it with a node that has an empty data directory (see 'Damaged data' in docs/operations.md)."
+    "again, or replace it with a node that has an empty data directory "
+    "(see 'Damaged data' in docs/operate/backup.md)."
 )
 _ADVICE: Final = {
     "member": _FROM_THE_CLUSTER,

@@ -108,7 +108,7 @@ def test_a_broker_is_not_lost_in_silence() -> None:
 
 @pytest.mark.skipif(sys.platform != "linux" or not shutil.which("dd"), reason="install GNU coreutils")
 def test_the_manual_moves_a_boards_identity_to_a_new_card() -> None:
-    section = (DOCS / "firmware.md").read_text().partition("## Replace a worn card")[2]
+    section = (DOCS / "operate/cards.md").read_text().partition("## Replace a worn card")[2]
     assert f"offset={LAYOUT.data.offset}" in section
     run("flash", "image", "old.img", "--provision", "barn.toml")
     run("flash", "image", "new.img")
