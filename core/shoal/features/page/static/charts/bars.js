@@ -74,7 +74,11 @@ export const barsOf = ({ points }, period, from) =>
 		return { start, end: period.start(start, 1), value: rounded(increase), reading: last, since };
 	});
 
-export const totalOf = (bars) => rounded(bars.reduce((sum, { value }) => sum + value, 0));
+export function totalOf(bars) {
+	const total = bars.reduce((sum, { value }) => sum + value, 0);
+	// A tile's caption has no room for decimals that say so little.
+	return Math.abs(total) >= 10_000 ? Math.round(total) : rounded(total);
+}
 
 /** The lowest and the highest value of the axis. A small dip of a counter is noise, and is drawn as zero. */
 export function barExtent(bars) {
