@@ -14,7 +14,7 @@ from tests.support.home.connected import connected
 from tests.support.home.house import Home
 
 SCREENSHOT = ROOT / "docs/page.png"
-WIDTH, HEIGHT = 1280, 1000
+WIDTH, HEIGHT = 1440, 1150
 BOTTOMS = "all => all.map((each) => each.getBoundingClientRect().bottom)"
 
 

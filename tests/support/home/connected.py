@@ -26,6 +26,7 @@ def _import_history(home: Home, node: BlockingNode, file: Path) -> None:
     with shoal.sync.connect(node.url, store="earlier", timeout_ms=60_000) as earlier:
         home.record_history(earlier)
     _shoal(node, "export", str(file), "--store", "earlier")
+    node.call("DELETE", "/v1/stores/earlier")
     _shoal(node, "import", str(file))
 
 

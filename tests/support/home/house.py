@@ -60,7 +60,7 @@ class Home:
             tasmota.thermometer("Greenhouse", 13, 6, start),
             shelly.first_plug("desk", meter("desk", 6, 140, 0.5), restarted_at=now - 3 * DAY - HOUR),
             shelly.first_thermometer("attic", 11, 3),
-            shelly.second_switch("heat pump", meter("heat pump", 180, 1500, 0.5), status=True),
+            shelly.second_switch("Heating", meter("heat pump", 180, 1500, 0.5), status=True),
             shelly.second_switch("boiler", meter("boiler", 3, 2000, 0.1), status=False),
         ]
         self.sensors = [sensor for device in self.devices for sensor in device.sensors]

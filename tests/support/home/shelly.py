@@ -52,8 +52,11 @@ def first_thermometer(key: str, celsius: float, swing: float) -> Device:
 
 
 def second_switch(key: str, meter: Meter, *, status: bool) -> Device:
-    """A Plus 1PM. It notifies of the values that changed or, with `status`, publishes all of them."""
-    name = f"shellyplus1pm-{address(key)}"
+    """A Plus 1PM. It notifies of the values that changed.
+
+    With `status`, its owner has made `key` the prefix of its topics, and it publishes all values each time.
+    """
+    name = key if status else f"shellyplus1pm-{address(key)}"
     volts, inside = daily("mains", 231, 2), daily(name, 44, 3)
 
     def power(at: float) -> dict:
