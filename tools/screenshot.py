@@ -28,7 +28,8 @@ def main() -> None:
         connected(Home(time.time()), Path(directory)) as (node, _),
         sync_playwright() as playwright,
     ):
-        page = playwright.chromium.launch(executable_path=chromium).new_page(
+        # Text without coloured edges makes the file smaller.
+        page = playwright.chromium.launch(executable_path=chromium, args=["--disable-lcd-text"]).new_page(
             viewport={"width": WIDTH, "height": HEIGHT}, locale="en-GB"
         )
         page.goto(node.url)
