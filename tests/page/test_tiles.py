@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import re
-from urllib.parse import parse_qs, quote, urlsplit
+import time
+from urllib.parse import parse_qs, quote, unquote_plus, urlsplit
 
 import pytest
 from playwright.sync_api import Page, expect
 
 from tests.support.farm import DAY, HOUR, every_five_minutes, record
 from tests.support.fixtures.page import card, check_view, press
+from tests.support.home.connected import connected
+from tests.support.home.house import Home, stream_of
 
 CLIMATE = {"battery": 87, "humidity": 50.5, "linkquality": 90, "temperature_celsius": 18.25}
 BOXES = "all => all.map(each => each.getBoundingClientRect().toJSON())"
+HEADS = """all => all.map((head) => [head.querySelector("h3 a").hash, head.querySelector("strong").textContent])"""
 BROKEN_WORDS = """() => [...document.querySelectorAll(".tile h3")].flatMap((title) => {
     const texts = document.createTreeWalker(title, NodeFilter.SHOW_TEXT);
     const broken = [];
@@ -194,3 +198,54 @@ def test_the_screen_loads_first_and_updates_disturb_nothing(
     assert last.bounding_box()["y"] == pytest.approx(top, abs=3)
     card(page, "room-000").scroll_into_view_if_needed()
     expect(card(page, "room-000").get_by_role("img", name="highest 30 °C")).to_be_visible()
+
+
+@pytest.fixture(scope="module")
+def home() -> Home:
+    return Home(time.time())
+
+
+@pytest.fixture(scope="module")
+def connection(home, tmp_path_factory):
+    with connected(home, tmp_path_factory.mktemp("home")) as started:
+        yield started
+
+
+@pytest.fixture
+def measuring(home) -> list:
+    return [sensor for sensor in home.sensors if sensor.first]
+
+
+@pytest.fixture
+def home_page(page, connection, measuring):
+    page.goto(connection[0].url)
+    expect(page.locator(".tile")).to_have_count(len(measuring))
+    return page
+
+
+def test_every_tile_of_a_home_shows_the_right_value_first(home_page, connection, measuring):
+    heads = home_page.locator(".tile .head").evaluate_all(HEADS)
+    shown = {unquote_plus(link.partition("id=")[2]): value for link, value in heads}
+    streams = {each["stream_id"]: each for each in connection[0].call("GET", "/v1/latest")["streams"]}
+    for sensor in measuring:
+        field = next(each for each in streams[stream_of(sensor)]["fields"] if each["field"] == sensor.first)
+        value, _, unit = shown[stream_of(sensor)].partition(" ")
+        assert unit == (sensor.unit or ""), sensor.topic
+        if field["kind"] == "number":
+            assert float(value.replace(",", "")) == pytest.approx(field["value"], abs=0.01), sensor.topic
+        else:
+            assert value in {"open", "closed", "wet", "dry", "detected", "clear", "on", "off"}, sensor.topic
+    expect(home_page.locator(".tile", has_text="low battery").locator("h3")).to_have_text(["Bedroom climate"])
+    check_view(home_page, "home")
+
+
+def test_a_door_that_opens_says_so(home_page, connection):
+    for contact, word in (("false", "open"), ("true", "closed")):
+        connection[1].publish("zigbee2mqtt/Front door", f'{{"battery":100,"contact":{contact}}}')
+        expect(card(home_page, "Front door").locator(".head strong")).to_have_text(word)
+
+
+def test_a_phone_shows_eight_sensors_of_a_home_on_its_first_screen(home_page):
+    home_page.set_viewport_size({"width": 390, "height": 664})
+    expect(home_page.locator(".tile h3 button").first).to_be_visible()
+    assert sum(box["bottom"] <= 664 for box in home_page.locator(".tile").evaluate_all(BOXES)) >= 8
