@@ -28,8 +28,7 @@ def main() -> None:
         connected(Home(time.time()), Path(directory)) as (node, _),
         sync_playwright() as playwright,
     ):
-        # Text without coloured edges makes the file smaller.
-        page = playwright.chromium.launch(executable_path=chromium, args=["--disable-lcd-text"]).new_page(
+        page = playwright.chromium.launch(executable_path=chromium).new_page(
             viewport={"width": WIDTH, "height": HEIGHT}, locale="en-GB"
         )
         page.goto(node.url)
