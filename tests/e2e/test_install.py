@@ -1,4 +1,4 @@
-"""The installation methods in README work in an empty environment."""
+"""The installation methods in the quick start work in an empty environment."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ import shoal.sync
 from shoal import ANY_VERSION, NewEvent
 from shoal.errors import OtherHistory
 from shoal.types import LOST_MARK
-from tests.e2e.test_manual import DEFAULT_URL, PYTHON, Block, activated, assert_printed, output_of
+from tests.e2e.test_manual import DEFAULT_URL, PYTHON, TITLED, Block, activated, assert_printed, output_of
 from tests.support.processes import recipe_faults
 from tests.support.processes.shoald import Shoald
 
@@ -105,6 +105,21 @@ async def test_a_program_survives_the_loss_of_each_first_response(block: Block, 
     finally:
         await node.close()
     assert lost
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("expected", "summary"), [("version", "1 passed"), ("shoal.ANY_VERSION", "1 failed")]
+)
+def test_the_test_of_the_bank_passes_only_with_optimistic_concurrency(expected, summary, tmp_path):
+    (bank,) = [block for block in RECIPES if "def book(" in block.text]
+    (tmp_path / "bank.py").write_text(
+        bank.text.replace("append(account, version,", f"append(account, {expected},")
+    )
+    (tmp_path / "test_bank.py").write_text(TITLED["bank_test"].text)
+    command = [sys.executable, "-m", "pytest", "test_bank.py"]
+    done = subprocess.run(command, cwd=tmp_path, env=activated(), capture_output=True, text=True, check=False)
+    assert summary in done.stdout
 
 
 # -- what the manual says about its projection -------------------------------------------------------
