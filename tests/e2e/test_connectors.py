@@ -99,6 +99,7 @@ async def test_a_reading_goes_from_a_sensor_to_the_query_for_grafana(tmp_path, b
         await example("output")
         await until(node, "/v1/outputs/central", lambda status: status["transferred"] == 2)
         await example("check")
+        await example("topics")
     query = EXAMPLES["grafana"].replace("$__timeFilter(time)", "time > now() - interval '1 hour'")
     rows = await asyncio.to_thread(postgresql.sql, query, database)
     assert [row.split("|")[1:] for row in rows] == [["home/zigbee2mqtt/cellar", "12.5"]]
