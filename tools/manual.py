@@ -155,7 +155,7 @@ SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("reference/configuration.md", "configuration"): configuration,
     ("operate/upgrading.md", "levels"): levels,
     ("operate/monitoring.md", "metrics"): metrics,
-    ("operate/cards.md", "layout"): lambda: manual_table(card_layout()),
+    ("reference/cards.md", "layout"): lambda: manual_table(card_layout()),
     ("reference/http.md", "errors"): problems,
     ("reference/cli.md", "shared options"): shared_options,
     ("reference/cli.md", "commands"): commands,

@@ -62,7 +62,7 @@ def test_every_class_in_the_signatures_of_the_reference_is_public() -> None:
 
 
 def test_every_call_of_a_microcontroller_in_the_manual_is_public() -> None:
-    calls = set(re.findall(r"\bdevice\.(\w+)\(", (DOCS / "guide/microcontrollers.md").read_text()))
+    calls = set(re.findall(r"\bdevice\.(\w+)\(", (DOCS / "reference/microcontrollers.md").read_text()))
     assert {f"Device.{call}" for call in calls} == set(NAMES["shoal_mp.device"].split())
 
 

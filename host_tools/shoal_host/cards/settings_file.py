@@ -44,7 +44,7 @@ class BoardTable(msgspec.Struct, frozen=True):
 
 
 class SettingsFile(msgspec.Struct, frozen=True):
-    """The content of a provisioning file. docs/operate/cards.md explains the keys."""
+    """The content of a provisioning file. docs/reference/cards.md explains the keys."""
 
     cluster: str | None = None
     seeds: tuple[str, ...] = ()
