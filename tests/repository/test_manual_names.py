@@ -162,7 +162,7 @@ def test_a_wrong_name_is_found(text: str, wrong: str) -> None:
 
 
 def test_the_table_of_subscription_options_names_exactly_those_that_exist() -> None:
-    table = (DOCS / "guide/subscriptions.md").read_text().partition("## Options")[2].partition("\n## ")[0]
+    table = (DOCS / "reference/subscriptions.md").read_text().partition("## Options")[2].partition("\n## ")[0]
     first_column = " ".join(re.findall(r"^\|([^|]*)", table, re.MULTILINE))
     assert set(re.findall(r"`(\w+)`", first_column)) == set(SubscriptionOptions.__struct_fields__)
 
