@@ -1,4 +1,7 @@
-"""Contract tests that every `Consensus` implementation must pass, run on three instances that share one log."""
+"""Contract tests that every `Consensus` implementation must pass, run on three instances that share one log.
+
+On both adapters, all nodes receive the same entries without gaps, and terms never decrease.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A node that cannot repair its database keeps working where that is safe, and otherwise names `shoal salvage`."""
+"""A node that cannot repair its database keeps working where that is safe, and otherwise names `shoal salvage`.
+
+Known damage fails only what needs the damaged part, or stops the node; it is reported until it is repaired.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Salvages of a store with roll-ups. Each reading has an hour of its own, which shows where it is counted."""
+"""Salvages of a store with roll-ups. Each reading has an hour of its own, which shows where it is counted.
+
+Roll-ups are kept or reported, no event counts twice, and those of a deleted stream stay away.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A short run of `shoal lab` on three real nodes: every fault is injected once, and no guarantee is violated."""
+"""A short run of `shoal lab` on three real nodes: every fault is injected once, and no guarantee is violated.
+
+Under faults of nodes and NATS servers, no acknowledged event is lost or stored twice, and reads are linearizable.
+"""
 
 from __future__ import annotations
 

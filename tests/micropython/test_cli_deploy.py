@@ -1,4 +1,7 @@
-"""`shoal mp deploy`, `image` and `logs`, with the real mpremote, MicroPython and littlefs."""
+"""`shoal mp deploy`, `image` and `logs`, with the real mpremote, MicroPython and littlefs.
+
+A deployment keeps a microcontroller's log and rotated key, and switches only to verified files.
+"""
 
 import json
 import os

@@ -1,4 +1,7 @@
-"""Damages aged data directories at random, and checks everything that `shoal salvage` promises."""
+"""Damages aged data directories at random, and checks everything that `shoal salvage` promises.
+
+Damage costs only what it hit, every loss is listed, and nothing deleted or revoked comes back.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A stateful test: after any sequence of operations, a store responds like a simple model made of dicts."""
+"""A stateful test: after any sequence of operations, a store responds like a simple model made of dicts.
+
+A remote store behaves like an embedded one.
+"""
 
 from __future__ import annotations
 

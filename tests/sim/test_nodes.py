@@ -1,4 +1,7 @@
-"""Seeded simulations that check that nodes respond correctly under node, disk and network faults."""
+"""Seeded simulations that check that nodes respond correctly under node, disk and network faults.
+
+The simulation detects broken rules of consensus and of admission.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests for events that bring their own timestamp, such as imported events and readings that arrive late."""
+"""Tests for events that bring their own timestamp, such as imported events and readings that arrive late.
+
+The time that a sender gives is stored and returned, and never moves the order.
+"""
 
 from __future__ import annotations
 

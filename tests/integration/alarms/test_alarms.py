@@ -1,4 +1,7 @@
-"""Alarms on one node, over HTTP and from the command line, with a real webhook."""
+"""Alarms on one node, over HTTP and from the command line, with a real webhook.
+
+A restart loses no notification, and gives none a second id.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Notifications to real web, mail and MQTT servers on loopback, and to servers that misbehave."""
+"""Notifications to real web, mail and MQTT servers on loopback, and to servers that misbehave.
+
+Certificates are verified, responses are limited, and text adds no mail header.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Nodes that share an identity because a card was copied are detected and reported, and lose no data."""
+"""Nodes that share an identity because a card was copied are detected and reported, and lose no data.
+
+A copied card takes neither the place nor the address of the original.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Tests for a cluster of two nodes and a witness, over real TLS and HTTP.
 
 The witness keeps only the log entries that one of the two nodes still lacks.
+
+A witness and one node together lose nothing, whichever node fails.
 """
 
 from __future__ import annotations

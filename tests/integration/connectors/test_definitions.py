@@ -1,4 +1,7 @@
-"""Tests for the behaviour that all connectors share, such as definitions, secrets and status reports."""
+"""Tests for the behaviour that all connectors share, such as definitions, secrets and status reports.
+
+No response, log line or backup has a secret, and a stored secret is never sent to another URL.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests the option `discover` of the MQTT input against Mosquitto."""
+"""Tests the option `discover` of the MQTT input against Mosquitto.
+
+Discovery stores each message once, also across a change of the leader or of the subscriptions.
+"""
 
 from __future__ import annotations
 

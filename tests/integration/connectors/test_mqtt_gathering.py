@@ -1,4 +1,7 @@
-"""Tests the option `gather_ms` of the MQTT input against Mosquitto."""
+"""Tests the option `gather_ms` of the MQTT input against Mosquitto.
+
+A gathered message is acknowledged only when it is stored, and the broker's window does not limit the rate.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests for `shoal service`, using a temporary root directory and never the machine's real systemd."""
+"""Tests for `shoal service`, using a temporary root directory and never the machine's real systemd.
+
+The service never listens on the LAN without a token, and a repeat makes no second token.
+"""
 
 from __future__ import annotations
 

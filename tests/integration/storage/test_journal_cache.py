@@ -1,4 +1,7 @@
-"""Tests for a node whose data directory is only a cache, because its log is stored durably elsewhere."""
+"""Tests for a node whose data directory is only a cache, because its log is stored durably elsewhere.
+
+SQLite never commits an entry that the journal lacks.
+"""
 
 from __future__ import annotations
 

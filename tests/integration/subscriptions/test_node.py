@@ -1,4 +1,7 @@
-"""Tests for subscriptions on a real node, including restarts, live delivery and resource use."""
+"""Tests for subscriptions on a real node, including restarts, live delivery and resource use.
+
+Only a decided acknowledgement counts as settled, and a confirmed acknowledgement survives a power cut.
+"""
 
 from __future__ import annotations
 

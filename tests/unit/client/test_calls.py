@@ -1,4 +1,7 @@
-"""Tests the HTTP client's requests and retries, and the error that it raises when all attempts fail."""
+"""Tests the HTTP client's requests and retries, and the error that it raises when all attempts fail.
+
+A call that must not run twice is not sent twice.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The cases are a leader change, a hanging leader and a lost response. All timing uses a fake clock, except for the 200 ms
 (`attempt_ms`) after which the client tries another node.
+
+A reported outcome is true for all attempts together.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Tests that appends on a reused connection handle unusual responses, closed connections and cancellation."""
+"""Tests that appends on a reused connection handle unusual responses, closed connections and cancellation.
+
+A call never receives the response to another request.
+"""
 
 from __future__ import annotations
 

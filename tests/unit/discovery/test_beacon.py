@@ -1,4 +1,7 @@
-"""Beacons: their signature, their validation, and how long discovered peers are remembered."""
+"""Beacons: their signature, their validation, and how long discovered peers are remembered.
+
+No datagram is parsed before its signature is verified, and none raises an error.
+"""
 
 from __future__ import annotations
 

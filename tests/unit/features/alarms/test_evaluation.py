@@ -1,4 +1,7 @@
-"""Alarm evaluation: the times at which alarms fire and end, and the notices that are queued."""
+"""Alarm evaluation: the times at which alarms fire and end, and the notices that are queued.
+
+Each subject fires and resolves alternately, and a flapping value causes few notifications.
+"""
 
 from __future__ import annotations
 

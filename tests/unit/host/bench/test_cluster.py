@@ -1,4 +1,7 @@
-"""Tests for the cluster benchmark: its pass criteria, its outage measurements and its count of elections."""
+"""Tests for the cluster benchmark: its pass criteria, its outage measurements and its count of elections.
+
+Only appends that began after a fault count for its duration.
+"""
 
 from __future__ import annotations
 

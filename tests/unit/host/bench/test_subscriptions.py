@@ -1,4 +1,7 @@
-"""Tests that the subscription benchmark reports results and counts events correctly."""
+"""Tests that the subscription benchmark reports results and counts events correctly.
+
+Latencies of subscriptions are measured from before the append.
+"""
 
 from __future__ import annotations
 

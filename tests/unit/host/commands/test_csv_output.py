@@ -1,4 +1,7 @@
-"""Tests for the output of `shoal read --csv` and `shoal query --csv`."""
+"""Tests for the output of `shoal read --csv` and `shoal query --csv`.
+
+No stored text becomes a formula in a spreadsheet.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Tests for the delivery state machine's leases, acks, retries and consumers."""
+"""Tests for the delivery state machine's leases, acks, retries and consumers.
+
+An acknowledgement settles all its events or none, and may be repeated.
+
+Memory is bounded, however many subscriptions and consumers come and go.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Tests that event delivery stays correct across restarts and leader changes.
 
 They also cover acks whose replication fails or has an unknown outcome.
+
+A new leader accepts acknowledgements and extensions of earlier leases.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Tests for a consumer: fetching events, sending acks, and handling errors and shutdown."""
+"""Tests for a consumer: fetching events, sending acks, and handling errors and shutdown.
+
+The consumer in the client loses no event and returns none that another consumer holds.
+"""
 
 from __future__ import annotations
 
