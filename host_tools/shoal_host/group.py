@@ -58,6 +58,7 @@ COMMANDS: Final = {
     "scavenge": "events.scavenge:scavenge",
     "service": "cluster.service:service",
     "snapshot": "events.snapshot:snapshot",
+    "status": "cluster.status:status",
     "streams": "events.streams:streams",
     "subscribe": "subscriptions.subscribe:subscribe",
     "subscription": "subscriptions.subscription:subscription",
@@ -78,11 +79,20 @@ This is safe because they write only the user's files: they never run a node or 
 """
 
 SECTIONS: Final = {
-    "Events": {
+    "Start here": {
+        "up": "Start a node, or a cluster, on this machine.",
         "append": "Append events to a stream.",
         "read": "Show the events of a stream.",
-        "query": "Find events of all streams by type, tag or time.",
         "tail": "Show the latest events, and new ones until Ctrl-C.",
+        "status": "Show the state of a node, and what needs attention.",
+    },
+    "Sensors, alarms and other systems": {
+        "input": "Store the messages of an MQTT broker as events.",
+        "alarm": "Be notified when a value or a node needs attention.",
+        "output": "Send events to PostgreSQL, InfluxDB, MQTT or another shoal.",
+    },
+    "Events": {
+        "query": "Find events of all streams by type, tag or time.",
         "trace": "Show what caused an event, and what it caused.",
         "aggregate": "Fold the events of a stream into one state.",
         "streams": "List the streams.",
@@ -95,16 +105,10 @@ SECTIONS: Final = {
         "subscribe": "Process events one after the other, and acknowledge them.",
         "subscription": "List, watch, change and reset subscriptions.",
     },
-    "Other systems": {
-        "input": "Store the messages of an MQTT broker as events.",
-        "output": "Send events to PostgreSQL, InfluxDB, MQTT or another shoal.",
-    },
     "Boards": {
-        "up": "Start a node, or a cluster, on this machine.",
         "service": "Run a node on this machine as a systemd service.",
         "discover": "Find boards in the network.",
         "doctor": "Find out why a node or a cluster does not work.",
-        "alarm": "Be notified when something is wrong.",
         "cluster": "Show a cluster, add and remove nodes, set the time.",
         "tokens": "Make, list and revoke access tokens of clients.",
         "ca": "Make and renew the keys of a cluster's nodes.",

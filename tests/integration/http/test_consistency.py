@@ -34,6 +34,7 @@ READS = sorted(
         and route.path
         not in {
             "/dashboard",
+            "/counts",
             "/latest",
             "/overrides",
             "/series",

@@ -25,6 +25,7 @@ from shoal.model.reads.query import items_of, scope_of
 from shoal.model.rows import EVENT_ID, POSITION, STREAM_ID, VERSION, Row
 from shoal.model.time.timestamps import Span, span_of
 from shoal.storage.queries.causation import causation_lookups as causation_lookups  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.counts import count_readable as count_readable  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.filters import (
     JOINS,
     READABLE,

@@ -462,6 +462,9 @@ class Queries(Protocol):
     ) -> list[StreamInfo]:
         """Return up to `count` readable streams, sorted by id."""
 
+    def count_readable(self, connection: Any, without: Sequence[str]) -> tuple[int, int]:
+        """Return the numbers of readable streams and of their events, without system streams and those in `without`."""
+
     def snapshots(
         self,
         connection: Any,

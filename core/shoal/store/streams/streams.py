@@ -546,6 +546,14 @@ class LocalStreams(Streams):
             await self._with_roll_ups(found), found[-1].stream_id if len(found) == count else None
         )
 
+    async def count_readable(self) -> tuple[int, int]:
+        """Return the numbers of readable streams and events that this node has applied, without system streams."""
+        context = self._context
+        changed = context.memory.changed_heads()
+        streams, events = await context.reader.run(context.queries.count_readable, [*changed])
+        live = [head for name, head in changed.items() if head.live and not name.startswith(SYSTEM_PREFIX)]
+        return streams + len(live), events + sum(head.version + 1 - head.visible_from for head in live)
+
     async def _with_roll_ups(self, streams: list[StreamInfo]) -> list[StreamInfo]:
         context = self._context
         stream_ids, pending = [each.stream_id for each in streams], context.memory.pending_roll_ups()

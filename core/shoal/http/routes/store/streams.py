@@ -103,6 +103,13 @@ class Folding(ReadQuery, frozen=True, kw_only=True):
     exact: bool = True
 
 
+class StoreCounts(msgspec.Struct, frozen=True):
+    """The numbers of streams and events that can be read, without system streams and deleted or removed events."""
+
+    streams: int
+    events: int
+
+
 ROUTES: Final = RouteTable()
 
 
@@ -240,6 +247,19 @@ async def listing(call: Call, query: StreamListing) -> web.StreamResponse:
         headers["Link"] = _next_link(call, kept)
     streams = [responses.StreamHead(info.stream_id, info.version, info.has_roll_ups) for info in page.streams]
     return call.respond_with_data(responses.StreamList(streams, page.next), headers=headers)
+
+
+@ROUTES.add(
+    "GET",
+    "/counts",
+    "read",
+    "Count streams and events",
+    Response("The numbers", StoreCounts),
+    all_streams=True,
+)
+async def counts(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Respond with the numbers of streams and events. The cost depends only on the number of streams."""
+    return call.respond(StoreCounts(*await call.store.streams.count_readable()))
 
 
 async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsPage:

@@ -1,0 +1,21 @@
+"""Counts a store's streams and events from the streams' versions, without reading any event."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+import apsw
+
+_COUNTS: Final = """
+    SELECT count(*), ifnull(sum(version + 1 - visible_from), 0) FROM stream
+    WHERE version >= visible_from AND NOT tombstoned AND substr(name, 1, 1) <> '$'
+        AND name NOT IN (SELECT value FROM json_each(?))
+"""
+
+
+def count_readable(connection: apsw.Connection, without: Sequence[str]) -> tuple[int, int]:
+    """Return the numbers of readable streams and of their events, without system streams and those in `without`."""
+    streams, events = connection.execute(_COUNTS, (json.dumps(without),)).get
+    return streams, events

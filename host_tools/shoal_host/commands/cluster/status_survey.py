@@ -1,0 +1,145 @@
+"""Asks the nodes for everything that `shoal status` shows. Each request has a short timeout, and none is repeated."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+from urllib.parse import quote
+
+from shoal.errors import NoLeader, NotFound, ShoalError
+from shoal_host.admin.cluster_client import ClusterClient, NodeResponse, View, decode_response, views
+from shoal_host.admin.diagnosis import best_view
+from shoal_host.commands.cluster.doctor import Check, _clock
+
+Answer = dict[str, Any] | ShoalError
+"""A node's response, or the reason why there is none."""
+
+_OF_LEADER: Final = {
+    "inputs": "inputs",
+    "outputs": "outputs",
+    "alarms": "alarms",
+    "subscriptions": "subscription-stats",
+    "policies": "retention",
+}
+"""Maps the list in each response to the path of its route."""
+_STREAMS_LISTED: Final = 1_000
+_PLANS_AT_ONCE: Final = 4
+_PLANS_S: Final = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """What the nodes have answered. `asked` is the node at `url`, and `health` is by node id.
+
+    `parts` has the keys "access", "info", "counts", "retention" and those of `_OF_LEADER`.
+    """
+
+    store: str
+    url: str
+    asked: View
+    responses: Sequence[NodeResponse]
+    health: Mapping[str, Answer]
+    clock: Sequence[Check]
+    parts: Mapping[str, Answer]
+
+
+async def take_survey(client: ClusterClient, store: str) -> Survey:
+    """Ask all members. Raises ShoalError if no node responds, and NotFound if the store does not exist."""
+    responses = await client.query_members()
+    best = best_view(views(responses))
+    nodes = [(each.url, each.view) for each in responses if each.view is not None]
+    url, asked = nodes[0]
+    urls = {view["node_id"]: address for address, view in reversed(nodes)}
+    witnesses = {member["id"] for member in best["members"] if member["role"] == "witness"}
+    # The leader knows most. If this machine cannot reach it, another node forwards to it. A witness has no stores.
+    source_url, source = max(
+        nodes, key=lambda node: (node[1]["node_id"] not in witnesses, node[1] is best, node[1]["last_index"])
+    )
+    has_leader = best["leader"] is not None and best["quorum"]["margin"] >= 0
+    questions = _StoreQuestions(client, source_url, store, has_leader, source["role"] == "leader")
+    health, clock, parts = await asyncio.gather(
+        asyncio.gather(*(_ask(client, address, "/v1/health", "disk") for address in urls.values())),
+        _clock(client, url, "", time.time()),
+        questions.ask_all(),
+    )
+    counts = parts["counts"]
+    if has_leader and isinstance(counts, NotFound) and not lacks_route(counts):
+        raise counts
+    return Survey(store, url, asked, responses, dict(zip(urls, health, strict=True)), clock, parts)
+
+
+def lacks_route(answer: Answer) -> bool:
+    """Return whether the node's release does not have the route that was asked."""
+    return isinstance(answer, NotFound) and answer.detail.startswith("nothing is at")
+
+
+async def _ask(client: ClusterClient, url: str, path: str, field: str) -> Answer:
+    try:
+        return decode_response((await client.get(url, path)).body, field, url)
+    except ShoalError as error:
+        return error
+
+
+@dataclass(frozen=True, slots=True)
+class _StoreQuestions:
+    """The requests about one store, which all go to the node at `url`."""
+
+    client: ClusterClient
+    url: str
+    store: str
+    has_leader: bool
+    is_leader: bool
+
+    async def ask_all(self) -> dict[str, Answer]:
+        questions = {
+            "access": _ask(self.client, self.url, "/v1/access", "role"),
+            "info": _ask(self.client, self.url, "/v1/info", "stores"),
+            "counts": self._counts(),
+            **{field: self._list(field) for field in _OF_LEADER},
+        }
+        parts = dict(zip(questions, await asyncio.gather(*questions.values()), strict=True))
+        return parts | {"retention": await self._retention(parts["policies"])}
+
+    async def _get(self, path: str, field: str) -> Answer:
+        return await _ask(self.client, self.url, f"/v1/stores/{quote(self.store, safe='')}/{path}", field)
+
+    async def _list(self, field: str) -> Answer:
+        if not self.has_leader:
+            return NoLeader("there is no leader")
+        answer = await self._get(_OF_LEADER[field], field)
+        # A leader whose release lacks a feature runs none of it.
+        return {field: []} if self.is_leader and lacks_route(answer) else answer
+
+    async def _counts(self) -> Answer:
+        consistency = f"consistency={'leader' if self.has_leader else 'local'}"
+        counts = await self._get(f"counts?{consistency}", "events")
+        if not lacks_route(counts):
+            return counts
+        # The versions that an earlier release lists include removed events, so they give no number of events.
+        page = await self._get(f"streams?limit={_STREAMS_LISTED}&{consistency}", "streams")
+        if isinstance(page, ShoalError):
+            return page
+        return {"streams": None if page.get("next") else len(page["streams"]), "events": None}
+
+    async def _retention(self, listed: Answer) -> Answer:
+        """Return the plans of the policies that can be held up. `complete` is false if some took too long."""
+        if isinstance(listed, ShoalError):
+            return listed
+        names = {each["name"] for each in listed["policies"] if each.get("max_age_ms") is not None}
+        waiting = sorted(names.union(listed.get("archives", ()), listed.get("roll_ups", ())))
+        plans: dict[str, Answer] = {}
+
+        async def ask_next() -> None:
+            while waiting:
+                name = waiting.pop(0)
+                plans[name] = await self._get(f"retention/{quote(name, safe='')}", "events")
+
+        try:
+            async with asyncio.timeout(_PLANS_S):
+                await asyncio.gather(*(ask_next() for _ in range(_PLANS_AT_ONCE)))
+        except TimeoutError:
+            return {"plans": plans, "complete": False}
+        return {"plans": plans, "complete": True}

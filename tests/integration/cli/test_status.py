@@ -1,0 +1,244 @@
+"""`shoal status` against real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from typing import Any
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from shoal import __version__, connect
+from shoal.http.board_health import Space, read_health
+from shoal.http.routes.admin import operations
+from shoal_host.admin import cluster_client
+from shoal_host.group import SECTIONS, main
+from tests.integration.cli.test_cluster import shoal
+from tests.support.fixtures import tokens
+from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
+from tests.support.fixtures.cluster import in_process_cluster
+from tests.support.fixtures.http_node import running_node
+
+ROOMY = Space(100 * 10**9, 60 * 10**9, 0.4, "ok")
+
+
+@pytest.fixture(autouse=True)
+def board(monkeypatch):
+    """The readings that replace those of this machine."""
+    readings = {"disk": ROOMY, "memory": ROOMY, "temperatures": []}
+    monkeypatch.setattr(
+        operations, "read_health", lambda *given: msgspec.structs.replace(read_health(*given), **readings)
+    )
+    monkeypatch.setenv("COLUMNS", "80")
+    return readings
+
+
+@pytest.fixture
+async def node(tmp_path, monkeypatch):
+    hurry(monkeypatch)
+    async with running_node(tmp_path) as running:
+        yield running
+
+
+async def report(url: str, *more: str, code: int = 0) -> Any:
+    result = await shoal("status", "--url", url, "--json", *more, code=code)
+    assert result.stderr == ""
+    return json.loads(result.stdout)
+
+
+def whats(found: list[dict[str, str]]) -> list[str]:
+    return [each["what"] for each in found]
+
+
+def closed_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+def test_the_help_begins_with_five_commands_and_lists_alarms_with_sensors():
+    first, second, *_ = SECTIONS.values()
+    assert [*first] == ["up", "append", "read", "tail", "status"]
+    assert {"input", "alarm"} <= second.keys()
+
+
+async def test_a_healthy_node(node):
+    await node.append("oven", 1, 2)
+    first, *rest = (await shoal("status", "--url", node.url)).stdout.splitlines()
+    assert f"shoal {__version__}" in first
+    assert rest[-7:] == [
+        "Cluster     a single node, so no node may fail",
+        "Disk        60 GB of 100 GB free, no forecast",
+        "Store       main: 1 stream, 2 events",
+        "Connectors  none",
+        "Alarms      none",
+        "",
+        "All is well.",
+    ]
+
+
+async def test_deleted_and_removed_events_are_not_counted_before_or_after_a_restart(tmp_path):
+    expected = {"name": "main", "streams": 3, "events": 3 + 1 + 2}
+    async with running_node(tmp_path) as node:
+        for stream in ("kept", "soft", "hard", "again", "short"):
+            await node.append(stream, 1, 2, 3)
+    async with running_node(tmp_path) as node:
+        for path in ("soft", "hard?hard=true", "again"):
+            assert (await node.call("DELETE", f"/v1/streams/{path}")).status < 300
+        await node.append("again", 4)
+        await shoal("scavenge", "short", "--before-version", "1", "--yes", "--no-snapshot", "--url", node.url)
+        assert (await report(node.url))["store"] == expected
+    async with running_node(tmp_path) as node:
+        assert (await report(node.url))["store"] == expected
+
+
+async def test_many_quiet_alarms_fit_on_one_screen(node):
+    for number in range(30):
+        await set_alarm(node, f"hot-{number}", HOT)
+    lines = (await shoal("status", "--url", node.url)).stdout.splitlines()
+    assert "Alarms      30 alarms, none firing" in lines
+    assert len(lines) <= 22
+    assert max(map(len, lines)) <= 80
+
+
+async def test_each_problem_is_named_once_with_a_remedy_and_as_plain_text(node):
+    async with webhook() as hook:
+        hook.status = 503
+        await set_alarm(node, "hot", HOT, hook.url)
+        await measure(node, "oven%5Bred%5D", 31)
+        await shown(node, "hot", "delivery_error")
+        broker = {"url": f"mqtt://127.0.0.1:{closed_port()}", "topics": ["a/#"]}
+        assert (await node.call("PUT", "/v1/inputs/home", broker)).status < 300
+        while not (await node.call("GET", "/v1/health")).json["problems"]:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        found = await report(node.url, code=1)
+        text = (await shoal("status", "--url", node.url, code=1)).stdout
+    assert sorted(" ".join(what.split()[:4]) for what in whats(found["problems"])) == [
+        "alarm hot cannot notify",
+        "alarm hot is firing:",
+        "input home is failing:",
+    ]
+    assert all(each["do"] for each in found["problems"])
+    assert not found["ok"]
+    assert "oven[red]" in text
+    assert "Connectors  1 input, 1 failing\nAlarms      1 alarm, 1 firing: hot\n" in text
+    assert text.endswith("3 problems need attention.\n")
+
+
+async def test_parked_events_need_attention_until_they_are_settled(node):
+    await node.append("orders", 1)
+    async with connect(node.url) as store:
+        await store.subscriptions.create("stream", "orders", "billing")
+        (event,) = await store.subscriptions.pull("billing")
+        await store.subscriptions.nack("billing", [event.lease], action="park")
+    (problem,) = (await report(node.url, code=1))["problems"]
+    assert problem["what"] == "subscription billing has 1 parked event"
+    await shoal(*problem["do"].split("`")[-2].split()[1:], "--url", node.url)
+    async with connect(node.url) as store:
+        (event,) = await store.subscriptions.pull("billing", wait_ms=5_000)
+        await store.subscriptions.nack("billing", [event.lease], action="skip")
+    await report(node.url)
+
+
+async def test_an_archive_that_blocks_retention_is_named_once(tmp_path):
+    archive = tmp_path / "usb"
+    archive.mkdir()
+    async with running_node(tmp_path / "data", {"archives": {"usb": str(archive)}}) as node:
+        await node.call("PUT", "/v1/retention/all", {"pattern": "*", "max_count": 1, "archive": "usb"})
+        (problem,) = (await report(node.url, code=1))["problems"]
+    assert "usb" in problem["what"]
+
+
+async def test_damage_has_its_own_exit_code_and_cannot_steer_the_terminal(node, monkeypatch):
+    damage = ["the store \x1b[2Jmain is damaged. Run `shoal salvage`"]
+    monkeypatch.setattr("shoal.node.node_damage.NodeDamage.problems", lambda _self: damage)
+    arguments = ("status", "--url", node.url)
+    coloured = await asyncio.to_thread(CliRunner().invoke, main, arguments, color=True)
+    assert coloured.exit_code == 7
+    assert "\x1b[31m" in coloured.stdout
+    assert "\x1b[2J" not in coloured.stdout
+    plain = await asyncio.to_thread(CliRunner().invoke, main, arguments, color=True, env={"NO_COLOR": "1"})
+    assert "\x1b" not in plain.stdout
+
+
+async def test_a_busy_laptop_needs_no_attention_but_a_nearly_full_card_does(node, board):
+    board.update(disk=Space(10**12, 80 * 10**9, 0.92, "elevated"), memory=Space(100, 10, 0.9, "critical"))
+    assert len((await report(node.url))["notes"]) == 2
+    board.update(disk=Space(8 * 10**9, 640 * 10**6, 0.92, "elevated"))
+    assert whats((await report(node.url, code=1))["problems"]) == [
+        "the disk is 92% full, and 640 MB are free"
+    ]
+
+
+async def test_the_forecast_is_shown(node, monkeypatch):
+    async def forecast(_self, *, names):
+        return 412.5, []
+
+    monkeypatch.setattr("shoal.node.node.Node.forecast", forecast)
+    assert "free, full in about 412 days\n" in (await shoal("status", "--url", node.url)).stdout
+
+
+async def test_a_limited_token_is_told_what_it_could_not_see(tmp_path):
+    reader, limited = await tokens.add(tmp_path, "read"), await tokens.add(tmp_path, "read", ["oven"])
+    async with running_node(tmp_path) as node:
+        await shoal("status", "--url", node.url, code=6)
+        assert whats((await report(node.url, "--token", reader))["not_checked"]) == ["retention"]
+        found = await report(node.url, "--token", limited)
+        text = (await shoal("status", "--url", node.url, "--token", limited)).stdout
+    assert (found["alarms"], found["connectors"], found["store"]["events"]) == (None, None, None)
+    assert "Alarms      not checked\n" in text
+    assert text.endswith("No problem was found in what could be checked.\n")
+
+
+async def test_other_stores_are_checked_only_with_the_option(node):
+    await node.call("PUT", "/v1/stores/shop")
+    await node.call("POST", "/v1/stores/shop/streams/cart", [{"event_type": "t", "data": 1}])
+    assert whats((await report(node.url))["not_checked"]) == ["other stores (shop)"]
+    assert (await report(node.url, "--store", "shop"))["store"] == {"name": "shop", "streams": 1, "events": 1}
+    await shoal("status", "--url", node.url, "--store", "absent", code=4)
+
+
+async def test_a_node_that_cannot_be_reached_is_told_apart(node):
+    dead = f"http://127.0.0.1:{closed_port()}"
+    result = await shoal("status", "--url", dead, "--json", code=5)
+    assert (result.stdout, json.loads(result.stderr)["error"]["code"]) == ("", "unreachable")
+    (problem,) = (await report(dead, "--url", node.url, code=1))["problems"]
+    assert dead in problem["what"]
+
+
+async def test_a_request_that_hangs_is_a_problem(node, monkeypatch):
+    async def hang(_self):
+        await asyncio.sleep(1)
+        return 0, 0
+
+    monkeypatch.setattr(cluster_client, "RESPONSE_TIMEOUT_MS", 400)
+    monkeypatch.setattr("shoal.store.streams.streams.LocalStreams.count_readable", hang)
+    found = await report(node.url, code=1)
+    assert found["store"]["events"] is None
+    assert "the numbers of streams and events" in found["problems"][0]["what"]
+
+
+@pytest.mark.slow
+async def test_a_cluster_through_a_follower_until_it_has_no_leader(tmp_path, monkeypatch):
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
+        leader = await cluster.grow(3)
+        await leader.http.append("oven", 1)
+        first, second = (name for name, each in cluster.up.items() if each is not leader)
+        (leading,) = cluster.up.keys() - {first, second}
+        url = cluster.up[first].http.url
+        found = await report(url)
+        assert (found["node"]["id"], found["cluster"]["may_fail"], found["store"]["events"]) == (first, 1, 1)
+        assert (found["alarms"], found["not_checked"]) == ([], [])
+        await cluster.stop(second)
+        while (await leader.view())["quorum"]["margin"]:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        assert (
+            sum(f"{second} is down" in what for what in whats((await report(url, code=1))["problems"])) == 1
+        )
+        await cluster.stop(leading)
+        while (await cluster.up[first].view())["quorum"]["margin"] >= 0:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        found = await report(url, code=5)
+        assert (found["cluster"]["may_fail"], found["store"]["events"], found["alarms"]) == (None, 1, None)

@@ -1,0 +1,24 @@
+"""`shoal status` against nodes of the releases."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from tests.released.conftest import commit, release  # noqa: F401 - fixtures
+from tests.released.test_alarms_of_releases import released_node
+from tests.support.fixtures.cli import run
+
+
+@pytest.mark.slow
+async def test_a_released_node_is_shown_without_a_guessed_number_of_events(release, tmp_path):  # noqa: F811
+    async with released_node(tmp_path, release) as node:
+        await node.append("oven", 1, 2)
+        result = await asyncio.to_thread(run, "status", "--url", node.url, "--json")
+    found = json.loads(result.stdout)
+    assert [each for each in found["problems"] if not each["what"].startswith("the disk is")] == []
+    assert found["store"] == {"name": "main", "streams": 1, "events": None}
+    assert (found["node"]["version"], found["connectors"]) == ("0.1.0", [])
+    assert "the number of events" in found["not_checked"][-1]["what"]
