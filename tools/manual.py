@@ -153,8 +153,8 @@ def _options(command: click.Command, wanted: Callable[[str], bool]) -> str:
 
 SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("reference/configuration.md", "configuration"): configuration,
-    ("operate/upgrading.md", "levels"): levels,
-    ("operate/monitoring.md", "metrics"): metrics,
+    ("reference/feature-levels.md", "levels"): levels,
+    ("reference/monitoring.md", "metrics"): metrics,
     ("reference/cards.md", "layout"): lambda: manual_table(card_layout()),
     ("reference/http.md", "errors"): problems,
     ("reference/cli.md", "shared options"): shared_options,

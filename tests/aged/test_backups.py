@@ -1,4 +1,4 @@
-"""The procedures of docs/operate/monitoring.md for backups."""
+"""The procedures of docs/operate/backup.md for backups."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The procedures of docs/operate/cluster.md for cards that are copied or moved, and for boards that are destroyed."""
+"""The procedures of the manual for cards that are copied or moved, and for boards that are destroyed."""
 
 from __future__ import annotations
 

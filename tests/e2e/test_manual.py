@@ -170,7 +170,7 @@ class Boards:
 
     def __init__(self) -> None:
         self.port, peer_port = free_ports(2)
-        self._peers = {number: f"127.0.0.1{number}:{peer_port}" for number in (1, 2, 3)}
+        self._peers = {number: f"127.0.0.1{number}:{peer_port}" for number in (1, 2, 3, 4)}
 
     def step(self, title: str, number: int = 1) -> str:
         text = (
@@ -178,19 +178,19 @@ class Boards:
         )
         return text.replace(":4589", f":{self.port}").replace(" /data", f" card-{number}").strip()
 
-    async def start(self, title: str, stack: AsyncExitStack, cwd: Path) -> None:
-        """Run the step that starts `shoald` on each board, until `stack` is closed."""
+    async def start(self, title: str, stack: AsyncExitStack, cwd: Path, *numbers: int) -> None:
+        """Run the step that starts `shoald` on each of these boards, until `stack` is closed."""
         seeds = " ".join(f"--seed {peer}" for peer in self._peers.values())
         scripts = [
-            f"{self.step(title, number)} --peer-listen {peer} --discovery static {seeds}"
-            for number, peer in self._peers.items()
+            f"{self.step(title, number)} --peer-listen {self._peers[number]} --discovery static {seeds}"
+            for number in numbers
         ]
         for printed in [await stack.enter_async_context(running(script, cwd)) for script in scripts]:
             await printed.readuntil(b"shoald ready")
 
 
 @pytest.mark.slow
-async def test_a_single_node_grows_to_three_with_its_events_and_tokens(tmp_path: Path) -> None:
+async def test_a_single_node_grows_to_three_and_a_dead_member_is_replaced(tmp_path: Path) -> None:
     boards, single = Boards(), Shoald(tmp_path / "card-1")
     create = "shoal tokens create --role append --data-dir card-1 2>/dev/null"
     token = (await output_of("bash", "-ec", create, cwd=tmp_path)).strip()
@@ -201,13 +201,25 @@ async def test_a_single_node_grows_to_three_with_its_events_and_tokens(tmp_path:
             await store.streams.append("order-1", shoal.ANY_VERSION, [shoal.NewEvent("ordered", "tea")])
         await output_of("bash", "-ec", boards.step("grow_keys"), cwd=tmp_path)
         await single.stop()
-        await boards.start("grow_board", stack, tmp_path)
+        second = await stack.enter_async_context(AsyncExitStack())
+        await asyncio.gather(
+            boards.start("grow_board", stack, tmp_path, 1, 3), boards.start("grow_board", second, tmp_path, 2)
+        )
         added = await output_of("bash", "-ec", boards.step("grow_add"), cwd=tmp_path)
         assert_printed(TITLED["grow_add"].expected_output, added)
         exports = boards.step("grow_add").splitlines()[0]
         wait = "until shoal cluster status | grep '3 alive, 1 may fail'; do sleep 0.2; done"
         await output_of("bash", "-ec", f"{exports}\n{wait}", cwd=tmp_path)
-        for number in (1, 2, 3):
+
+        await second.aclose()
+        keys = f"{boards.step('replace_keys')}\ncp card-1/secret card-4/"
+        await output_of("bash", "-ec", keys, cwd=tmp_path)
+        await boards.start("grow_board", stack, tmp_path, 4)
+        replaced = await output_of(
+            "bash", "-ec", f"{exports}\n{boards.step('replace')}\n{wait}", cwd=tmp_path
+        )
+        assert_printed(TITLED["replace"].expected_output, replaced)
+        for number in (1, 3, 4):
             curl = ("curl", "-sS", "--fail", "--retry", "20", "--retry-delay", "1", "--retry-all-errors")
             access = ("--cacert", "shoal-ca/ca.pem", "-H", f"Authorization: Bearer {token}")
             url = f"https://127.0.0.1{number}:{boards.port}/v1/events?consistency=local"
@@ -220,7 +232,7 @@ async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(t
     step = boards.step
     await output_of("bash", "-ec", step("keys"), cwd=tmp_path)
     async with AsyncExitStack() as stack:
-        await boards.start("board", stack, tmp_path)
+        await boards.start("board", stack, tmp_path, 1, 2, 3)
         await output_of("bash", "-ec", step("token"), cwd=tmp_path)
         (healthy,) = TITLED["status"].expected_output
         status = ""

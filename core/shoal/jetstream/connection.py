@@ -186,7 +186,9 @@ class Connection:
             return
         text = escape_lines(str(error).removeprefix("nats: ")) or "no response"
         if "permissions violation" in text:
-            text = f"NATS reports a {text}. Give the node's user the permissions in docs/operate/jetstream.md"
+            text = (
+                f"NATS reports a {text}. Give the node's user the permissions in docs/reference/jetstream.md"
+            )
             if "for subscription" in text:
                 self._denied_subscription = text
             else:

@@ -27,7 +27,7 @@ from tests.support.servers.nats import nats_servers
 from tests.support.servers.nats_connection import connected
 from tests.support.servers.nats_credentials import Accounts, make_tls
 
-MANUAL = Path(__file__).parents[3] / "docs/operate/jetstream.md"
+MANUAL = Path(__file__).parents[3] / "docs/reference/jetstream.md"
 
 
 async def test_the_documented_permissions_are_exact_and_the_password_is_never_shown(

@@ -28,7 +28,7 @@ from tools.manual import DOCS
 DOCUMENTED = dict(
     re.findall(
         r"^\| `shoal_(\w+)` \| (counter|gauge|histogram) \|",
-        (DOCS / "operate/monitoring.md").read_text(),
+        (DOCS / "reference/monitoring.md").read_text(),
         re.MULTILINE,
     )
 )
