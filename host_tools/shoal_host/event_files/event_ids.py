@@ -76,6 +76,16 @@ class RowIds:
             for event, time_us in zip(events, times, strict=True)
         ]
 
+    def with_id(self, event: NewEvent) -> NewEvent:
+        """Like `with_ids` for one row, but compare it only with the stored events that `remember` was given."""
+        time_us = parse_timestamp(event.occurred_at, "occurred_at")
+        return msgspec.structs.replace(event, event_id=self._id(event, time_us))
+
+    def remember(self, stored: Iterable[Event]) -> None:
+        """Remember those of the stored events whose ids came from `with_chained_ids`."""
+        for event in filter(_is_chained, stored):
+            self._note(event)
+
     def _id(self, event: NewEvent, time_us: int) -> str:
         metadata = msgspec.json.encode(event.metadata)
         digest = content_digest(
@@ -109,8 +119,7 @@ class RowIds:
                 except StreamNotFound:
                     self._is_new = True
                     return
-                for event in filter(_is_chained, page.events):
-                    self._note(event)
+                self.remember(page.events)
                 start = page.next
 
     def _note(self, event: Event) -> None:

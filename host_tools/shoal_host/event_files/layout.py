@@ -69,6 +69,7 @@ class Layout(NamedTuple):
     unit_rows: list[list[str]]
     first_row: list[str]
     has_dashes: bool = False  # a row such as `,,-,-` follows `unit_rows`, and earlier releases stored it
+    may_lack_names: bool = False  # the row that gives the names looks like data
 
 
 class _Header(NamedTuple):
@@ -169,12 +170,15 @@ def find_layout(lines: Lines, form: TableOptions) -> Layout:
         and ("" in first_row or any(map(TIME.match, second_row)))
     )
     first_row = second_row if has_dashes else first_row
-    if header.has_values and not form.literal_names and _kinds(header.names) == _kinds(first_row):
+    may_lack_names = (
+        header.has_values and not form.literal_names and _kinds(header.names) == _kinds(first_row)
+    )
+    if may_lack_names:
         lines.warn(
             f"line {lines.number + header.at + 1} looks like a row of data, but gives the columns their names and is "
             "not stored: if the table has no column names, add them and import it into another stream"
         )
-    return Layout(header.at, header.separator, header.below[:units], first_row, has_dashes)
+    return Layout(header.at, header.separator, header.below[:units], first_row, has_dashes, may_lack_names)
 
 
 def _only_dashes(row: list[str]) -> bool:

@@ -165,6 +165,14 @@ async def test_the_clients_of_influxdb_get_reports_whose_remedies_end_them(tmp_p
             assert [event["data"]["open"] for event in events] == [True, False, True]
 
 
+async def test_a_database_that_names_no_store_is_logged_once(tmp_path: Path, caplog) -> None:
+    async with running_node(tmp_path) as node:
+        await node.call("PUT", "/v1/stores/kitchen")
+        for query in ("db=main", "db=kitchen", "bucket=kitchn", "db=kitchn"):
+            await post(node, "m f=1", query)
+    assert re.findall(r"there is no store '(\w+)', so points", caplog.text) == ["kitchn"]
+
+
 async def test_a_limited_token_sees_only_the_mistakes_in_its_streams(tmp_path: Path) -> None:
     admin = bearer(await add(tmp_path, "admin"))
     own, other = [bearer(await add(tmp_path, "read", [pattern])) for pattern in ("own", "other")]

@@ -70,6 +70,7 @@ class Dispatcher:
         self._end_error: ShoalError | None = None
         self._lazy_timer: Timer | None = None
         self._logged_overdue = False
+        self._logged_overtaken = False
         self._blocked_wanted = False
         self._parking_wanted = False
         self._revision = 0
@@ -86,6 +87,7 @@ class Dispatcher:
         self._writer = AckWriter(self._context, self._name, delivery.generation)
         self._source = Source(self._context, self._wakeups, self._selector, state.checkpoint)
         self._replayed_through = 0
+        self._delivered_through = 0
         self._met_damage = False
         """Whether the source has reached damage. Consumers learn of it once no earlier event waits for delivery."""
 
@@ -213,11 +215,26 @@ class Dispatcher:
                 self._replicate()
                 self._wake_or_listen()
                 self._set_timer()
+        if batch and not self._logged_overtaken:
+            self._warn_if_overtaken(batch)
         if batch and telemetry.enabled(telemetry.SUBSCRIPTION_EVENT_DELIVERED):
             store = self._context.name
             about = {"store_id": store, "subscription_id": self._name, "topic": f"{store}:{self._name}"}
             telemetry.emit(telemetry.SUBSCRIPTION_EVENT_DELIVERED, {"count": len(batch)}, about)
         return batch
+
+    def _warn_if_overtaken(self, batch: Sequence[Delivered]) -> None:
+        """Warn, once, if an unordered subscription delivers an event again after later ones."""
+        first = batch[0]
+        is_overtaken = first.attempt > 1 and first.position < self._delivered_through
+        self._delivered_through = max(self._delivered_through, batch[-1].position)
+        if is_overtaken and not self.delivery.options.ordered:
+            self._logged_overtaken = True
+            _log.warning(
+                "subscription %r: %s@%d is delivered again after later events. If the consumer keeps a latest value, "
+                "the retry can overwrite a newer one: set the option `ordered` to prevent that (logged once)",
+                *(self._name, escape_controls(first.stream_id), first.version),
+            )
 
     def _wake_or_listen(self) -> None:
         """Wake the waiting consumers if there is more to read. Otherwise resume listening for new events."""

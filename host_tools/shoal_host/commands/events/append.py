@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 import click
 import msgspec
@@ -19,6 +19,7 @@ from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.positions import parse_expected_version
 from shoal_host.arguments.times import When
+from shoal_host.commands.events import append_checks
 from shoal_host.commands.events.append_lines import Appender, BatchAppender, Tally, batches
 from shoal_host.commands.events.table_options import table_options
 from shoal_host.event_files.event_ids import with_chained_ids
@@ -27,9 +28,10 @@ from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record, Report
 from shoal_host.event_files.tables import read_table_events, read_table_streams
-from shoal_host.terminal.exits import visible
+from shoal_host.terminal.exits import Failure, visible
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
+from shoal_host.terminal.prompts import ask_yes_no
 
 _WITHOUT_TIME_WARNING: Final = (
     "{} rows were imported before feature level 2 was confirmed, and keep the time of that import; their own times "
@@ -118,6 +120,7 @@ _UNCHECKED_WARNING: Final = (
     help="Allow the events of a deleted stream to be stored again. Without this option, their ids are "
     "refused for 30 days, because the append may be a late retry.",
 )
+@click.option("--yes", is_flag=True, help="Do not ask.")
 @table_options
 @target_options
 def append(
@@ -137,6 +140,7 @@ def append(
     deduplicate: bool | None,
     growing: bool,
     reuses_ids: bool,
+    yes: bool,
     table: TableOptions | None,
     as_json: bool,
 ) -> None:
@@ -156,7 +160,9 @@ def append(
     words such as NAN and n/a become null.
 
     A file can be sent again after an interruption, or with more events at its end: events that the stream already
-    has are not stored twice. With --time-column, this also holds for files that overlap.
+    has are not stored twice. With --time-column, this also holds for files that overlap. The command warns
+    first if it would store rows again, as with other options. On a terminal it then asks, as it does if the column
+    names look like data or the last line may be half written.
     """
     _check_stream(stream_id, file, table)
     common = NewEvent(
@@ -170,24 +176,69 @@ def append(
         _show(with_store(target, one), report, as_json=as_json)
         return
     _check_many(occurred_at, file, data)
-    lines = Lines(file or sys.stdin.buffer, report.warn, growing=growing)
     form = file_format or _guess_format(file, table)
     table = _checked_table(form, table, common)
     once = file is not None if deduplicate is None else deduplicate
+    source = _Source(stream_id, file, form, table, common, growing)
+    source = _checked_file(target, source, once=once, asks=not yes and sys.stdin.isatty())
+    hints = file is None and file_format is None and event_type != "-" and not as_json
     appends = BatchAppender(target, expected_version, table, is_idempotent=once, reuses_ids=reuses_ids)
-    if table is not None and table.stream_column is not None:
-        table = table._replace(stream_prefix=stream_id)
-        with ProgressBar("appending") as work:
-            streams = read_table_streams(lines, table, common, report.no_readings, lambda: work.advance(0))
-            appends.run(_in_batches(streams, batch, lambda: True, once=once), work)
-        _show(appends.tally, report, as_json=as_json, of_many_streams=True)
-        return
-    records = _records(lines, form, table, common, report, of_file=file is not None)
-    if file is None and file_format is None and event_type != "-" and not as_json:
-        records = _with_array_hint(lines, records)
     with ProgressBar("appending") as work:
-        appends.run(_in_batches([(stream_id, records)], batch, lines.has_more, once=once), work)
-    _show(appends.tally, report, as_json=as_json)
+        streams, has_more = source.read(report, work, hints=hints)
+        appends.run(_in_batches(streams, batch, has_more, once=once), work)
+    _show(appends.tally, report, as_json=as_json, of_many_streams=source.has_many_streams)
+
+
+class _Source(NamedTuple):
+    """A file, or standard input if `file` is None, and how to read events from it."""
+
+    stream_id: str
+    file: BinaryIO | None
+    form: str
+    table: TableOptions | None
+    common: NewEvent
+    growing: bool
+
+    @property
+    def has_many_streams(self) -> bool:
+        return self.table is not None and self.table.stream_column is not None
+
+    def read(
+        self, report: Report, work: ProgressBar, *, hints: bool = False
+    ) -> tuple[Iterable[tuple[str, Iterator[Record]]], Callable[[], bool]]:
+        """Return each stream's id and records, and a function that says whether the next record has arrived."""
+        lines = Lines(self.file or sys.stdin.buffer, report.warn, growing=self.growing)
+        if self.table is not None and self.has_many_streams:
+            table = self.table._replace(stream_prefix=self.stream_id)
+            on_row = partial(work.advance, 0)
+            return read_table_streams(lines, table, self.common, report.no_readings, on_row), lambda: True
+        records = _records(lines, self.form, self.table, self.common, report, of_file=self.file is not None)
+        return [(self.stream_id, _with_array_hint(lines, records) if hints else records)], lines.has_more
+
+
+def _checked_file(target: Target, source: _Source, *, once: bool, asks: bool) -> _Source:
+    """Warn of what cannot be corrected after the import, and return the source as the user wants it read.
+
+    Raises Failure if the user declines. A pipe is not checked, because it can be read only once.
+    """
+    file, table = source.file, source.table
+    if file is None or not file.seekable() or file.isatty():
+        return source
+    if asks and table is not None:
+        append_checks.confirm_names(file, table)
+    if asks and not source.growing:
+        source = source._replace(growing=append_checks.holds_back_last_line(file, is_table=table is not None))
+    if not once:
+        return source
+    with append_checks.rewound(file), ProgressBar("comparing with the stored events") as work:
+        streams, _ = source.read(Report(None), work)
+        are_timed = table is not None and bool(table.time_columns)
+        warning = append_checks.repeat_warning(target, streams, work, are_timed=are_timed)
+    if warning is not None:
+        _warn(warning)
+        if asks and not ask_yes_no("Store them again?"):
+            raise Failure(append_checks.NOTHING_STORED)
+    return source
 
 
 async def _append_one(

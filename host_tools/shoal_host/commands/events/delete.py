@@ -6,12 +6,14 @@ import sys
 
 import click
 
-from shoal.errors import StreamNotFound, StreamTombstoned
+from shoal.errors import Forbidden, NotFound, StreamNotFound, StreamTombstoned
+from shoal.model.machine.retention_policies import archives_of
 from shoal.store.api import Store
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.positions import parse_expected_version
-from shoal_host.terminal.exits import ERROR, visible
-from shoal_host.terminal.output import print_json
+from shoal_host.terminal.exits import Failure, visible
+from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.prompts import ask_yes_no
 
 
 @click.command(epilog=examples("shoal delete user-1", "shoal delete user-1 --hard --yes"))
@@ -27,7 +29,7 @@ from shoal_host.terminal.output import print_json
     show_default=True,
     help="Version the stream must have.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask before --hard.")
+@click.option("--yes", is_flag=True, help="Do not ask. Without a terminal, only --hard needs this.")
 @target_options
 def delete(
     target: Target, stream_id: str, *, hard: bool, expected_version: int, yes: bool, as_json: bool
@@ -37,22 +39,27 @@ def delete(
     The events cannot be brought back. Unless --hard is given, a later append creates the stream again and
     continues its version numbers. Deleting a stream that does not exist is not an error.
 
+    On a terminal, the command asks first. It writes nothing to an archive, and warns if the stream has one.
+
     With --hard, every node also erases the stream's data, metadata and snapshots from its files, usually within a
     minute. Its health reports the erasure until then. Backups and archives are not changed.
 
     With --json it prints one document: {"stream_id", "deleted", "existed"}. "deleted" is "hard" if this delete
     or an earlier one was permanent, otherwise "soft". "existed" says whether there was anything to delete.
     """
-    if hard and not yes:
-        if not sys.stdin.isatty():
-            raise click.UsageError("--hard cannot be undone: pass --yes as well")
-        also = with_store(target, lambda store: _and_roll_ups(store, stream_id))
-        if not click.confirm(f"Delete {visible(stream_id)}{also} permanently?", err=True):
-            sys.exit(ERROR)
+    asks = not yes and sys.stdin.isatty()
+    if hard and not (yes or asks):
+        raise click.UsageError("--hard cannot be undone: pass --yes as well")
+    if asks:
+        question = with_store(target, lambda store: _prepare_question(store, stream_id, hard=hard))
+        if question is not None and not ask_yes_no(question):
+            raise Failure("nothing was deleted")
 
     async def delete_it(store: Store) -> tuple[bool, bool, str]:
         existed = await store.streams.exists(stream_id)
         also = await _and_roll_ups(store, stream_id) if existed else ""
+        if existed and not asks:
+            await _warn_of_archives(store, stream_id)
         await store.streams.delete(stream_id, hard=hard, expected_version=expected_version)
         return existed, hard or await _is_tombstoned(store, stream_id), also
 
@@ -67,6 +74,36 @@ def delete(
         click.echo(f"there is no stream {visible(stream_id)}: nothing was deleted")
     else:
         click.echo(f"deleted {visible(stream_id)}{also}{' permanently' if hard else ''}")
+
+
+async def _prepare_question(store: Store, stream_id: str, *, hard: bool) -> str | None:
+    """Warn of the stream's archives, and return a question that says what goes, or None if nothing does."""
+    name, how = visible(stream_id), " permanently" if hard else ""
+    try:
+        page = await store.streams.read_page(stream_id, None, 1)
+    except (StreamNotFound, StreamTombstoned):
+        return f"Delete {name} permanently?" if hard else None
+    await _warn_of_archives(store, stream_id)
+    count = page.version + 1 - (page.begins_at or 0)
+    events = "Its 1 event" if count == 1 else f"Its {count:,} events"
+    return f"Delete {name}{await _and_roll_ups(store, stream_id)}{how}? {events} cannot be brought back."
+
+
+async def _warn_of_archives(store: Store, stream_id: str) -> None:
+    try:
+        archives = sorted(archives_of(await store.retention.list(), stream_id))
+    except Forbidden:
+        note(
+            "warning: this token may not list policies. If the stream has an archive, it will not get the events"
+        )
+        return
+    except NotFound:  # a node of a release without retention has no archives
+        return
+    for archive in archives:
+        note(
+            f"warning: the archive '{archive}' will not get the events that {visible(stream_id)} has now. To keep "
+            "a copy, use `shoal export` before you delete"
+        )
 
 
 async def _and_roll_ups(store: Store, stream_id: str) -> str:

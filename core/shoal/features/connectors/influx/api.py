@@ -181,6 +181,8 @@ class InfluxApi:
     ) -> None:
         written, now_ms = [stream_id for stream_id, lines in part.items() if lines], self._now_ms()
         self._mistakes.note_times(store, written, dated_1970, now_ms)
+        if written and database != store and (unknown := self._mistakes.note_unknown(database)):
+            _log.warning("%s (written from %s, logged once)", unknown, request.remote)
         if dated_1970:
             self._warn(
                 "points from %s are dated 1970, such as one of %r (logged once a minute). %s",

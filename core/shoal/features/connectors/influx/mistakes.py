@@ -18,6 +18,7 @@ REMEDY_FOR_1970: Final = (
     "Check the sender's clock, and send `precision=s`, `ms` or `us` unless its timestamps are nanoseconds"
 )
 _DATABASES: Final = 5
+_UNKNOWN_NAMES: Final = 100
 _NAME_CHARACTERS: Final = 200
 
 T = TypeVar("T")
@@ -33,6 +34,24 @@ class Mistakes:
         self._mixed: OrderedDict[str, OrderedDict[str, int]] = OrderedDict()
         """When each database last took turns with another one in a stream."""
         self._dated_1970: OrderedDict[tuple[str, str], int] = OrderedDict()
+        self._unknown: set[str] = set()
+
+    def note_unknown(self, database: str) -> str | None:
+        """Note a write to a database that names no store. Return a warning the first time, for up to 100 names.
+
+        Many senders insist on a name of their own, so this is no lasting problem.
+        """
+        database = database[:_NAME_CHARACTERS]
+        if database in self._unknown or len(self._unknown) >= _UNKNOWN_NAMES:
+            return None
+        self._unknown.add(database)
+        create = (
+            f", or create the store with `PUT /v1/stores/{database}`" if valid_store_name(database) else ""
+        )
+        return (
+            f"there is no store {database!r}, so points for that database or bucket go to the store "
+            f"{DEFAULT_STORE!r}. If that is not intended, correct the name{create}"
+        )
 
     def note_databases(
         self, database: str, stream_ids: Iterable[str], stores: Container[str], now_ms: int

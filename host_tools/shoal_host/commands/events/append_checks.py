@@ -1,0 +1,156 @@
+"""Looks at a file before `shoal append` stores any of it, because a stored row cannot be taken back."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
+from itertools import chain, islice
+from typing import BinaryIO, Final
+
+from shoal.errors import (
+    EventDeleted,
+    EventIdReused,
+    Forbidden,
+    InvalidRequest,
+    ShoalError,
+    StreamNotFound,
+    StreamTombstoned,
+    Unavailable,
+    WrongExpectedVersion,
+)
+from shoal.store.api import Store, Streams
+from shoal.types import MAX_VERSION, Event, NewEvent
+from shoal_host.arguments.options import Target, environment
+from shoal_host.commands.events.append_lines import Appender
+from shoal_host.event_files.event_ids import RowIds, with_chained_ids
+from shoal_host.event_files.layout import TableOptions, find_layout
+from shoal_host.event_files.lines import Lines
+from shoal_host.event_files.records import Record
+from shoal_host.event_files.repeats import RUN_ROWS, Repeat, Repeats
+from shoal_host.terminal.exits import Failure, visible
+from shoal_host.terminal.output import note
+from shoal_host.terminal.progress import ProgressBar
+from shoal_host.terminal.prompts import ask_yes_no
+
+SAMPLE_EVENTS: Final = 500
+"""How many events are compared at each end of a stream, and on each side of the time of the file's first row."""
+NOTHING_STORED: Final = "nothing was appended"
+
+
+@contextmanager
+def rewound(file: BinaryIO) -> Iterator[None]:
+    """Return to the file's current offset after the block."""
+    start = file.tell()
+    try:
+        yield
+    finally:
+        file.seek(start)
+
+
+def confirm_names(file: BinaryIO, table: TableOptions) -> None:
+    """Ask before a row that looks like data becomes the column names. Raises Failure if the user declines."""
+    with rewound(file):
+        layout = find_layout(Lines(file, lambda _: None), table)
+    if layout.may_lack_names and not ask_yes_no(
+        "The table's first row looks like data. Use it as the column names, and do not store it?"
+    ):
+        raise Failure(f"{NOTHING_STORED}: add a line of column names above the first row")
+
+
+def holds_back_last_line(file: BinaryIO, *, is_table: bool) -> bool:
+    """Ask about a last line that may be half written, and return whether to leave it for a later import."""
+    with rewound(file):
+        file.seek(max(0, file.seek(0, os.SEEK_END) - 1))
+        last = file.read(1)
+    may_be_cut = last not in b'\r\n\0"' if is_table else last.isdigit()
+    return may_be_cut and not ask_yes_no(
+        "The last line has no line end, so it may be half written. Store it too?"
+    )
+
+
+def repeat_warning(
+    target: Target, streams: Iterable[tuple[str, Iterator[Record]]], work: ProgressBar, *, are_timed: bool
+) -> str | None:
+    """Return a warning if the import would store rows that a stream seems to have. Raises Unavailable."""
+    connection = AsyncExitStack()
+    with asyncio.Runner() as runner:
+        store = runner.run(connection.enter_async_context(environment().connect(target)))
+        try:
+            for stream_id, records in streams:
+                rows = (row for row in with_chained_ids(records, stream_id) if not row.is_units)
+                if not (first := list(islice(rows, RUN_ROWS))):
+                    continue
+                if not (pages := runner.run(_sample(store.streams, stream_id, first[0].event))):
+                    continue
+                repeats = Repeats(pages, first)
+                _compare(repeats, chain(first, rows), pages, work, are_timed=are_timed)
+                if repeat := runner.run(_first_new(store, repeats.found())):
+                    return _described(repeat)
+        except (InvalidRequest, Forbidden, StreamTombstoned):
+            # The import reports what is wrong with the file or the stream. A token that may not read can still append.
+            return None
+        except Unavailable as error:
+            error.facts["appended"] = 0
+            error.add_note(f"{NOTHING_STORED} before this")
+            raise
+        except ShoalError as error:
+            note(f"shoal: warning: the rows could not be compared with the stored events: {error.detail}")
+        finally:
+            runner.run(connection.aclose())
+    return None
+
+
+async def _sample(streams: Streams, stream_id: str, first: NewEvent) -> list[list[Event]]:
+    """Read the pages of a stream in which an earlier import of the same rows is most likely to be."""
+    try:
+        head = await streams.read_page(stream_id, None, SAMPLE_EVENTS)
+    except StreamNotFound:
+        return []
+    pages = [head]
+    if head.next is not None:
+        pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, "backward"))
+        if (time := first.occurred_at) is not None:
+            pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, since=time))
+            pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, "backward", until=time))
+    return [sorted(page.events, key=lambda event: event.version) for page in pages if page.events]
+
+
+def _compare(
+    repeats: Repeats, rows: Iterable[Record], pages: list[list[Event]], work: ProgressBar, *, are_timed: bool
+) -> None:
+    # The import stores the rows before a faulty line, and then reports that line.
+    with closing(RowIds(pages[0][0].stream_id)) as row_ids, suppress(InvalidRequest):
+        row_ids.remember(chain.from_iterable(pages))
+        for row in rows:
+            work.advance(1)
+            if repeats.follow(row):
+                chained_id = (row.misread or row.event).event_id
+                event = row_ids.with_id(row.event) if are_timed else row.event
+                repeats.compare(row._replace(event=event), (chained_id, event.event_id))
+
+
+async def _first_new(store: Store, found: list[Repeat]) -> Repeat | None:
+    """Return a repeat that the import would really store. The first, the middle and the last one are tried.
+
+    A stream may have a row twice already. An append with an impossible version stores nothing, but reports that.
+    """
+    for at in sorted({0, len(found) // 2, len(found) - 1}) if found else ():
+        record, stored = found[at]
+        try:
+            await Appender(reuses_ids=False).append(store, stored.stream_id, MAX_VERSION, [record.event])
+        except (WrongExpectedVersion, EventDeleted):
+            return found[at]
+        except EventIdReused:  # the import refuses this row, and says so
+            return None
+    return None
+
+
+def _described(repeat: Repeat) -> str:
+    record, stored = repeat
+    return (
+        f"this import would store rows again: line {record.line}, for example, seems to be "
+        f"{visible(stored.stream_id)}@{stored.version}. Rows are recognised only with the same type and options as "
+        "before, and files may overlap only with --time-column. Repeat the earlier options, or use another stream"
+    )

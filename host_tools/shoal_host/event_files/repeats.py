@@ -1,0 +1,151 @@
+"""Recognises rows that a stream seems to have already, although their event ids differ.
+
+An id depends on the options of an import, so rows are compared by what no option changes: the values in their cells.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from shoal.model.time.timestamps import parse_timestamp
+from shoal.types import Event
+from shoal_host.event_files.cells import number_reader
+from shoal_host.event_files.records import Record
+from shoal_host.event_files.tables import OCCURRED_AT
+
+RUN_ROWS: Final = 24
+"""How many consecutive rows must have equal values, if their times do not show that they are the same rows."""
+_ZONE_STEP_US: Final = 15 * 60 * 10**6
+_ZONES_APART_US: Final = 14 * 3600 * 10**6
+_PART_OF_TIME: Final = re.compile(r"\d\d?:\d\d|\d{1,4}([-./])\w{1,3}\1\d{1,4}\b|^1\d{9}(\d{3})*(\.\d+)?$")
+_NUMBER_READERS: Final = [
+    number_reader(sign, lambda _: None, with_commas_between=False) for sign in ("point", "comma")
+]
+
+_Values = frozenset[tuple[str, str]]
+
+
+class _Reading(NamedTuple):
+    """A row's values, and its time: as the event's own time, or as the text of the cells that look like one."""
+
+    values: _Values
+    time_us: int | None
+    time_text: str
+
+
+class Repeat(NamedTuple):
+    """A row of the file, and the stored event that it resembles."""
+
+    record: Record
+    stored: Event
+
+
+class Repeats:
+    """Compares a file's rows, in their order, with some `pages` of consecutive stored events.
+
+    `first` has the file's first `RUN_ROWS` rows, or all of a shorter file.
+    """
+
+    def __init__(self, pages: Sequence[Sequence[Event]], first: Sequence[Record]) -> None:
+        are_timed = first[0].event.occurred_at is not None
+        self._length = max(2, min(len(first), max(map(len, pages))))
+        self._recent: deque[_Reading] = deque(maxlen=self._length)
+        self._by_time: dict[_Reading, Event] = {}
+        self._by_run: dict[tuple[_Values, ...], tuple[_Reading, Event]] = {}
+        self._found: dict[str, Repeat] = {}
+        self._unclaimed = {event.event_id for page in pages for event in page}
+        self._values: set[_Values] = set()
+        runs: dict[int, tuple[tuple[_Values, ...], _Reading, Event]] = {}
+        for page in pages:
+            readings = [_stored_reading(event, are_timed=are_timed) for event in page]
+            for at, (reading, event) in enumerate(zip(readings, page, strict=True), 1):
+                self._values.add(reading.values)
+                if reading.values and (reading.time_us is not None or reading.time_text):
+                    self._by_time[reading] = event
+                if at >= self._length:
+                    runs[event.version] = _run(readings[at - self._length : at]), reading, event
+        # Values that hardly change, or that come in cycles, also recur in rows that are really new.
+        counts = Counter(run for run, _, _ in runs.values())
+        for run, reading, event in runs.values():
+            if counts[run] == 1 and len(set(run)) >= max(2, self._length // 3):
+                self._by_run[run] = reading, event
+
+    def follow(self, record: Record) -> bool:
+        """Take the file's next row. Return whether a stored event has its values, in which case call `compare`."""
+        time = record.event.occurred_at
+        time_us = None if time is None else parse_timestamp(time, "occurred_at")
+        self._recent.append(_reading(record.event.data, time_us))
+        return self._recent[-1].values in self._values
+
+    def compare(self, record: Record, ids: Iterable[str | None]) -> None:
+        """Look for an event that resembles the latest row. The import recognises that row by any of `ids`."""
+        self._unclaimed.difference_update(ids)
+        reading = self._recent[-1]
+        stored = self._by_time.get(reading)
+        if stored is None and (run := self._by_run.get(_run(self._recent))) and _may_be_same(reading, run[0]):
+            stored = run[1]
+        if stored is not None:
+            self._found.setdefault(stored.event_id, Repeat(record, stored))
+
+    def found(self) -> list[Repeat]:
+        """Return the rows that resemble an event which the import does not recognise as one of the file's rows."""
+        return [repeat for event_id, repeat in self._found.items() if event_id in self._unclaimed]
+
+
+def _run(readings: Iterable[_Reading]) -> tuple[_Values, ...]:
+    return tuple(reading.values for reading in readings)
+
+
+def _may_be_same(one: _Reading, other: _Reading) -> bool:
+    """Return whether other options for times could have made both readings from the same row."""
+    if one.time_us is not None and other.time_us is not None:
+        apart_us = abs(one.time_us - other.time_us)
+        return apart_us <= _ZONES_APART_US and apart_us % _ZONE_STEP_US == 0
+    if one.time_us is None and other.time_us is None:
+        return one.time_text == other.time_text
+    return bool((one if one.time_us is None else other).time_text)
+
+
+def _stored_reading(event: Event, *, are_timed: bool) -> _Reading:
+    """An event does not say whether its time is its own or the node's, unless it came from a time column."""
+    untimed = _reading(event.data_raw, None)
+    is_own = f'"{OCCURRED_AT}"'.encode() in (event.metadata_raw or b"") or (
+        are_timed and not untimed.time_text
+    )
+    return _Reading(untimed.values, event.clock_us, "") if is_own else untimed
+
+
+def _reading(data: bytes, time_us: int | None) -> _Reading:
+    values, times = set(), []
+    for name, text in _cells(data):
+        if _PART_OF_TIME.search(text):
+            times.append(text)
+        elif (value := _plain(text)) is not None:
+            values.add((name.casefold(), value))
+    return _Reading(frozenset(values), time_us, " ".join(sorted(times)) if time_us is None else "")
+
+
+def _cells(data: bytes) -> Iterator[tuple[str, str]]:
+    try:
+        decoded: Any = msgspec.json.decode(data)
+    except (ValueError, RecursionError):  # binary data has no cells
+        return
+    for name, value in decoded.items() if isinstance(decoded, dict) else [("", decoded)]:
+        if value is not None:
+            yield name, str(value)
+
+
+@lru_cache(maxsize=1024)
+def _plain(text: str) -> str | None:
+    """Return one spelling for a cell, whether it was read as text or as a number. None means no reading."""
+    for read in _NUMBER_READERS:
+        with suppress(ValueError):
+            return None if (number := read(text)) is None else repr(float(number))
+    return text

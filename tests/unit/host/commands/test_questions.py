@@ -1,0 +1,115 @@
+"""Commands that would lose or duplicate events ask on a real terminal, and warn in scripts."""
+
+from __future__ import annotations
+
+import os
+import pty
+import select
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+from shoal.errors import Forbidden
+from shoal.model.machine.retention_policies import with_archive
+from shoal.types import RetentionPolicy
+from tests.support.fixtures.cli import Shell
+
+ARCHIVING = with_archive(RetentionPolicy("s", "s", None, 10, None), "usb")
+SCRIPT = """
+import fcntl, sys, termios
+from shoal_host.arguments.options import Environment
+from shoal_host.group import main
+from tests.unit.host.commands.test_questions import prepared
+
+fcntl.ioctl(0, termios.TIOCSCTTY)
+shoal = prepared()
+try:
+    main(sys.argv[1:], obj=Environment(connect=lambda target: shoal.store))
+finally:
+    print("stored", shoal.json("streams").get("streams"), flush=True)
+"""
+
+
+def prepared() -> Shell:
+    """Return a store whose stream has two rows of a table, and a policy that is listed with an archive."""
+    shoal = Shell()
+    shoal("append", "s", "t", "-", "--format", "csv", "--deduplicate", stdin="c\n1\n2\n")
+
+    async def policies() -> list[RetentionPolicy]:
+        return [ARCHIVING]
+
+    shoal.store.retention.list = policies  # type: ignore[method-assign]
+    return shoal
+
+
+def on_terminal(arguments: list[str], keys: bytes) -> tuple[int, str]:
+    """Run a command on its own terminal, type `keys` at its question, and return its exit code and the screen."""
+    ours, theirs = pty.openpty()
+    words = [sys.executable, "-c", SCRIPT, *arguments]
+    streams = [(os.POSIX_SPAWN_DUP2, theirs, number) for number in range(3)]
+    pid = os.posix_spawn(sys.executable, words, os.environ, file_actions=streams, setsid=True)
+    os.close(theirs)
+    screen = b""
+    try:
+        while select.select([ours], [], [], 60)[0] and (more := os.read(ours, 4096)):
+            screen += more
+            if keys and b"[y/N]: " in screen:
+                keys = keys[os.write(ours, keys) :]
+    except OSError:  # the command has closed the terminal
+        pass
+    finally:
+        os.close(ours)  # this hangs up on a command that still waits
+        status = os.waitpid(pid, 0)[1]
+    return os.waitstatus_to_exitcode(status), screen.decode()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("keys", "code"), [(b"y\n", 0), (b"n\n", 1), (b"\x03", 130), (b"\x04", 130)])
+@pytest.mark.parametrize(
+    ("words", "table", "said", "done"),
+    [
+        ("delete s", "", "Delete s? Its 2 events cannot be brought back.", "stored []"),
+        ("retention set s --max-count 5", "", "add --archive usb", "events of"),
+        ("append s other --file", "c\n1\n2\n", "would store rows again", "'version': 3"),
+        ("append s t --file", "7,8\n5,6\n", "first row looks like data", "'version': 2"),
+        ("append s t --file", "c\n1\n2\n3", "may be half written. Store it too?", "'version': 2"),
+    ],
+)
+def test_only_a_yes_goes_ahead(tmp_path: Path, words, table, said, done, keys, code) -> None:
+    (file := tmp_path / "log.csv").write_text(table)
+    ended, screen = on_terminal([*words.split(), *([str(file)] if table else [])], keys)
+    assert said in screen
+    assert (done in screen) == (code == 0)
+    assert code == 0 or "'version': 1" in screen
+    assert ended == (0 if "held back line 4" in screen and code == 1 else code)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", ["delete s", "append s other --file"])
+def test_yes_skips_the_question_but_not_the_warning(tmp_path: Path, words: str) -> None:
+    (file := tmp_path / "log.csv").write_text("c\n1\n2")
+    code, screen = on_terminal([*words.split(), *([str(file)] if "--file" in words else []), "--yes"], b"n\n")
+    assert (code, "[y/N]" in screen, "warning: " in screen) == (0, False, True)
+
+
+def refuse() -> NoReturn:
+    raise Forbidden("the token is limited to some streams")
+
+
+@pytest.mark.parametrize(
+    ("listing", "warning"), [(None, "the archive 'usb' will not get"), (refuse, "may not list policies")]
+)
+def test_a_script_deletes_with_a_warning(listing: Callable[[], NoReturn] | None, warning: str) -> None:
+    shoal = prepared()
+    shoal.store.retention.list = listing or shoal.store.retention.list  # type: ignore[method-assign]
+    result = shoal("delete", "s")
+    assert (result.stdout, warning in result.stderr) == ("deleted s\n", True)
+
+
+def test_a_stream_without_an_archive_is_deleted_without_a_warning() -> None:
+    shoal = prepared()
+    shoal("append", "other", "t", "1")
+    assert shoal("delete", "other").stderr == ""
