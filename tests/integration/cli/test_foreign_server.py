@@ -13,7 +13,7 @@ from tests.support.fixtures.cli import run
 
 @pytest.mark.parametrize("body", ["<html>My router</html>", '{"status": "ok"}'])
 @pytest.mark.parametrize(
-    "command", ["doctor", "cluster status", "cluster time", "cluster confirm", "cluster remove n2"]
+    "command", ["doctor", "status", "cluster status", "cluster time", "cluster confirm", "cluster remove n2"]
 )
 async def test_a_server_that_accepts_every_request_is_not_taken_for_a_node(command: str, body: str) -> None:
     async def respond(_: web.BaseRequest) -> web.StreamResponse:

@@ -12,11 +12,13 @@ import pytest
 from click.testing import CliRunner
 
 from shoal import __version__, connect
+from shoal.errors import NoLeader
 from shoal.http.board_health import Space, read_health
 from shoal.http.routes.admin import operations
 from shoal_host.admin import cluster_client
 from shoal_host.group import SECTIONS, main
 from tests.integration.cli.test_cluster import shoal
+from tests.integration.cluster.test_witness import site
 from tests.support.fixtures import tokens
 from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
 from tests.support.fixtures.cluster import in_process_cluster
@@ -242,3 +244,28 @@ async def test_a_cluster_through_a_follower_until_it_has_no_leader(tmp_path, mon
             await asyncio.sleep(0.05)
         found = await report(url, code=5)
         assert (found["cluster"]["may_fail"], found["store"]["events"], found["alarms"]) == (None, 1, None)
+
+
+@pytest.mark.slow
+async def test_a_witness_shows_the_store_of_the_other_members(tmp_path, monkeypatch):
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
+        leader = await site(cluster)
+        await leader.http.append("oven", 1)
+        witness = cluster.up["w"]
+        found = await report(witness.http.url)
+        assert (found["node"]["role"], found["store"]["events"], found["not_checked"]) == ("witness", 1, [])
+        for name in ("n1", "n2"):
+            await cluster.stop(name)
+        while (await witness.view())["quorum"]["margin"] >= 0:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        assert (await report(witness.http.url, code=5))["store"]["events"] is None
+
+
+async def test_a_leader_that_cannot_confirm_reads_is_unavailable(node, monkeypatch):
+    async def refuse(_self, consistency):
+        if consistency != "local":
+            raise NoLeader("the leader has just been lost")
+
+    monkeypatch.setattr("shoal.store.pipeline.context.StoreContext.read_barrier", refuse)
+    found = await report(node.url, code=5)
+    assert (found["ok"], found["alarms"], found["store"]["events"]) == (False, None, 0)

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import click
 
-from shoal.errors import ShoalError
+from shoal.errors import ShoalError, Unavailable
 from shoal_host.admin.cluster_client import ClusterClient, View, reported_views, with_cluster
 from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, on_jetstream, release_of
 from shoal_host.arguments.options import Target, examples, target_options
@@ -56,7 +56,9 @@ async def _ask(client: ClusterClient, store: str) -> Survey:
 
 
 def _exit_code(survey: Survey, report: dict[str, Any]) -> int:
-    if not accepts_writes(diagnose(survey.responses)):
+    # A leader notices only after some seconds that it has lost its quorum or NATS, but it stops answering at once.
+    is_stalled = not report["ok"] and isinstance(survey.parts["subscriptions"], Unavailable)
+    if is_stalled or not accepts_writes(diagnose(survey.responses)):
         return UNAVAILABLE
     # Of the problems of a cluster that accepts writes, only damage is an error.
     if any(each["level"] == "error" for each in report["problems"]):

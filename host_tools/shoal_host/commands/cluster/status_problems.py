@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from shoal.errors import Forbidden, NoLeader, NotFound, ShoalError, Unavailable
+from shoal.errors import Forbidden, NotFound, ShoalError, Unavailable
 from shoal_host.admin.cluster_client import reported_views
-from shoal_host.admin.diagnosis import Finding, Level, best_view, diagnose
+from shoal_host.admin.diagnosis import Finding, Level, accepts_writes, best_view, diagnose
 from shoal_host.commands.cluster.doctor import Check, _problems, event_times
 from shoal_host.commands.cluster.status_survey import Answer, Survey, lacks_route
 from shoal_host.terminal.reading_line import human_bytes
@@ -51,7 +51,9 @@ def find_problems(survey: Survey) -> list[Finding]:
         # A node's health repeats failing connectors and archives, but this machine may not reach that node.
         if not any(each.what.partition(": ")[0] in other for other in said)
     ]
-    found = [*of_cluster, *of_nodes, *_from(survey.clock), *of_store, *_failures(survey)]
+    found = [*of_cluster, *of_nodes, *_from(survey.clock), *of_store]
+    if accepts_writes(of_cluster):  # Otherwise the cluster's error explains why requests fail.
+        found += _failures(survey)
     return sorted(dict.fromkeys(found), key=lambda each: _LEVELS.index(each.level))
 
 
@@ -86,10 +88,10 @@ def _unchecked(survey: Survey) -> Iterator[tuple[str, str]]:
             yield f"the health of {member['id']}", "this machine gets no answer from there"
 
 
-def named(names: list[str], between: str = ", ") -> str:
+def named(names: list[str]) -> str:
     """Join the first few of `names`, and count the rest."""
     more = len(names) - _SUBJECTS_NAMED
-    return between.join(names[:_SUBJECTS_NAMED]) + (f" and {more:,} more" if more > 0 else "")
+    return ", ".join(names[:_SUBJECTS_NAMED]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def counted(count: int, noun: str) -> str:
@@ -110,13 +112,15 @@ def _failures(survey: Survey) -> Iterator[Finding]:
     failed = [
         what
         for what, error in _errors(survey)
-        if not isinstance(error, Forbidden | NotFound | NoLeader)
+        if not isinstance(error, Forbidden | NotFound)
         # A witness has no stores, and refuses questions about them.
         and not (isinstance(error, Unavailable) and "is a witness" in error.detail)
     ]
     if failed:
         what = f"the node failed to report {named(failed)}"
-        yield Finding("warning", what, "try again, and see the node's log if this persists")
+        yield Finding(
+            "warning", what, "try again; if this persists, run `shoal doctor` and see the node's log"
+        )
 
 
 def _from(checks: Iterable[Check]) -> Iterator[Finding]:

@@ -114,7 +114,8 @@ class _StoreQuestions:
         return {field: []} if self.is_leader and lacks_route(answer) else answer
 
     async def _counts(self) -> Answer:
-        consistency = f"consistency={'leader' if self.has_leader else 'local'}"
+        # A leader's own numbers are current, and need no answer from other nodes or from NATS.
+        consistency = f"consistency={'leader' if self.has_leader and not self.is_leader else 'local'}"
         counts = await self._get(f"counts?{consistency}", "events")
         if not lacks_route(counts):
             return counts
