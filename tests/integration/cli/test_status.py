@@ -15,6 +15,7 @@ from shoal import __version__, connect
 from shoal.errors import NoLeader
 from shoal.http.board_health import Space, read_health
 from shoal.http.routes.admin import operations
+from shoal.node.node import Node
 from shoal_host.admin import cluster_client
 from shoal_host.group import SECTIONS, main
 from tests.integration.cli.test_cluster import shoal
@@ -178,7 +179,7 @@ async def test_the_forecast_is_shown(node, monkeypatch):
     async def forecast(_self, *, names):
         return 412.5, []
 
-    monkeypatch.setattr("shoal.node.node.Node.forecast", forecast)
+    monkeypatch.setattr(Node, "forecast", forecast)
     assert "free, full in about 412 days\n" in (await shoal("status", "--url", node.url)).stdout
 
 
@@ -269,3 +270,12 @@ async def test_a_leader_that_cannot_confirm_reads_is_unavailable(node, monkeypat
     monkeypatch.setattr("shoal.store.pipeline.context.StoreContext.read_barrier", refuse)
     found = await report(node.url, code=5)
     assert (found["ok"], found["alarms"], found["store"]["events"]) == (False, None, 0)
+
+
+async def test_a_full_disk_is_one_problem(node, board, monkeypatch):
+    board.update(disk=Space(8 * 10**9, 10**6, 0.9999, "critical"))
+    info = Node.info
+    monkeypatch.setattr(Node, "info", lambda self: info(self) | {"disk_full": True})
+    text = (await shoal("status", "--url", node.url, code=1)).stdout
+    assert "1.0 MB of 8.0 GB free, too little for appends\n" in text
+    assert text.endswith("1 problem needs attention.\n")

@@ -7,9 +7,12 @@ import json
 
 import pytest
 
+import shoal
 from tests.released.conftest import commit, release  # noqa: F401 - fixtures
 from tests.released.test_alarms_of_releases import released_node
 from tests.support.fixtures.cli import run
+from tests.support.fixtures.http_node import running_node
+from tests.support.released import data as kept
 
 
 @pytest.mark.slow
@@ -22,3 +25,18 @@ async def test_a_released_node_is_shown_without_a_guessed_number_of_events(relea
     assert found["store"] == {"name": "main", "streams": 1, "events": None}
     assert (found["node"]["version"], found["connectors"]) == ("0.1.0", [])
     assert "the number of events" in found["not_checked"][-1]["what"]
+
+
+@pytest.mark.slow
+async def test_the_numbers_of_an_old_store_are_those_that_can_be_read(commit, tmp_path):  # noqa: F811
+    async with running_node(kept.unpack(commit, kept.BOARD, tmp_path / "board")) as node:
+        result = await asyncio.to_thread(run, "status", "--url", node.url, "--json")
+        async with shoal.connect(node.url) as store:
+            streams = (await store.streams.list_page(count=1_000)).streams
+            events = [len(await store.streams.read(each.stream_id, 0, 100_000)) for each in streams]
+    assert sum(events) < sum(each.version + 1 for each in streams), "nothing was removed from this store"
+    assert json.loads(result.stdout)["store"] == {
+        "name": "main",
+        "streams": len(streams),
+        "events": sum(events),
+    }
