@@ -363,6 +363,7 @@ class ClusterMonitor:
         - `match_index`, `lag`: a member's replication progress, in entries. Null unless this node is the leader.
         - `margin`: how many more voters may fail while writes still work. Negative without a quorum.
         - `conflict`: a description of other nodes that share this node's identity, or "".
+        - `plain_http`: whether other machines reach this node's API without HTTPS.
         - `status`: a description of what is wrong with this node, or "".
         """
         core, info, obstacle = self._driver.core, self._node.info(), self.why_unavailable()
@@ -386,6 +387,7 @@ class ClusterMonitor:
             ],
             "removed": self.removed,
             "conflict": self._conflict(),
+            "plain_http": self._node.config.plain_http,
             "status": self._node.journal_only.status or ("" if obstacle is None else obstacle.detail),
         }
 

@@ -8,12 +8,18 @@ from typing import Final, Literal
 
 import msgspec
 
+from shoal.base.address import is_loopback, split_address
 from shoal.types import Limits
 
 Mode = Literal["single", "cluster", "jetstream"]
 
 DEFAULT_STORE: Final = "main"
 DEFAULT_JETSTREAM_CLUSTER: Final = "default"
+HTTPS_ADVICE: Final = (
+    'set SHOAL_HTTP_TLS=cluster, or http.tls = "cluster" in the configuration, and restart one node at a time. '
+    "Clients then need https:// URLs, and the cluster's ca.pem in SHOAL_CA_FILE"
+)
+"""How to make a cluster's nodes serve HTTPS with the certificates that they have."""
 _MIB: Final = 1024 * 1024
 
 
@@ -152,6 +158,12 @@ class Config(msgspec.Struct, frozen=True):
             writer_pool_size=own.writer_pool_size or self.writer_pool_size,
             reader_pool_size=own.reader_pool_size or self.reader_pool_size,
         )
+
+    @property
+    def plain_http(self) -> bool:
+        """Whether this node of a cluster serves other machines without HTTPS, although it has a certificate."""
+        unencrypted = self.mode == "cluster" and self.http.tls_cert is None
+        return unencrypted and not is_loopback(split_address(self.listen)[0])
 
     @property
     def initial_cluster_size(self) -> int:

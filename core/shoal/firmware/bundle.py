@@ -26,6 +26,8 @@ PYTHON_PREFIX: Final = "Python "
 """The text that precedes the firmware's Python version in the manifest's `description` field."""
 INTERFACES_PREFIX: Final = "interfaces "
 """The text that precedes the list of enabled hardware interfaces in the manifest's `description` field."""
+OVERLAY_PREFIX: Final = "overlay "
+"""The text that precedes the hashes of the paths of the overlay's files in the manifest's `description` field."""
 
 # The path to the manifest in a CMS signature (RFC 5652). Each entry lists the DER tags of consecutive elements at one
 # level of nesting. The parser descends into the last of those elements.
@@ -48,7 +50,7 @@ class Bundle(NamedTuple):
 
     `feature_level` is the highest feature level (data format version) that the bundled firmware can read. `python` is
     the firmware's Python version, such as `3.13`, or None if not stated. `interfaces` lists the hardware interfaces
-    that the firmware enables.
+    that the firmware enables, and `overlay` the path hashes of `Release.overlay`.
     """
 
     compatible: str
@@ -61,6 +63,7 @@ class Bundle(NamedTuple):
     root_hash: bytes
     python: str | None = None
     interfaces: tuple[str, ...] = ()
+    overlay: tuple[str, ...] = ()
 
 
 def read_bundle(path: Path) -> Bundle:
@@ -141,6 +144,7 @@ def _parse_manifest(text: str, signature_offset: int) -> Bundle:
     description = values.get(("[update]", "description"), "")
     python = re.match(PYTHON_PREFIX + r"(3\.[0-9]{1,3})(,|$)", description)
     interfaces = re.search(INTERFACES_PREFIX + "([a-z0-9 -]{1,128})", description)
+    overlay = re.search(OVERLAY_PREFIX + "([0-9a-f ]{1,1024})", description)
     return Bundle(
         compatible=field("update", "compatible", _NAME),
         version=field("update", "version", _NAME),
@@ -157,4 +161,5 @@ def _parse_manifest(text: str, signature_offset: int) -> Bundle:
         root_hash=bytes.fromhex(field("bundle", "verity-hash", _DIGEST)),
         python=python[1] if python else None,
         interfaces=tuple(interfaces[1].split()) if interfaces else (),
+        overlay=tuple(overlay[1].split()) if overlay else (),
     )

@@ -9,6 +9,13 @@ import msgspec
 Selector = Literal["u-boot", "tryboot"]
 
 
+class OverlayFile(msgspec.Struct, frozen=True):
+    """A file that an overlay added to an image. `name` is its path in the image, which may be shortened."""
+
+    path_hash: str
+    name: str
+
+
 class Release(msgspec.Struct, frozen=True):
     """A version of the firmware for one kind of board.
 
@@ -16,6 +23,7 @@ class Release(msgspec.Struct, frozen=True):
     - `selector`: the mechanism that chooses the slot to boot.
     - `feature_level`: the highest feature level (data format version) that this firmware can read.
     - `interfaces`: the optional interfaces of the pin header that `shoal image build --enable` turned on.
+    - `overlay`: the files that `shoal image build --overlay` added, or a sample of them if they are many.
     """
 
     board: str
@@ -24,6 +32,7 @@ class Release(msgspec.Struct, frozen=True):
     selector: Selector
     feature_level: int
     interfaces: tuple[str, ...] = ()
+    overlay: tuple[OverlayFile, ...] = ()
 
     @property
     def compatible(self) -> str:

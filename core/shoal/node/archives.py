@@ -6,6 +6,7 @@ If a directory fails or hangs, the events bound for it are not removed. Other re
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -26,6 +27,7 @@ FAILURE_REPORTED_S: Final = 900.0
 """How long the health report shows a failed archive write, unless the write is retried."""
 
 _REMEDY: Final = "start it with --archive {}=DIR, or add that to `archives` in its configuration"
+_SANDBOX: Final = "If the node is a systemd service, run `sudo shoal service install` again to give it access"
 _log = logging.getLogger("shoal.node")
 
 
@@ -171,11 +173,13 @@ def _reason(outcome: object, path: Path) -> str | None:
         case TimeoutError():
             why = "does not respond. Check the disk or the share's server"
         case FileNotFoundError():
-            why = "is missing. Mount its disk, or correct `archives` in the node's configuration"
+            why = f"is missing. Mount its disk, or correct `archives` in the node's configuration. {_SANDBOX}"
         case OSError(errno=number) if number in NO_SPACE:
             why = "is full. Free some space, or mount another disk there"
         case OSError():
             why = f"failed ({outcome.strerror}). Check the disk, and that the node's user may write there"
+            if outcome.errno in {errno.EACCES, errno.EROFS}:
+                why += f". {_SANDBOX}"
         case InvalidRequest():
             why = "cannot hold an event of this size. Use `shoal backup`, and a policy without an archive"
         case ShoalError():

@@ -22,6 +22,7 @@ from shoal import telemetry
 from shoal.base.address import is_loopback, join_address, split_address
 from shoal.base.clock import Clock, SystemClock
 from shoal.config import Config
+from shoal.config.settings import HTTPS_ADVICE
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
 from shoal.http import Connections, Service
 from shoal.http.feature import LeaderWork
@@ -156,6 +157,8 @@ class Shoald:
         await self._restore_time()
         for note in (*self._node.notes, *notes_of(config.limits)):
             _log.warning("%s", note)
+        if config.plain_http:
+            _log.warning("clients use plain HTTP, so tokens and events are not encrypted: %s", HTTPS_ADVICE)
         self._service = Service(
             self._node, config, tokens, now_ms=clock.epoch_ms, cluster=self._cluster, features=FEATURES
         )

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
+from urllib.parse import urlsplit
 
+from shoal.base.address import is_loopback
+from shoal.config.settings import HTTPS_ADVICE
 from shoal.errors import Forbidden, ShoalError, Unauthorized
 from shoal_host.admin.cluster_client import NodeResponse, View, reported_views
 
@@ -69,6 +72,25 @@ def diagnose(responses: Sequence[NodeResponse]) -> list[Finding]:
     ]
     order = ("error", "warning", "info")
     return sorted(findings, key=lambda finding: order.index(finding.level))
+
+
+def plain_http(responses: Sequence[NodeResponse]) -> list[Finding]:
+    """Return a warning if nodes serve other machines without HTTPS, although they have certificates.
+
+    This is no part of `diagnose`, because such a cluster is healthy, and its owner may have chosen this.
+    """
+    names = sorted({view["node_id"] for view in reported_views(responses) if _serves_plain_http(view)})
+    what = f"clients of {', '.join(names)} use plain HTTP, so tokens and events are not encrypted"
+    return [Finding("warning", what, HTTPS_ADVICE)] if names else []
+
+
+def _serves_plain_http(view: View) -> bool:
+    if "plain_http" in view:
+        return bool(view["plain_http"])
+    # An earlier release shows it only by its URL. A node without peer addresses has no cluster's certificate.
+    own = (each for each in view["members"] if each["id"] == view["node_id"] and each["addresses"])
+    urls = () if on_jetstream(view) else (urlsplit(each["url"]) for each in own)
+    return any(url.scheme == "http" and not is_loopback(url.hostname or "") for url in urls)
 
 
 def accepts_writes(findings: Iterable[Finding]) -> bool:

@@ -28,6 +28,7 @@ from shoal_host.image.compilers import (
 )
 from shoal_host.image.downloads import install_wheels, unpack_debian
 from shoal_host.image.keys import KEYRING_FILE
+from shoal_host.image.overlay_record import record_overlay
 from shoal_host.image.pi_hardware import ALWAYS_ON
 from shoal_host.image.programs import require, run
 from shoal_host.image.sbom import SBOM_FILE, make_sbom
@@ -53,14 +54,19 @@ _NOT_IN_BASE: Final = ("README.md", "system.conf.in")
 
 
 def new_release(
-    board: str, version: str, selector: Selector = "u-boot", interfaces: Collection[str] = ()
+    board: str,
+    version: str,
+    selector: Selector = "u-boot",
+    interfaces: Collection[str] = (),
+    overlay: Path | None = None,
 ) -> Release:
     """Return the `Release` record for a firmware image that contains this version of shoal.
 
     The build time is a constant, so that builds are reproducible.
     """
     optional = tuple(sorted(set(interfaces) - {ALWAYS_ON}))
-    return Release(board, version, BUILD_EPOCH_US // 1_000_000, selector, LATEST_LEVEL, optional)
+    added = () if overlay is None else record_overlay(overlay)
+    return Release(board, version, BUILD_EPOCH_US // 1_000_000, selector, LATEST_LEVEL, optional, added)
 
 
 def build_image(

@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from shoal.firmware.bundle import (
     INTERFACES_PREFIX,
     LEVEL_PREFIX,
+    OVERLAY_PREFIX,
     PYTHON_PREFIX,
     SLOT_CLASSES,
     Bundle,
@@ -19,6 +20,7 @@ from shoal.firmware.release import Extent, ImageManifest, Release
 from shoal_host.image.card_image import read_extent, read_manifest
 from shoal_host.image.certificates import describe_keyring
 from shoal_host.image.keys import read_certificates, require_key
+from shoal_host.image.overlay_record import hashes_of
 from shoal_host.image.programs import require, run
 from shoal_host.image.sources import card_layout
 from shoal_host.terminal.exits import DAMAGED, DENIED, USAGE, Failure
@@ -124,6 +126,8 @@ def _manifest(release: Release | Bundle, python: str | None) -> str:
     facts = [PYTHON_PREFIX + python] if python else []
     if release.interfaces:
         facts.append(INTERFACES_PREFIX + " ".join(release.interfaces))
+    if overlay := release.overlay if isinstance(release, Bundle) else hashes_of(release.overlay):
+        facts.append(OVERLAY_PREFIX + " ".join(overlay))
     description = f"description={', '.join(facts)}\n" if facts else ""
     return (
         f"[update]\ncompatible={release.compatible}\nversion={release.version}\n{description}"

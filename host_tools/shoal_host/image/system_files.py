@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -42,13 +42,20 @@ def add_system_files(root: Path, release: Release, modules: Iterable[str]) -> No
     add_file(root, "etc/rauc/system.conf", rauc_config(card_layout(), release).encode())
 
 
+def files_in(source: Path) -> Iterator[Path]:
+    """Yield the files and links below `source` that belong in an image."""
+    for path in source.rglob("*"):
+        if path.is_symlink() or (path.is_file() and "__pycache__" not in path.relative_to(source).parts):
+            yield path
+
+
 def add_directory(root: Path, source: Path, name: str = ".") -> None:
     """Copy the files in `source` to the directory `name` of the root file system."""
-    for path in source.rglob("*"):
+    for path in files_in(source):
         relative = name / path.relative_to(source)
         if path.is_symlink():
             _vacate(root, relative).symlink_to(path.readlink())
-        elif path.is_file() and "__pycache__" not in relative.parts:
+        else:
             add_file(root, relative, path.read_bytes(), executable=bool(path.stat().st_mode & 0o100))
 
 

@@ -14,6 +14,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -28,8 +29,17 @@ from shoal.system.durable import write_durably
 from shoal_host.local.data_dir import in_use
 from shoal_host.local.node import require_free
 from shoal_host.local.service_python import Installation
+from shoal_host.local.writable_directories import (
+    Account,
+    Directory,
+    directories_of,
+    is_unused,
+    obstacles,
+    with_access,
+)
 from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, USAGE, Failure
 from shoal_host.terminal.output import print_status
+from shoal_host.terminal.risks import warn
 
 NODE: Final = "shoald.service"
 AGENT: Final = "shoal-agent.service"
@@ -91,7 +101,8 @@ def plan_install(system: System, installation: Installation, listen: str | None)
         listen = DEFAULT_LISTEN
     if listen is not None:
         settings = _with_variable(settings, "SHOAL_LISTEN", listen)
-    config = _config(settings)
+    config = _config(system, settings)
+    directories = directories_of(config, DATA_DIR, system.root)
     data_dir = system.path(DATA_DIR / config.data_dir)
     port = split_address(config.listen)[1]
     if port == 0 or listen not in {None, config.listen}:
@@ -111,12 +122,14 @@ def plan_install(system: System, installation: Installation, listen: str | None)
                 f"the data directory {data_dir} is missing: mount or create it, or correct {file}", USAGE
             )
         steps.append(Step(f"create {data_dir}", partial(_make_data_dir, system, data_dir)))
+    steps += [_ownership(system, each) for each in directories]
     # Create the tokens before writing the settings, so that the node never listens on the LAN without a token.
     token_steps, summary = _plan_tokens(system, data_dir)
     steps += token_steps
     steps += _writing(file, settings, 0o600)
-    for name in (NODE, AGENT):
-        steps += _writing(system.path(_UNIT_DIR / name), _unit(name, installation, config), 0o644)
+    node_unit = with_access(_unit(NODE, installation, config), directories)
+    steps += _writing(system.path(_UNIT_DIR / NODE), node_unit, 0o644)
+    steps += _writing(system.path(_UNIT_DIR / AGENT), _unit(AGENT, installation, config), 0o644)
     steps.append(system.command("systemctl", "enable", NODE, AGENT))
     if system.running:
         steps.append(system.command("systemctl", "daemon-reload"))
@@ -179,12 +192,48 @@ def _refuse_foreign_unit(file: Path) -> None:
         )
 
 
-def _config(settings: str) -> Config:
+def _config(system: System, settings: str) -> Config:
+    variables = {"SHOAL_DATA_DIR": str(DATA_DIR)} | _archives_of_drop_ins(system) | _variables(settings)
+    if (name := variables.get("SHOAL_CONFIG")) and (file := system.path(DATA_DIR / name)).exists():
+        variables["SHOAL_CONFIG"] = str(file)
     try:
-        return read_config({}, {"SHOAL_DATA_DIR": str(DATA_DIR)} | _variables(settings))
+        return read_config({}, variables)
     except ConfigError as error:
         error.add_note(f"correct --listen or {SETTINGS}")
         raise
+
+
+def _archives_of_drop_ins(system: System) -> dict[str, str]:
+    """Return the variable SHOAL_ARCHIVES if it was set with `systemctl edit`."""
+    text = "\n".join(map(_read, sorted(system.path(_UNIT_DIR / f"{NODE}.d").glob("*.conf"))))
+    words = []
+    for line in re.findall(r"(?m)^\s*Environment\s*=(.*SHOAL_ARCHIVES=.*)", text):
+        with suppress(ValueError):  # systemd also ignores an assignment with an open quote
+            words += shlex.split(line.replace("%%", "%"))
+    return _variables("\n".join(word for word in words if word.startswith("SHOAL_ARCHIVES=")))
+
+
+def _account(system: System) -> Account | None:
+    """Return the service's user if it exists and this process may give files to it."""
+    found = re.search(r"(?m)^shoal:[^:]*:(\d+):(\d+):", _read(system.path(Path("/etc/passwd"))))
+    return Account(int(found[1]), int(found[2])) if found and os.geteuid() == 0 else None
+
+
+def _ownership(system: System, directory: Directory) -> Step:
+    """Return the step that gives an unused directory to the service's user, and warns if that user cannot write."""
+    gives = is_unused(directory)
+
+    def apply() -> None:
+        if (account := _account(system)) is None:
+            warn([f"{directory.path} was not checked: make sure that the user shoal may write there"])
+            return
+        if gives:
+            with suppress(OSError):  # FAT and some shares refuse it, which `obstacles` then reports
+                os.chown(directory.here, *account, follow_symlinks=False)
+        warn(list(obstacles(directory, account)))
+
+    what = "give the user shoal the empty directory" if gives else "check that the user shoal may write to"
+    return Step(f"{what} {directory.here}", apply)
 
 
 def _make_data_dir(system: System, data_dir: Path) -> None:
@@ -192,9 +241,8 @@ def _make_data_dir(system: System, data_dir: Path) -> None:
     data_dir.mkdir(mode=0o700)
     # The `chown` needs root and an existing `shoal` user. Without it, systemd sets the directory's owner when it starts
     # the node (StateDirectory=).
-    account = re.search(r"(?m)^shoal:[^:]*:(\d+):(\d+):", _read(system.path(Path("/etc/passwd"))))
-    if account and os.geteuid() == 0:
-        os.chown(data_dir, int(account[1]), int(account[2]))
+    if account := _account(system):
+        os.chown(data_dir, *account)
 
 
 def _plan_tokens(system: System, data_dir: Path) -> Plan:

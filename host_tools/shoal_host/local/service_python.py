@@ -16,7 +16,9 @@ import msgspec
 import shoal
 from shoal_host.terminal.exits import USAGE, Failure
 
-_HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 - only compared
+HOMES: Final = ("/home", "/root", "/run/user")
+TEMPORARY: Final = ("/tmp", "/var/tmp")  # noqa: S108 - only compared
+_HIDDEN: Final = HOMES + TEMPORARY
 """The directories that ProtectHome= and PrivateTmp= hide from a service."""
 
 

@@ -16,7 +16,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from shoal.system.durable import locked, write_durably
 from shoal.system.text_files import read_text
+from shoal_host.mp.deep_sleep import deep_sleep_warnings
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
+from shoal_host.terminal.risks import warn_and_ask
 from shoal_mp import ota
 
 KEY_FILE: Final = "release.key"
@@ -63,6 +65,12 @@ def application_files(directory: Path, *, compiled: bool) -> dict[str, bytes]:
         bytecode = _portable_bytecode(path)
         files |= {f"{path.stem}.mpy": bytecode} if compiled and bytecode else {path.name: _source(path)}
     return files
+
+
+def confirm_application(directory: Path) -> None:
+    """Warn of an application that may lock its device out of updates, and ask on a terminal. Raises Failure."""
+    modules = (path for path in sorted(directory.glob("[!.]*py")) if path.is_file())
+    warn_and_ask(deep_sleep_warnings({path.name: path.read_bytes() for path in modules}), "Use it anyway?")
 
 
 def _portable_bytecode(path: Path) -> bytes | None:

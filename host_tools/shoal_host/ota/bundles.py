@@ -28,6 +28,7 @@ class BundleFile(NamedTuple):
     firmware: Firmware
     python: str | None = None
     interfaces: tuple[str, ...] = ()
+    overlay: tuple[str, ...] = ()
 
 
 def open_bundle(path: Path) -> BundleFile:
@@ -40,7 +41,9 @@ def open_bundle(path: Path) -> BundleFile:
         ) from error
     sha256 = sha256_of(path)
     firmware = Firmware(bundle.version, bundle.feature_level, sha256)
-    return BundleFile(path, sha256, bundle.compatible, firmware, bundle.python, bundle.interfaces)
+    return BundleFile(
+        path, sha256, bundle.compatible, firmware, bundle.python, bundle.interfaces, bundle.overlay
+    )
 
 
 class Sender:

@@ -8,14 +8,16 @@ from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware
 from shoal_host.ota.board import require_suitable, update_of
 from shoal_host.ota.bundles import BundleFile
-from shoal_host.ota.preflight import check_interfaces, check_packages
+from shoal_host.ota.preflight import check_interfaces, check_packages, overlay_warnings
 from shoal_host.terminal.exits import USAGE, Failure
+from shoal_host.terminal.risks import warn
 
 
 class Goal:
     """What the operator asked a rollout to do: install firmware bundles, or roll back to a version.
 
-    `str(goal)` does not depend on the computer that runs the rollout. All methods may raise Failure.
+    `str(goal)` does not depend on the computer that runs the rollout. `accepted` holds the warnings that the user has
+    already seen. All methods may raise Failure.
     """
 
     def __init__(
@@ -26,9 +28,11 @@ class Goal:
         force: bool,
         ignore_app: bool = False,
         disable: Collection[str] = (),
+        accepted: Collection[str] = (),
     ) -> None:
         self._bundles = {each.compatible: each for each in bundles}
         self._disable = disable
+        self._accepted = accepted
         self.back_to = back_to
         self.force = force
         self.ignore_app = ignore_app
@@ -75,6 +79,7 @@ class Goal:
             for each in boards
         ]
         check_packages(changes, ignore_app=self.ignore_app)
+        warn(overlay_warnings(boards, self._bundles.values(), self._accepted))
 
     def is_reached(self, status: DeviceStatus) -> bool:
         """Return whether the board is running the intended firmware."""

@@ -1,6 +1,6 @@
 """Checks, before any board is updated, that the user's program can still run on the new firmware.
 
-The firmware must keep the Python version and the interfaces that the program needs.
+The firmware must keep the Python version, the interfaces and the overlay's files that the program needs.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from typing import Final
 
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware
+from shoal_host.image.overlay_record import dropped_files
 from shoal_host.ota.board import app_is_failing, update_of
 from shoal_host.ota.bundles import BundleFile
 from shoal_host.ota.waiting import ProgressLog
@@ -19,6 +20,8 @@ from shoal_host.terminal.exits import USAGE, Failure
 # version is `_UNNAMED_PYTHON`.
 _UNNAMED_LEVEL: Final = 2
 _UNNAMED_PYTHON: Final = "3.11"
+_OVERLAY_LEVEL: Final = 4
+"""Firmware bundles below this feature level do not record their overlay."""
 _REMEDY: Final = "add --ignore-app, and run `shoal app push` again after the update"
 
 
@@ -50,6 +53,23 @@ def check_packages(changes: Iterable[tuple[DeviceStatus, Firmware, str | None]],
                 refused.append(f"On {name}, {problem}.")
     if refused:
         raise Failure(f"no board was changed. {' '.join(refused)} To go ahead, {_REMEDY}", USAGE)
+
+
+def overlay_warnings(
+    boards: Iterable[DeviceStatus], bundles: Collection[BundleFile], known: Collection[str] = ()
+) -> list[str]:
+    """Return a warning for each board that would lose files of its overlay, except the warnings in `known`."""
+    warnings = []
+    for system in (status.system for status in boards):
+        for bundle in (each for each in bundles if each.compatible == system.release.compatible):
+            if dropped := dropped_files(system.release.overlay, bundle.overlay):
+                is_certain = bundle.overlay or bundle.firmware.feature_level >= _OVERLAY_LEVEL
+                verb = "would drop" if is_certain else "is too old to record its overlay, and may drop"
+                warnings.append(
+                    f"{bundle.path} {verb} files that --overlay added on {system.name}: {dropped}. "
+                    "To keep them, build the image with that --overlay, and make its bundle again"
+                )
+    return [warning for warning in warnings if warning not in known]
 
 
 def check_interfaces(changes: Iterable[tuple[DeviceStatus, BundleFile]], disable: Collection[str]) -> None:

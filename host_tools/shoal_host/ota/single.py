@@ -14,9 +14,10 @@ from shoal_host.admin.cluster_client import ClusterClient, open_cluster
 from shoal_host.arguments.options import DEFAULT_URL, Target
 from shoal_host.ota.board import Board, failure_count, require_suitable, update_of
 from shoal_host.ota.bundles import BundleFile
-from shoal_host.ota.preflight import check_interfaces, check_packages
+from shoal_host.ota.preflight import check_interfaces, check_packages, overlay_warnings
 from shoal_host.ota.survey import prepare_restart
 from shoal_host.terminal.exits import NOT_FOUND, USAGE, Failure
+from shoal_host.terminal.risks import warn
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +34,18 @@ class SingleUpdate:
     ignore_app: bool = False
 
     async def push(
-        self, bundle: BundleFile, *, force: bool, reboot: bool, disable: Collection[str] = ()
+        self,
+        bundle: BundleFile,
+        *,
+        force: bool,
+        reboot: bool,
+        disable: Collection[str] = (),
+        accepted: Collection[str] = (),
     ) -> tuple[DeviceStatus, int]:
-        """Install `bundle` on the board. Return the board's final status and the number of bytes sent."""
+        """Install `bundle` on the board. Return the board's final status and the number of bytes sent.
+
+        `accepted` holds the warnings that the user has already seen.
+        """
         async with open_cluster(self.target) as cluster:
             board, store_url = await self._find(cluster)
             require_suitable(board.status, bundle, force=force)
@@ -47,6 +57,7 @@ class SingleUpdate:
             check_packages(
                 [(board.status, bundle.firmware, bundle.python)], ignore_app=self.ignore_app or not reboot
             )
+            warn(overlay_warnings([board.status], [bundle], accepted))
             sent_bytes = await board.install(bundle, force=force)
             if reboot:
                 await self._prepare_restart(board, store_url)

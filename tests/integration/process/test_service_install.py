@@ -319,3 +319,56 @@ def test_the_commands_of_the_units_record_the_board_and_a_sensor(root: Path) -> 
             wait_for(lambda stream_id=stream_id: store.streams.exists(stream_id))
         assert store.streams.read("ds18b20-0b")[0].data == {"celsius": 21.5}
         wait_for(store.retention.list)  # Wait for the agent to set its retention policy.
+
+
+def directives(root: Path, name: str) -> list[str]:
+    return re.findall(rf"(?m)^{name}=(.*)", (root / UNITS / NODE).read_text())
+
+
+def test_a_repeat_grants_the_archives_and_stores_that_were_added(root: Path, calls: Path) -> None:
+    succeed(root, "install")
+    assert not directives(root, "ReadWritePaths")
+    put(root / f"{UNITS}/{NODE}.d/override.conf", '[Service]\nEnvironment="SHOAL_ARCHIVES=usb=/mnt/a b"\n')
+    succeed(root, "install")
+    assert directives(root, "ReadWritePaths") == ['"-/mnt/a b"']
+    (root / f"{UNITS}/{NODE}.d/override.conf").unlink()
+    put(root / SETTINGS, f"{(root / SETTINGS).read_text()}SHOAL_CONFIG=/etc/shoal/shoald.toml\n")
+    toml = 'archives = ["usb=/mnt/x/../usb", "own=old"]\n[[stores]]\nname = "farm"\ndata_dir = "/srv/farm"\n'
+    put(root / "etc/shoal/shoald.toml", toml)
+    succeed(root, "install")
+    assert directives(root, "ReadWritePaths") == ['"-/mnt/usb"', '"-/srv/farm"']
+    assert directives(root, "RequiresMountsFor") == ['"/srv/farm"']
+    assert (directives(root, "ProtectHome"), directives(root, "BindPaths")) == (["yes"], [])
+
+
+@needs_systemd
+def test_systemd_reads_awkward_paths_as_they_are_meant(root: Path) -> None:
+    paths = ("/mnt/100%h full", '/run/user/1000/a:b "c" \\d')
+    put(root / SETTINGS, f"SHOAL_ARCHIVES='usb={paths[0]},home={paths[1]}'\n")
+    succeed(root, "install")
+    # At this log level, systemd prints the settings as it has understood them.
+    verify = ("systemd-analyze", "verify", "--man=no", root / UNITS / NODE)
+    environ = os.environ | {"SYSTEMD_LOG_LEVEL": "debug"}
+    dump = subprocess.run(verify, capture_output=True, check=True, text=True, env=environ).stdout
+    assert f"ReadWritePaths: -{paths[0]} -{paths[1]}\n" in dump
+    assert f"BindPaths: -{paths[1]}:{paths[1]}" in dump
+    assert "ProtectHome: tmpfs" in dump
+
+
+@needs_systemd
+def test_only_an_empty_directory_is_given_to_the_service(root: Path, monkeypatch) -> None:
+    given = []
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(os, "chown", lambda path, *_, **__: given.append(path))
+    put(root / "mnt/new/shoal-archive", "")
+    put(root / "mnt/photos/cat.jpg", "")
+    (root / "mnt/target").mkdir()
+    (root / "mnt/link").symlink_to("target")
+    (root / "mnt").chmod(0o700)
+    put(root / SETTINGS, "SHOAL_ARCHIVES=a=/mnt/new,b=/mnt/photos,c=/mnt/absent,d=/mnt/link\n")
+    result = run("service", "install", "--root", str(root))
+    assert result.exit_code == 0, result.output
+    assert [path for path in given if Path(path).is_relative_to(root / "mnt")] == [root / "mnt/new"]
+    for advice in ("chown shoal: /mnt/photos", "/mnt/absent is missing", "chmod o+x /mnt`"):
+        assert advice in result.stderr
+    assert '"-/mnt/target"' in directives(root, "ReadWritePaths")

@@ -2,8 +2,11 @@
 
 import pytest
 
+from shoal_host.mp.deep_sleep import deep_sleep_warnings
 from shoal_host.mp.releases import application_files, release_key, signed_release
+from shoal_host.terminal import risks
 from shoal_host.terminal.exits import Failure
+from tests.support.fixtures.cli import run
 
 
 def application(directory, files):
@@ -57,3 +60,44 @@ def test_a_mistake_in_an_application_is_explained(tmp_path, files, message):
 def test_a_release_that_no_device_could_use_is_not_signed(tmp_path, files, message):
     with pytest.raises(Failure, match=message):
         signed_release(files, "default", 1, release_key(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("source", "is_found"),
+    [
+        (b"import machine\nmachine.deepsleep(1)", True),
+        (b"import time, umachine as m\nsleep = m.deepsleep", True),
+        (b"from machine import Pin, deepsleep as nap\nnap()", True),
+        (b"from machine import *\ndeepsleep()", True),
+        (b"import machine  # no machine.deepsleep()\nprint('machine.deepsleep(1) \\d')", False),
+        (b"import machine\ndisplay.deepsleep()\nmachine.lightsleep(1)", False),
+    ],
+)
+def test_deep_sleep_is_found_under_any_name(source, is_found):
+    found = deep_sleep_warnings({"power.py": source, "notes.txt": b"machine.deepsleep()"})
+    assert ["(power.py, line 2)" in each and "return 60" in each for each in found] == [True] * is_found
+
+
+def test_deep_sleep_is_found_in_bytecode(tmp_path):
+    application(tmp_path, {"app.py": b"import machine\nmachine.deepsleep(1)"})
+    assert "probably in app.mpy" in deep_sleep_warnings(application_files(tmp_path, compiled=True))[0]
+
+
+@pytest.mark.parametrize("on_terminal", [False, True])
+@pytest.mark.parametrize(
+    "command", ["release app", "deploy barn app --folder out", "image barn app out --board pico-w"]
+)
+def test_deep_sleep_stops_only_a_person_who_declines(command, on_terminal, tmp_path, monkeypatch):
+    def go_on(*_arguments, **_options):
+        raise Failure("went on")
+
+    monkeypatch.chdir(tmp_path)
+    application(tmp_path, {"app/app.py": b"import machine\nmachine.deepsleep(1)"})
+    monkeypatch.setattr("shoal_host.commands.mp.deploy.load_settings", lambda *_: None)
+    for module in ("deploy", "release"):
+        monkeypatch.setattr(f"shoal_host.commands.mp.{module}.steps", go_on)
+    monkeypatch.setattr(risks, "can_ask", lambda: on_terminal)
+    monkeypatch.setattr(risks, "ask_yes_no", lambda _: False)
+    printed = run("mp", *command.split()).stderr
+    assert "machine.deepsleep (app.py, line 2)" in printed
+    assert ("nothing was changed" if on_terminal else "went on") in printed

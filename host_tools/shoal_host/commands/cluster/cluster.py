@@ -30,6 +30,7 @@ from shoal_host.admin.diagnosis import (
     diagnose,
     member_rows,
     on_jetstream,
+    plain_http,
     release_of,
 )
 from shoal_host.arguments.options import NAME, Target, examples, target_options
@@ -76,7 +77,7 @@ def status(*, target: Target, as_json: bool) -> None:
     """
     responses = with_cluster(target, lambda client: client.query_members())
     found = views(responses)
-    view, findings = best_view(found), diagnose(responses)
+    view, findings = best_view(found), diagnose(responses) + plain_http(responses)
     good = accepts_writes(findings)
     with exiting_with(0 if good else UNAVAILABLE):
         if as_json:

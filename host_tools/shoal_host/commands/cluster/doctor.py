@@ -22,7 +22,7 @@ from shoal_host.admin.cluster_client import (
     open_cluster,
     reported_views,
 )
-from shoal_host.admin.diagnosis import diagnose
+from shoal_host.admin.diagnosis import diagnose, plain_http
 from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.terminal.exits import ERROR, advice, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_table
@@ -94,6 +94,7 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
         rows += await _discovery(settings, found)
     if identity is not None:
         rows += await _peer_ports(identity, found, () if settings is None else settings.seeds)
+    rows += [Check("HTTPS", "warning", one_line(each.what), each.remedy) for each in plain_http(responses)]
     return rows + list(_quorum(responses))
 
 

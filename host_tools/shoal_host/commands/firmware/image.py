@@ -66,7 +66,8 @@ def _version(_ctx: click.Context, _param: click.Parameter, value: str) -> str:
 @click.option(
     "--overlay",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Files to add to the root file system. Everybody on the board can read them.",
+    help="Files to add to the root file system. Everybody on the board can read them. "
+    "Pass it again when you build an update.",
 )
 @click.option(
     "--enable",
@@ -111,7 +112,7 @@ def build(
         )
     with steps(quiet=as_json) as step:
         build_image(
-            new_release(board, version, interfaces=enable),
+            new_release(board, version, interfaces=enable, overlay=overlay),
             output,
             keyring=read_certificates(keys or development_keys()).keyring,
             cache=default_cache(),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -19,14 +19,16 @@ from shoal_host.admin.cluster_client import ClusterClient, with_cluster
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.ota.board import update_of
-from shoal_host.ota.bundles import open_bundle
+from shoal_host.ota.bundles import BundleFile, open_bundle
 from shoal_host.ota.goals import Goal
 from shoal_host.ota.plan import Plan, interrupt, read_plan
+from shoal_host.ota.preflight import overlay_warnings
 from shoal_host.ota.rollout import roll_out
 from shoal_host.ota.single import SingleUpdate
 from shoal_host.ota.survey import device_status
 from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure, exiting_with, one_line
 from shoal_host.terminal.output import note, print_result
+from shoal_host.terminal.risks import can_ask, warn_and_ask
 
 
 def _describe_update(name: str, update: UpdateStatus) -> str:
@@ -102,8 +104,12 @@ def push(
         raise Failure(
             "--ignore-app takes effect after the restart: pass it when you push without --no-reboot", USAGE
         )
-    started_s, update, file = time.monotonic(), _single(**options), open_bundle(bundle)
-    found, sent_bytes = asyncio.run(update.push(file, force=force, reboot=not no_reboot, disable=disable))
+    update, file = _single(**options), open_bundle(bundle)
+    accepted = _ask_about_overlays([file], lambda: [with_device(update.target, DeviceClient.status)])
+    started_s = time.monotonic()
+    found, sent_bytes = asyncio.run(
+        update.push(file, force=force, reboot=not no_reboot, disable=disable, accepted=accepted)
+    )
     seconds = round(time.monotonic() - started_s, 1)
     _show_board(found, as_json=as_json, sent_bytes=sent_bytes, seconds=seconds)
     if not as_json:
@@ -118,6 +124,16 @@ def push(
 def rollback(*, as_json: bool, **options: Any) -> None:
     """Restart one board with its previous version, and wait for it."""
     _show_board(asyncio.run(_single(**options).rollback()), as_json=as_json)
+
+
+def _ask_about_overlays(bundles: Sequence[BundleFile], boards: Callable[[], list[DeviceStatus]]) -> list[str]:
+    """On a terminal, ask whether boards may lose files of their overlays. Return the warnings that were accepted.
+
+    This happens before the update begins, so that neither a question nor a refusal leaves a rollout open.
+    """
+    warnings = overlay_warnings(boards(), bundles) if bundles and can_ask() else []
+    warn_and_ask(warnings, "Update anyway?")
+    return warnings
 
 
 def _single(*, target: Target, store_url: str | None, allow_outage: bool, ignore_app: bool) -> SingleUpdate:
@@ -242,9 +258,13 @@ def _roll_out(
     as_json: bool,
     **options: Any,
 ) -> None:
-    goal = Goal(
-        [open_bundle(each) for each in bundles], back_to, force=force, ignore_app=ignore_app, disable=disable
-    )
+    def boards() -> list[DeviceStatus]:
+        states, _ = with_cluster(options["target"], _query_members)
+        return [each for each in states.values() if isinstance(each, DeviceStatus)]
+
+    files = [open_bundle(each) for each in bundles]
+    accepted = _ask_about_overlays(files, boards)
+    goal = Goal(files, back_to, force=force, ignore_app=ignore_app, disable=disable, accepted=accepted)
     _show_plan(asyncio.run(roll_out(goal=goal, **options)), as_json=as_json)
 
 

@@ -20,6 +20,7 @@ from shoal_host.mp.deployment import (
 )
 from shoal_host.mp.device_files import Folder
 from shoal_host.mp.images import BOARDS, as_uf2, build_image
+from shoal_host.mp.releases import confirm_application
 from shoal_host.mp.serial_device import serial_device
 from shoal_host.mp.settings import SETTINGS_FILE, load_settings
 from shoal_host.terminal.atomic_file import new_file
@@ -69,6 +70,7 @@ def deploy(
     """
     settings = load_settings(mp_dir, name)
     program = read_program(app_dir, compiled=False)  # validate before interrupting the device
+    confirm_application(app_dir)
     compiled, retries = False, 0
     with steps(quiet=as_json or port is None) as step:
         if port and not folder:
@@ -129,6 +131,7 @@ def image(
     the device's event log.
     """
     settings, geometry, is_uf2 = load_settings(mp_dir, name), BOARDS[board], file.suffix.lower() == ".uf2"
+    confirm_application(app_dir)
     with steps(quiet=as_json) as step:
         step("building the file system")
         content = build_image(initial_files(settings, read_program(app_dir, compiled=not source)), geometry)

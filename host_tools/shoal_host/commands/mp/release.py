@@ -9,7 +9,7 @@ import click
 from shoal_host.arguments.options import Target, target_options
 from shoal_host.commands.mp.options import SHORT_NAME, mp_dir_option
 from shoal_host.mp.offers import publish_release, withdraw_release
-from shoal_host.mp.releases import application_files
+from shoal_host.mp.releases import application_files, confirm_application
 from shoal_host.terminal.output import print_json
 from shoal_host.terminal.progress import steps
 
@@ -65,6 +65,7 @@ def release(
         return
     if app_dir is None:
         raise click.UsageError("pass the directory that contains app.py, or use --withdraw")
+    confirm_application(app_dir)
     with steps(quiet=as_json) as step:
         step("compiling")
         files = application_files(app_dir, compiled=not source)

@@ -115,6 +115,7 @@ class Cluster(msgspec.Struct, frozen=True):
     - `nats`: with `jetstream`, the NATS servers that store the log, and how many more of them may fail.
     - `latest_level`: the latest feature level that the responding node supports.
     - `version`: the version of shoal that the responding node runs.
+    - `plain_http`: true if the responding node has a cluster's certificate, but serves other machines without HTTPS.
     """
 
     cluster_id: str
@@ -137,6 +138,7 @@ class Cluster(msgspec.Struct, frozen=True):
     nats: NatsReplicas | None = None
     latest_level: int = 0
     version: str = ""
+    plain_http: bool = False
 
 
 _CHANGED: Final = Response("The cluster after the change", Cluster)
