@@ -40,11 +40,51 @@ DOCUMENTS = [
 ]
 
 
+def prose_of(document: Path) -> str:
+    """The text without its fenced blocks, in which `#` begins a comment and not a heading."""
+    return re.sub(r"^```.*?^```$", "", document.read_text(), flags=re.MULTILINE | re.DOTALL)
+
+
+def links_in(document: Path) -> Iterator[tuple[Path, str]]:
+    """Yields the file and the anchor of each link within the repository. The anchor may be empty."""
+    for link in re.findall(r"\]\(([^)\s]+)[^)]*\)", prose_of(document)):
+        if "://" not in link:
+            target, _, anchor = link.partition("#")
+            yield (document.parent / (target or document.name)).resolve(), anchor
+
+
+def anchors_in(document: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.*)", prose_of(document), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def broken_links(document: Path) -> list[tuple[Path, str]]:
+    return [
+        (target, anchor)
+        for target, anchor in links_in(document)
+        if not target.exists() or (anchor and anchor not in anchors_in(target))
+    ]
+
+
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_link_targets_exist(document: Path) -> None:
-    for target in re.findall(r"\]\(([^)#\s]+)[^)]*\)", document.read_text()):
-        if "://" not in target:
-            assert (document.parent / target).exists(), target
+def test_links_find_their_files_and_headings(document: Path) -> None:
+    assert broken_links(document) == []
+
+
+def test_a_missing_file_or_heading_is_found(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(
+        "## The `tail` call\n```sh\n# comment\n```\n"
+        "[a](#the-tail-call) [b](page.md#the-tail-call) [c](gone.md) [d](page.md#gone) [e](#comment)\n"
+    )
+    found = [(target.name, anchor) for target, anchor in broken_links(page)]
+    assert found == [("gone.md", ""), ("page.md", "gone"), ("page.md", "comment")]
+
+
+def test_the_index_lists_every_page() -> None:
+    index = DOCS / "README.md"
+    listed = {target for target, _ in links_in(index)}
+    assert {page.resolve() for page in DOCS.rglob("*.md") if page != index} - listed == set()
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))

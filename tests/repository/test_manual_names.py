@@ -165,12 +165,3 @@ def test_the_table_of_subscription_options_names_exactly_those_that_exist() -> N
     table = (DOCS / "reference/subscriptions.md").read_text().partition("## Options")[2].partition("\n## ")[0]
     first_column = " ".join(re.findall(r"^\|([^|]*)", table, re.MULTILINE))
     assert set(re.findall(r"`(\w+)`", first_column)) == set(SubscriptionOptions.__struct_fields__)
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_to_headings_find_them(page: Path) -> None:
-    for target, anchor in re.findall(r"\]\(([\w./-]*)#([^)]+)\)", page.read_text()):
-        headings = re.findall(
-            r"^#+ (.*)", (page.parent / target if target else page).read_text(), re.MULTILINE
-        )
-        assert anchor in {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
