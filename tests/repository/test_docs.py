@@ -72,13 +72,13 @@ def test_links_find_their_files_and_headings(document: Path) -> None:
 
 
 def test_a_missing_file_or_heading_is_found(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
+    page = tmp_path / "page"
     page.write_text(
         "## The `tail` call\n```sh\n# comment\n```\n"
-        "[a](#the-tail-call) [b](page.md#the-tail-call) [c](gone.md) [d](page.md#gone) [e](#comment)\n"
+        "[a](#the-tail-call) [b](page#the-tail-call) [c](gone) [d](page#gone) [e](#comment)\n"
     )
     found = [(target.name, anchor) for target, anchor in broken_links(page)]
-    assert found == [("gone.md", ""), ("page.md", "gone"), ("page.md", "comment")]
+    assert found == [("gone", ""), ("page", "gone"), ("page", "comment")]
 
 
 def test_the_index_lists_every_page() -> None:
