@@ -15,6 +15,7 @@ from shoal import __version__, connect
 from shoal.errors import NoLeader
 from shoal.http.board_health import Space, read_health
 from shoal.http.routes.admin import operations
+from shoal.http.single_node import SingleNode
 from shoal.node.node import Node
 from shoal_host.admin import cluster_client
 from shoal_host.group import SECTIONS, main
@@ -279,3 +280,10 @@ async def test_a_full_disk_is_one_problem(node, board, monkeypatch):
     text = (await shoal("status", "--url", node.url, code=1)).stdout
     assert "1.0 MB of 8.0 GB free, too little for appends\n" in text
     assert text.endswith("1 problem needs attention.\n")
+
+
+async def test_plain_http_is_a_note(node, monkeypatch):
+    view = SingleNode.view
+    monkeypatch.setattr(SingleNode, "view", lambda self: view(self) | {"plain_http": True})
+    (note,) = (await report(node.url))["notes"]
+    assert "use plain HTTP" in note["what"]

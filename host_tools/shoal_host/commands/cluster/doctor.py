@@ -173,7 +173,9 @@ async def _nats(settings: Config) -> list[Check]:
     except ShoalError as error:
         what, _, remedy = str(error).partition(". ")
         return [Check("NATS", "FAILS", what, remedy or "correct that key")]
-    return _problems("NATS", {"problems": warnings}) or [Check("NATS", "ok", "servers and streams are safe")]
+    return health_problems("NATS", {"problems": warnings}) or [
+        Check("NATS", "ok", "servers and streams are safe")
+    ]
 
 
 # -- each node ----------------------------------------------------------------------------------
@@ -203,8 +205,8 @@ async def _check_node(client: ClusterClient, url: str) -> list[Check]:
     if what_and_todo := health.get("conflict"):
         what, _, remedy = what_and_todo.partition(". ")
         rows.append(Check("identity", "FAILS", what, remedy))
-    rows += _problems("health", health)
-    rows += await _clock(client, url, reply.headers.get("Date", ""), sent_s)
+    rows += health_problems("health", health)
+    rows += await check_clock(client, url, reply.headers.get("Date", ""), sent_s)
     try:
         await client.get(url, "/readyz")
         rows.append(Check("ready", "ok", "it accepts requests"))
@@ -224,12 +226,13 @@ async def _check_member(client: ClusterClient, url: str) -> list[Check]:
     """Report the health problems of another cluster member, for example a leader whose archive is full."""
     step = f"health of {url}"
     try:
-        return _problems(step, msgspec.json.decode((await client.get(url, "/v1/health")).body))
+        return health_problems(step, msgspec.json.decode((await client.get(url, "/v1/health")).body))
     except ShoalError as error:
         return [Check(step, "warning", str(error), advice(error) or "see the log of that node")]
 
 
-def _problems(step: str, health: dict[str, Any]) -> list[Check]:
+def health_problems(step: str, health: dict[str, Any]) -> list[Check]:
+    """Split each problem that a node reports into what is wrong and what to do."""
     parts = (problem.partition(". ") for problem in health.get("problems", ()))
     # Of a node's problems, only damage that it cannot repair by itself is critical.
     return [
@@ -279,7 +282,7 @@ def event_times(health: dict[str, Any]) -> Iterator[Check]:
             yield Check("events", "warning", seen, remedy)
 
 
-async def _clock(client: ClusterClient, url: str, date: str, here_s: float) -> list[Check]:
+async def check_clock(client: ClusterClient, url: str, date: str, here_s: float) -> list[Check]:
     """Compare the time that the node would give a new event with this machine's clock.
 
     If the node does not report that time, use `date`, the Date header of the node's HTTP response.

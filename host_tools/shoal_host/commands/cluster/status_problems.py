@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from shoal.errors import Forbidden, NotFound, ShoalError, Unavailable
 from shoal_host.admin.cluster_client import reported_views
-from shoal_host.admin.diagnosis import Finding, Level, accepts_writes, best_view, diagnose
-from shoal_host.commands.cluster.doctor import Check, _problems, event_times
+from shoal_host.admin.diagnosis import Finding, Level, accepts_writes, best_view, diagnose, plain_http
+from shoal_host.commands.cluster.doctor import Check, event_times, health_problems
 from shoal_host.commands.cluster.status_survey import Answer, Survey, lacks_route
 from shoal_host.terminal.reading_line import human_bytes
 
@@ -51,7 +51,9 @@ def find_problems(survey: Survey) -> list[Finding]:
         # A node's health repeats failing connectors and archives, but this machine may not reach that node.
         if not any(each.what.partition(": ")[0] in other for other in said)
     ]
-    found = [*of_cluster, *of_nodes, *_from(survey.clock), *of_store]
+    # The owner may have chosen plain HTTP, so it does not change the exit code.
+    unencrypted = [replace(each, level="info") for each in plain_http(survey.responses)]
+    found = [*of_cluster, *unencrypted, *of_nodes, *_from(survey.clock), *of_store]
     if accepts_writes(of_cluster):  # Otherwise the cluster's error explains why requests fail.
         found += _failures(survey)
     return sorted(dict.fromkeys(found), key=lambda each: _LEVELS.index(each.level))
@@ -139,7 +141,7 @@ def _of_nodes(survey: Survey, known: Sequence[Finding]) -> Iterator[Finding]:
     reporters: dict[Finding, list[str]] = {}
     for name, health in survey.health.items():
         if not isinstance(health, ShoalError):
-            checks = (*_problems("health", health), *event_times(health))
+            checks = (*health_problems("health", health), *event_times(health))
             for finding in (*_from(checks), *_board(health, is_full=name in full)):
                 # On JetStream, the health of a node repeats what its cluster status says about NATS.
                 if not any(each.what in finding.what or finding.what in each.remedy for each in known):

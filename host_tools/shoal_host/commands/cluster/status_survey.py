@@ -12,7 +12,7 @@ from urllib.parse import quote
 from shoal.errors import NoLeader, NotFound, ShoalError
 from shoal_host.admin.cluster_client import ClusterClient, NodeResponse, View, decode_response, views
 from shoal_host.admin.diagnosis import best_view
-from shoal_host.commands.cluster.doctor import Check, _clock
+from shoal_host.commands.cluster.doctor import Check, check_clock
 
 Answer = dict[str, Any] | ShoalError
 """A node's response, or the reason why there is none."""
@@ -62,7 +62,7 @@ async def take_survey(client: ClusterClient, store: str) -> Survey:
     questions = _StoreQuestions(client, source_url, store, has_leader, source["role"] == "leader")
     health, clock, parts = await asyncio.gather(
         asyncio.gather(*(_ask(client, address, "/v1/health", "disk") for address in urls.values())),
-        _clock(client, url, "", time.time()),
+        check_clock(client, url, "", time.time()),
         questions.ask_all(),
     )
     counts = parts["counts"]
