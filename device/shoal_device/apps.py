@@ -155,5 +155,6 @@ def _extract(archive: ZipFile, entry: ZipInfo, target: Path) -> None:
         with archive.open(entry) as source, target.open("xb") as file:
             shutil.copyfileobj(source, file)
             file.flush()
+            # Only the executable bit is taken from the archive, so no file becomes setuid or writable by others.
             os.fchmod(file.fileno(), 0o755 if entry.external_attr >> 16 & stat.S_IXUSR else 0o644)
             os.fsync(file.fileno())

@@ -45,6 +45,7 @@ from shoal.security.https import is_trusted, sign_https
 AGE_S: Final = 60
 """The interval, in seconds, at which the remaining lifetime of each join token is counted down."""
 IN_FLIGHT_MAX: Final = 8
+"""The limits on requests protect a small board's processor. The random secrets could not be guessed anyway."""
 IN_FLIGHT_PER_HOST_MAX: Final = 2
 FAILED_PER_HOST_MAX: Final = 5
 """After this many failures, a host is refused for the rest of the minute."""

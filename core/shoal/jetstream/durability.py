@@ -128,6 +128,7 @@ async def _check_each_server(connection: Connection, streams: list[Document]) ->
     holders = _holders(connection, streams)
     results = [task.result() for task in monitors] + await _ask_system_account(connection, holders)
     statuses = {each["server_name"]: each for each in results if not isinstance(each, str)}
+    # A status counts only if its server holds a replica, because a monitoring URL may lead to any other server.
     for name in holders & statuses.keys():
         check_version(f"the NATS server {escape_lines(name)}", statuses[name].get("version"))
         check_sync(f"the NATS server {escape_lines(name)}", statuses[name])

@@ -377,6 +377,7 @@ class Replayer:
             return ANY_VERSION
         if certain or head.tombstoned or not 0 < expected - head.version <= _GAP_VERSIONS:
             return expected
+        # The stream's row may be outdated, so the append may have been acknowledged, and is stored.
         if not self._shifted:  # their positions already have placeholders in `$lost`
             return ANY_VERSION
         self._lose(stream_id, expected - head.version)

@@ -332,6 +332,7 @@ class Streams:
             # The stream's row, the event table and the counts outweigh two indexes, but not all three.
             if seen < confirmed and denials == 2 and not pending and self._is_counted(stream, seen):
                 confirmed = seen
+            # Even a row that looks current may be outdated, so events that two readable trees deny are withheld.
             safe_from = confirmed if denied else first if witnesses else stream.visible_from
         elif pending or not self._records_deletes(stream):
             safe_from = end

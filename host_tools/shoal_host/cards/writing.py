@@ -85,7 +85,8 @@ def _check_capacity(target: Target, size: int, nonce: bytes) -> None:
     """Detect a counterfeit card, which stores less than it reports.
 
     Such a card drops or wraps around writes beyond its real size. The check therefore writes to sectors all over the
-    card, and reads each sector back.
+    card, and reads each sector back. It is a sample: it finds addresses that wrap around at a power of two, but not
+    single bad sectors.
     """
     stride = 1 << (size // _EVEN_PROBES).bit_length()
     powers = (1 << bit for bit in range(MIB.bit_length(), (size - 1).bit_length()))

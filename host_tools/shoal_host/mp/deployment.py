@@ -106,6 +106,7 @@ def deploy_to(
     # the idle slot.
     _activate(files, active, version)
     _sync_directory(files, idle, program.application, step)
+    # The client has no second slot. It is replaced file by file, so an interruption can leave a mix of versions.
     _sync_directory(files, _LIBRARY, program.library, step)
     if (main := files.read("main.py")) and _without_comments(main) != _without_comments(MAIN):
         step("keeping the previous main.py as main.old")

@@ -66,6 +66,7 @@ class PageFiles:
             content = await asyncio.to_thread(file.read_bytes)
         except FileNotFoundError as error:
             raise NotFound(f"the web page has no file {path}") from error
+        # The page learns that it needs a token from its document, so that its first request does not fail.
         if path == "/" and not is_open:
             content = content.replace(b"<body>", b"<body data-needs-token>")
         self._digest = self._digest or await asyncio.to_thread(_digest_of_files)

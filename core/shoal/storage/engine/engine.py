@@ -60,6 +60,7 @@ STEP_ITEM_BYTES = 16 * 1024
 LEAST_STEP = 32
 CHECKPOINT_BYTES = 16 * 1024 * 1024
 CHECKED_BYTES = 16 * 1024 * 1024
+"""Every page of a database file is checked at each start if the file is no larger than this."""
 INDEXING_FREE_BYTES = 64 * 1024 * 1024
 """The free disk space required for adding older events to an index, so that indexing never fills the disk."""
 

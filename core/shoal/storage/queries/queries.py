@@ -451,6 +451,7 @@ def streams(
     sql = "SELECT name, version FROM stream WHERE version >= visible_from AND tombstoned = 0"
     # SQLite cannot use the index for a GLOB pattern that is a parameter, so give it an explicit range. The range ends
     # at `start` plus the byte FF, which never occurs in UTF-8.
+    # Without a prefix, a pattern that begins with a wildcard leaves no range, and may scan every stream.
     start = max(prefix, re.split(r"[*?]", pattern or "")[0], key=len)
     sql += " AND name >= max(?1, ?2) AND name < ?1 || x'ff' AND name <> ?2 AND name GLOB ?3"
     arguments = [start, after or "", glob_literal(prefix) + "*"]

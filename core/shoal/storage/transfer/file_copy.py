@@ -39,7 +39,10 @@ class FileCopy:
         """Any thread may set this, which makes `write` raise ShuttingDown."""
 
     def pin(self) -> None:
-        """Open a read transaction on every database. Call this on the writer thread, right after an SQLite commit."""
+        """Open a read transaction on every database. Call this on the writer thread, right after an SQLite commit.
+
+        The WALs may exceed their limit until these transactions end.
+        """
         engine = self._engine
         self.state = committed_state(engine)
         engine.pinned = True

@@ -49,6 +49,7 @@ from shoal.types import Appended, AppendedMany, Query
 
 HELD_COMMANDS = 512
 HELD_BYTES = 256 * 1024
+"""Decided entries are collected up to these limits, because SQLite inserts rows much more cheaply in batches."""
 EMPTY_ENTRY_BYTES = 128
 
 _CATALOGUE = (CreateStore, DropStore, ChangeTokens)

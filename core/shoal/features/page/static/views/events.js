@@ -41,6 +41,7 @@ export function eventsView(parameters, signal) {
 	return [
 		heading("Events", appendButton(), (readings || hidesReadings) && toggle),
 		searchForm(fields, (values) => location.assign(address("events", { ...values, readings }))),
+		// The node leaves out the board's readings. There is one each second, so a page would transfer thousands.
 		eventList(
 			{ path: inStore("events"), query: { ...query, board_readings: !hidesReadings }, olderLink, empty },
 			signal,
