@@ -189,8 +189,10 @@ class Node:
         await self.erasure.load()
         await self._scrub.start()
         try:
+            await self._growth.start()
             await self._start_log()
         except BaseException:
+            await self._growth.close()
             await self._scrub.close()
             raise
 
@@ -201,7 +203,7 @@ class Node:
             for future in (self.failed, self.leadership.made):
                 if future.done():
                     future.result()
-        await self._growth.start()
+        # Await nothing more: on JetStream, the caller must hold the driver back before it can claim a term.
         self._retention.prepare()
         self._free_space.keep()
         self.erasure.start()
