@@ -32,8 +32,7 @@ class RemoteAlarms:
 
     async def list(self) -> AlarmList:
         """Return all alarms, each with the streams, nodes or subscriptions for which it is firing."""
-        # A plain read would get the parameter `wait_for` in a cluster, which this route of the leader refuses.
-        found = await self._transport.fetch(Request("GET", "/alarms", Effect.KEYED), AlarmList)
+        found = await self._transport.fetch(Request("GET", "/alarms", of_leader=True), AlarmList)
         return AlarmList(
             [
                 msgspec.structs.replace(

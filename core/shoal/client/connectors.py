@@ -48,8 +48,7 @@ class RemoteConnectors(Generic[V]):
 
     async def list(self) -> InputList | OutputList:
         """Return all connectors of this kind, with their states."""
-        # A plain read would get the parameter `wait_for` in a cluster, which this route of the leader refuses.
-        body = await self._call(Request("GET", f"/{self._kind}s", Effect.KEYED))
+        body = await self._call(Request("GET", f"/{self._kind}s", of_leader=True))
         return wire.decode(body, InputList) if self._kind == "input" else wire.decode(body, OutputList)
 
     async def test(self, name: str) -> TargetResult:

@@ -54,6 +54,7 @@ class Request(NamedTuple):
     - `wait_ms` is how long the node may wait for events. It is added to the usual timeouts.
     - `needs_history` makes a write carry the store's history id. Set it if the write contains positions or leases. The
       node can then reject those that date from before a restore.
+    - `of_leader` marks a read of what only the leader knows. Such a route does not accept `wait_for`.
     - `history`, if set, is sent instead of the history id that the client knows.
     """
 
@@ -69,6 +70,7 @@ class Request(NamedTuple):
     needs_history: bool = False
     history: str | None = None
     headers: Mapping[str, str] = {}
+    of_leader: bool = False
 
 
 class Attempt(NamedTuple):
@@ -312,7 +314,7 @@ class HttpTransport:
         for name in params:
             if not isinstance(value := params[name], str):
                 raise InvalidRequest(f"{name} must be a str, not {type(value).__name__}", pointer=name)
-        reads_store = request.effect is Effect.NONE and not request.of_node
+        reads_store = request.effect is Effect.NONE and not (request.of_node or request.of_leader)
         if not (reads_store and self.has_several_nodes and self.seen_position):
             return params
         return {**params, "wait_for": str(self.seen_position), "wait_ms": str(self.options.attempt_ms // 2)}
