@@ -93,10 +93,7 @@ async def test_a_home_is_stored_without_its_noise(site):
         status = await connector.status()
     stored = Counter(each.metadata["topic"] for each in await site.store.streams.read_all(count=1_000))
     wanted = {each.topic: 1 + each.retained for each in home.sensors if each.topic != "zigbee2mqtt/Garden"}
-    # A Tasmota without a relay reports only its own health there.
-    (health,) = wanted.keys() - stored.keys()
-    assert health.endswith("/STATE")
-    assert stored + Counter([health]) == wanted | {"end": 1}
+    assert stored == wanted | {"end": 1}
     assert (status.discovery.devices, status.refusals, status.warnings) == (24, [], [])
 
 

@@ -161,7 +161,11 @@ def test_a_power_cut_during_erasure_loses_nothing_and_the_erasure_resumes(tmp_pa
     async def record() -> object:
         dependencies = Dependencies(clock=FakeClock(), files=disk.files, vfs=disk.vfs_name)
         async with opened(small(disk.root), dependencies) as node:
-            await node.store("main").streams.delete("person", hard=True)
+            streams = node.store("main").streams
+            streams.on_hard_delete = (
+                None  # so that the delete returns, and is marked, before the erasure runs
+            )
+            await streams.delete("person", hard=True)
             disk.mark("deleted")
             await erased(node)
             return await everything(node)

@@ -6,6 +6,7 @@ import os
 import pty
 import select
 import sys
+import termios
 from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
@@ -48,6 +49,9 @@ def prepared() -> Shell:
 def on_terminal(arguments: list[str], keys: bytes) -> tuple[int, str]:
     """Run a command on its own terminal, type `keys` at its question, and return its exit code and the screen."""
     ours, theirs = pty.openpty()
+    modes = termios.tcgetattr(theirs)
+    modes[3] |= termios.NOFLSH  # otherwise Ctrl-C may discard what the command prints in response
+    termios.tcsetattr(theirs, termios.TCSANOW, modes)
     words = [sys.executable, "-c", SCRIPT, *arguments]
     streams = [(os.POSIX_SPAWN_DUP2, theirs, number) for number in range(3)]
     pid = os.posix_spawn(sys.executable, words, os.environ, file_actions=streams, setsid=True)
