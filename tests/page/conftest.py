@@ -79,8 +79,12 @@ def own_node(tmp_path):
 
 
 @pytest.fixture
-def store_name(node) -> str:
-    return node.call("PUT", f"/v1/stores/farm-{next(STORE_NUMBERS)}")["name"]
+def store_name(node):
+    # A node has a limited number of stores. The previous test's is dropped only now, when its page is closed.
+    number = next(STORE_NUMBERS)
+    if number > 1:
+        node.call("DELETE", f"/v1/stores/farm-{number - 1}")
+    return node.call("PUT", f"/v1/stores/farm-{number}")["name"]
 
 
 @pytest.fixture
