@@ -7,10 +7,12 @@ import pty
 import select
 import sys
 import termios
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
+import psutil
 import pytest
 
 from shoal.errors import Forbidden
@@ -61,6 +63,9 @@ def on_terminal(arguments: list[str], keys: bytes) -> tuple[int, str]:
         while select.select([ours], [], [], 60)[0] and (more := os.read(ours, 4096)):
             screen += more
             if keys and b"[y/N]: " in screen:
+                # Python overlooks a Ctrl-C that arrives between its prompt and its read.
+                while psutil.Process(pid).status() == psutil.STATUS_RUNNING:
+                    time.sleep(0.01)
                 keys = keys[os.write(ours, keys) :]
     except OSError:  # the command has closed the terminal
         pass
