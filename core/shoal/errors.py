@@ -513,7 +513,7 @@ def not_processed(name: str, position: int, timeout_ms: int) -> Timeout:
     """Return the error for a subscription that has not reached a position in time."""
     return Timeout(
         f"subscription {name!r} has not processed the events up to position {position} within {timeout_ms} ms: "
-        "check that its consumer is running, or wait longer",
+        "check that its consumer is running and that no failed event awaits its retry, or wait longer",
         subscription=name,
         position=position,
     )

@@ -81,7 +81,7 @@ async def test_exit_codes_against_a_real_node(node: Shoald) -> None:
     assert (await shoal("append", "", "t", "1", "--url", node.url)).code == 2
     unreachable = await shoal("streams", "--url", f"http://127.0.0.1:{free_port()}")
     assert unreachable.code == 5
-    assert "shoal up" in unreachable.err
+    assert "another member" in unreachable.err
     assert unreachable.err.count("\n") == 1
     assert (await shoal("streams", "--url", "nonsense")).code == 2
 

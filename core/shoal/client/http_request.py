@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import socket
 from collections.abc import AsyncIterator, Mapping
@@ -364,9 +365,12 @@ def _unreachable(url: str, error: Exception, sending: SendState) -> Unreachable:
         other = ", and does it serve HTTPS"
     elif url.startswith("http:") and not isinstance(error, aiohttp.ClientConnectorError):
         other = ", and is this its HTTP port, rather than an HTTPS port or the peer port"
+    unconnected = "refused" if number == errno.ECONNREFUSED else "failed"
     return Unreachable(
         f"no response from {url} ({why or type(error).__name__}); is shoald running there{other}?",
         outcome=_outcome(sending),
+        url=url,
+        connection="lost" if sending.connected else unconnected,
     )
 
 

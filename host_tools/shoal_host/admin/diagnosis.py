@@ -178,12 +178,18 @@ def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
         remedy = view["status"] or "wait a second or two: an election is in progress"
         yield Finding("error", "there is no leader", remedy)
     elif quorum["margin"] == 0 and len(voting) > 1:
-        remedy = "bring back the node that is down"
-        if all(m["alive"] for m in voting):
-            remedy = "add a node: shoal cluster add NODE, with --role witness if it should never lead"
-        yield Finding(
-            "warning", "no node may fail now: after one more failure, nothing can be written", remedy
+        what = "no node may fail now: after one more failure, nothing can be written"
+        yield Finding("warning", what, _how_to_gain_a_voter(view["members"]))
+
+
+def _how_to_gain_a_voter(members: Sequence[dict[str, Any]]) -> str:
+    if not all(m["alive"] for m in members if m["role"] != "learner"):
+        return "bring back the node that is down"
+    if learner := next((m["id"] for m in members if m["role"] == "learner" and m["alive"]), None):
+        return (
+            f"wait until {learner} has caught up and votes, or promote it if it was added with --role learner"
         )
+    return "add a node: shoal cluster add NODE, with --role witness if it should never lead"
 
 
 def _nats(view: View) -> Iterator[Finding]:
@@ -218,8 +224,19 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
                 f"{name} reports: {status}" if status else f"check the network between them, at {where}",
             )
     down = {member["url"].rstrip("/") for member in view["members"] if not member["alive"]}
+    listed = {member["url"].rstrip("/") for member in view["members"]}
     for each in responses:
-        if each.error is not None and each.url not in down:
+        if each.error is None or each.url in down:
+            continue
+        is_silent = each.error.facts.get("connection") in ("refused", "failed")
+        if is_silent and view["leader"] and each.url not in listed:
+            yield Finding(
+                "warning",
+                f"{str(each.error).partition('; ')[0]}, and no member is listed with this address",
+                "if its node was removed from the cluster, take the address out of SHOAL_URL or --url; otherwise "
+                "check the address and that node",
+            )
+        else:
             yield Finding("warning", f"{each.url}: {each.error}", _remedy(each.error))
 
 

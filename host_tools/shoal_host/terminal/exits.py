@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -58,7 +59,6 @@ _EXIT_CODES: Final[tuple[tuple[type[errors.ShoalError], int], ...]] = (
 )
 
 _ADVICE: Final[tuple[tuple[type[errors.ShoalError], str], ...]] = (
-    (errors.Unreachable, "start a node with `shoal up`, or pass a node's address with --url"),
     (errors.TooBusy, "try again in a moment"),
     (errors.DiskFull, "free some space on the node's disk; reading still works"),
     (errors.Unauthorized, "give a token with --token-file or SHOAL_TOKEN"),
@@ -72,6 +72,7 @@ _ADVICE: Final[tuple[tuple[type[errors.ShoalError], str], ...]] = (
 
 
 _UNKNOWN: Final = "check whether it was applied before you retry"
+_DEFAULT_PORT_HERE: Final = re.compile(r"https?://(127\.0\.0\.1|localhost|\[::1\]):4589/?")
 
 
 class Failure(errors.ShoalError):
@@ -110,12 +111,20 @@ def advice(error: errors.ShoalError) -> str:
         hint = f"{_UNKNOWN}, or send it with --event-id {ids[0]}" if len(ids) == 1 else _UNKNOWN
         return "; ".join(notes) or hint
     hint = next((text for kind, text in _ADVICE if isinstance(error, kind)), "")
-    # A certificate error: the node was reached, so advice on connecting would mislead.
-    if "certificate" in error.facts:
-        hint = ""
+    if isinstance(error, errors.Unreachable) and "connection" in error.facts:
+        hint = _advice_on_connecting(error.facts["url"], error.facts["connection"])
     if isinstance(error, errors.NotFound) and "subscription" in error.facts:
         hint = "`shoal subscription list` lists the subscriptions"
     return "; ".join(filter(None, (*notes, hint)))
+
+
+def _advice_on_connecting(url: str, connection: str) -> str:
+    # At any other address, `shoal up` would start a node that is unrelated to the one that the user wants.
+    if connection == "refused" and _DEFAULT_PORT_HERE.fullmatch(url):
+        return "start a node with `shoal up`, or pass a node's address with --url"
+    if connection == "lost" and url.startswith("http:"):
+        return f"if the node serves HTTPS, use https:{url.removeprefix('http:')}"
+    return "check the address, or pass that of another member of the cluster with --url or SHOAL_URL"
 
 
 def report_error(error: errors.ShoalError, *, as_json: bool) -> int:

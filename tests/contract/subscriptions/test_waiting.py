@@ -52,6 +52,8 @@ async def test_an_event_that_waits_for_its_retry_is_not_processed(store):
     first, second = leases(await pull(store, 2))
     await store.subscriptions.nack("sub", [first], delay_ms=0)
     await store.subscriptions.ack_leases("sub", [second])
+    with pytest.raises(Timeout, match="failed event awaits its retry"):
+        await store.subscriptions.wait_for("sub", 2, timeout_ms=SHORT_MS)
     task = await waiting(store, 2)
     await store.subscriptions.nack("sub", leases(await pull(store, 1)), "skip")
     await task

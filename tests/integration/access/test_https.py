@@ -17,6 +17,7 @@ from shoal.security import key_watch
 from shoal.security.authority import load_authority
 from shoal.security.certificates import hosts_of
 from shoal.security.identity import issue
+from shoal_host.terminal.exits import advice
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.enrolment import make_authority
 from tests.support.fixtures.http_node import HttpNode, running_node
@@ -130,8 +131,9 @@ async def test_a_url_with_the_wrong_scheme_is_explained(tmp_path: Path) -> None:
         async with running_node(tmp_path / "data", settings) as node:
             url = scheme + node.url.partition(":")[2]
             async with shoal.connect(url, ca_file=tls_dir / "ca.pem", retry=ONCE) as store:
-                with pytest.raises(Unreachable, match=wrong):
+                with pytest.raises(Unreachable, match=wrong) as raised:
                     await store.streams.read("s", 0, 1)
+            assert (f"use {node.url}" in advice(raised.value)) is (scheme == "http:")
 
 
 async def test_a_renewed_certificate_keeps_its_host_names_and_adds_new_ones(tmp_path: Path) -> None:

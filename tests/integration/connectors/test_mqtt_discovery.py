@@ -281,3 +281,31 @@ async def test_descriptions_follow_the_definition(site):
         await sources_become(site, "a")
     async with site.running():
         await sources_become(site)
+
+
+@pytest.mark.parametrize(
+    "announcement",
+    [("zigbee2mqtt/bridge/devices", "[]"), described("a", "zigbee2mqtt/a")],
+    ids=["list", "entity"],
+)
+async def test_skipped_zigbee_messages_are_reported_until_devices_are_announced(site, announcement):
+    async with discovering(site, exclude=("zigbee2mqtt/unwanted",)) as connector:
+
+        async def warns():
+            return "--topic 'zigbee2mqtt/+'" in str((await connector.status()).warnings)
+
+        async def is_quiet():
+            return not await warns()
+
+        await send(site, ("zigbee2mqtt/unwanted", "1"), ("zigbee2mqtt/a", "2"))
+        await eventually(warns)
+        assert "next message" not in str((await connector.status()).warnings)
+        await send(site, announcement, retain=True)
+        await eventually(is_quiet)
+
+
+async def test_the_advised_topic_stores_unannounced_zigbee_messages(site):
+    async with discovering(site, "zigbee2mqtt/+") as connector:
+        await send(site, ("zigbee2mqtt/a", "1"))
+        await stored_become(site, [1])
+        assert "skipped" not in str((await connector.status()).warnings)

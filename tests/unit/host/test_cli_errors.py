@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import socket
@@ -15,9 +16,10 @@ import pytest
 from click.testing import CliRunner
 
 from shoal import errors
+from shoal.client.http_request import HttpExchange, HttpRequest
 from shoal_host import cli
 from shoal_host.arguments.json_text import read_json
-from shoal_host.arguments.options import target_options
+from shoal_host.arguments.options import DEFAULT_URL, target_options
 from shoal_host.group import main
 from shoal_host.local.node import require_free
 from shoal_host.terminal.exits import advice, visible
@@ -225,3 +227,39 @@ def test_a_defect_in_an_import_is_not_taken_for_a_missing_package(monkeypatch: p
     monkeypatch.setitem(sys.modules, "shoal_host.group", None)
     with pytest.raises(ModuleNotFoundError):
         cli.main()
+
+
+@pytest.mark.parametrize(
+    ("url", "connection", "expected"),
+    [
+        (DEFAULT_URL, "refused", "start a node with `shoal up`"),
+        ("https://localhost:4589", "refused", "start a node with `shoal up`"),
+        (DEFAULT_URL, "lost", "use https://127.0.0.1:4589"),
+        ("https://localhost:4589", "failed", "another member"),
+        ("http://127.0.0.1:45890", "refused", "another member"),
+        ("http://barn:4589", "refused", "another member"),
+        ("https://barn:4589", "lost", "another member"),
+    ],
+)
+def test_shoal_up_is_suggested_only_if_it_would_serve_the_address(
+    url: str, connection: str, expected: str
+) -> None:
+    assert expected in advice(errors.Unreachable(url=url, connection=connection))
+
+
+async def test_a_closed_connection_is_told_from_a_refused_one() -> None:
+    exchange = HttpExchange(None)
+
+    async def failure(url: str) -> errors.Unreachable:
+        with pytest.raises(errors.Unreachable) as raised:
+            await exchange.send(url, HttpRequest("GET", "/v1/info"), 10_000, 10_000)
+        return raised.value
+
+    # An HTTPS server also closes the connection when it gets plain HTTP.
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        lost = await failure(url)
+    refused = await failure(url)
+    await exchange.close()
+    assert lost.facts == {"url": url, "connection": "lost"}
+    assert refused.facts == {"url": url, "connection": "refused"}

@@ -245,3 +245,19 @@ def test_a_former_card_with_the_name_of_a_member_is_named_by_its_address() -> No
 def test_plain_http_of_an_earlier_release_is_recognised_by_its_url(own, values, warns) -> None:
     response = NodeResponse("http://n1:4589", view(members=[member("n1", "leader") | own], **values))
     assert bool(plain_http([response])) == warns
+
+
+@pytest.mark.parametrize(("alive", "remedy"), [(True, "wait until n3 has caught up"), (False, "add a node")])
+def test_no_further_node_is_advised_while_the_third_catches_up(alive: bool, remedy: str) -> None:
+    members = [member("n1", "leader"), member("n2"), member("n3", "learner", alive=alive)]
+    assert findings(view(members=members))[0][2].startswith(remedy)
+
+
+@pytest.mark.parametrize(("name", "is_member"), [("n3", True), ("n4", False)])
+def test_only_a_member_is_expected_to_run(name: str, is_member: bool) -> None:
+    url = f"http://{name}:4589"
+    error = Unreachable(f"no response from {url}; is shoald running there?", url=url, connection="refused")
+    (finding,) = diagnose([*responses(view()), NodeResponse(url, error=error)])
+    assert url in finding.what
+    assert ("running there" in finding.what + finding.remedy) is is_member
+    assert ("out of SHOAL_URL" in finding.remedy) is not is_member

@@ -17,7 +17,7 @@ from shoal.errors import Unavailable
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.definitions import InputDefinition
 from shoal.features.connectors.mqtt.discovery.catalogue import Catalogue, Changes
-from shoal.features.connectors.mqtt.discovery.rules import FILTERS, description_limit
+from shoal.features.connectors.mqtt.discovery.rules import FILTERS, description_limit, is_noise
 from shoal.features.connectors.mqtt.mapping import Mapping
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.topics import combined, covers, has_wildcard, pattern_of
@@ -27,8 +27,10 @@ from shoal.store.documents import Revision
 
 SAVE_AFTER_S: Final = 0.5
 """Descriptions come in bursts, so they wait this long to share their writes."""
-LARGEST_DESCRIPTION: Final = description_limit("zigbee2mqtt/bridge/devices") or 0
-STANDING: Final = (*FILTERS, "zigbee2mqtt/+")
+_ZIGBEE_LIST: Final = "zigbee2mqtt/bridge/devices"
+_ZIGBEE_STATES: Final = "zigbee2mqtt/+"
+LARGEST_DESCRIPTION: Final = description_limit(_ZIGBEE_LIST) or 0
+STANDING: Final = (*FILTERS, _ZIGBEE_STATES)
 """Zigbee2MQTT does not retain states, and sends one right after a description, which is too soon to subscribe."""
 
 _LAST_SAVE_S: Final = 2.0
@@ -41,6 +43,12 @@ _NOTHING_FOUND: Final = (
     "this user may read homeassistant/#, zigbee2mqtt/# and tele/# (the broker's ACL), and that the devices have "
     "discovery turned on, with the prefix homeassistant. Add the topics of other sensors to the input yourself"
 )
+_NO_ZIGBEE_LIST: Final = (
+    f"messages on zigbee2mqtt/NAME are skipped, because no list of devices has come on {_ZIGBEE_LIST}. To store "
+    f"them, set the input again and add --topic '{_ZIGBEE_STATES}'. If Zigbee2MQTT is running, check that this user "
+    "may read the list (the broker's ACL)"
+)
+_is_zigbee_state: Final = pattern_of([_ZIGBEE_STATES]).fullmatch
 
 _log = logging.getLogger("shoal.connectors")
 
@@ -127,6 +135,8 @@ class Discoverer:
         self._asked: set[str] = set()
         self._passed_over: set[str] = set()
         self._to_fetch: set[str] = set()
+        self._has_zigbee_list = False
+        self._unannounced: set[str] = set()
 
     async def load(self) -> None:
         """Load what was discovered, which the messages in the broker's queue need. Raises Unavailable."""
@@ -135,6 +145,7 @@ class Discoverer:
         catalogue = self._catalogue = await asyncio.to_thread(Catalogue, stored)
         filters, self._counts = await asyncio.to_thread(lambda: (catalogue.filters(), catalogue.counts()))
         self._set_filters(filters)
+        self._has_zigbee_list = _ZIGBEE_LIST in stored
         if (saved := await _saved(context)).value.input_id == context.id:
             self._began_ms, self._retained = saved.value.began_ms, {*saved.value.topics}
         else:  # This tells `forget` that there may be descriptions.
@@ -161,6 +172,8 @@ class Discoverer:
         marked = []
         for message, topic in zip(result.messages, topics, strict=True):
             self._note(message, topic)
+            if message.size and not message.discovered and self._needs_zigbee_list(topic):
+                _add(self._unannounced, topic)
             # With MQTT 3.1.1, a new filter also replays the topics that it shares with others.
             old = message.replayed and not message.shows_retain and message.topic in self.live
             marked.append(message._replace(outdated=True) if old else message)
@@ -175,7 +188,9 @@ class Discoverer:
             sources = result.changes.sources
             self._unsaved |= {source: self._with_streams(each) for source, each in sources.items()}
             self._changed.set()
-            self._fetch_again({each.topic for found in sources.values() for each in found if each.topic})
+            described = {each.topic for found in sources.values() for each in found if each.topic}
+            self._unannounced -= described
+            self._fetch_again(described)
         self.is_due = self.is_due or result.filters is not None or bool(self._to_fetch)
         return marked
 
@@ -183,6 +198,7 @@ class Discoverer:
         unknown = not message.retained and not message.shows_retain
         if description_limit(topic) is not None:
             _add(self._seen, topic)
+            self._has_zigbee_list |= topic == _ZIGBEE_LIST and message.size > 0
             if not message.size or not unknown:
                 self._mark(topic, retained=message.retained and message.size > 0)
             elif topic not in self._retained and _add(self._asked, topic):
@@ -193,6 +209,11 @@ class Discoverer:
         elif topic and (message.retained or unknown) and not self._mapping.excludes(topic):
             self.live.discard(message.topic)
             _add(self._passed_over, topic)  # Its description may follow.
+
+    def _needs_zigbee_list(self, topic: str) -> bool:
+        if self._has_zigbee_list or not _is_zigbee_state(topic):
+            return False
+        return not (is_noise(topic) or self._mapping.is_own_topic(topic) or self._mapping.excludes(topic))
 
     def _fetch_again(self, described: set[str]) -> None:
         """Ask for the retained states that were passed over because they came before their descriptions."""
@@ -328,7 +349,9 @@ class Discoverer:
         warnings = [self._save_error] if self._save_error else []
         if len(refused) > _SHOWN:
             warnings.append(f"{len(refused)} descriptions were refused, and the last {_SHOWN} are listed")
-        if self._settled and not found.topics:
+        if self._settled and self._unannounced and not self._has_zigbee_list:
+            warnings.append(_NO_ZIGBEE_LIST)
+        elif self._settled and not found.topics:
             warnings.append(_NOTHING_FOUND)
         return replace(
             counts,
