@@ -491,7 +491,11 @@ class Engine:
         return database.size_bytes - self._files.size(database.path) < free
 
     def _free_bytes(self, database: Database) -> int:
-        return self._files.free_bytes(database.path.parent)
+        try:
+            return self._files.free_bytes(database.path.parent)
+        except FileNotFoundError:
+            # The directory was removed, as a test's often is before its store is closed. The files are still open.
+            return SCARCE_BYTES
 
     def _step_size(self, database: Database, most: int) -> int:
         """Return how many rows or pages one step of the vacuum may take, so that its WAL fits on the disk."""
