@@ -214,9 +214,13 @@ async def test_the_store_counts_what_was_done(tmp_path: Path) -> None:
         await consume(node)
         await fail_a_task_and_a_handler()
         await expect(200, node, "POST", "verify")
-        after = await scrape(node)
+        after = settled = await scrape(node)
+        # While the dropped store is erased, the journal briefly has a second segment.
+        async with asyncio.timeout(TIMEOUT_S):
+            while settled["journal_segments"] > 1:
+                settled = await scrape(node)
     assert like(GROWTH, growth(before, after)) == GROWTH
-    assert like(GAUGES, after) == GAUGES
+    assert like(GAUGES, settled) == GAUGES
 
 
 async def test_the_log_and_the_database_count_what_was_written(tmp_path: Path) -> None:
