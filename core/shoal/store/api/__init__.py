@@ -16,6 +16,8 @@ A read that returns a list of events returns at most 100 by default, and issues 
 more. With `count=None` it returns all. A read that returns a page never warns, because the page says where to continue.
 """
 
+import builtins  # noqa: F401 - the released module had this name
+
 from shoal.store.api.retention import Retention
 from shoal.store.api.series import Series, SeriesPoint
 from shoal.store.api.snapshots import Snapshots
