@@ -16,7 +16,7 @@ A read that returns a list of events returns at most 100 by default, and issues 
 more. With `count=None` it returns all. A read that returns a page never warns, because the page says where to continue.
 """
 
-import builtins  # noqa: F401 - the released module had this name
+import builtins  # the released module had this name
 
 from shoal.store.api.retention import Retention
 from shoal.store.api.series import Series, SeriesPoint
@@ -41,5 +41,6 @@ __all__ = [
     "Streams",
     "SubscriptionCheck",
     "Subscriptions",
+    "builtins",
     "documented_by",
 ]
