@@ -19,6 +19,7 @@ from shoal.model.machine.commands import (
     CorrectTimes,
     CreateStore,
     CreateSubscription,
+    CutSkippingRollUps,
     CutStream,
     Definition,
     DeleteSnapshots,
@@ -29,11 +30,15 @@ from shoal.model.machine.commands import (
     Parked,
     ProposedEvent,
     RemoveRetention,
+    RemoveRollUps,
     ReplayParked,
     ResetSubscription,
+    RollUpAndCut,
+    RollUpRow,
     SaveSnapshot,
     SetArchivingRetention,
     SetRetention,
+    SetRollingRetention,
     Settle,
     TimedEvent,
     TimedWrite,
@@ -52,6 +57,7 @@ from shoal.types import (
     RetentionPolicy,
     SubscriptionOptions,
 )
+from tests.support import roll_up_events
 
 MAIN = "main"
 
@@ -94,6 +100,7 @@ def entries(generation_of: Callable[[str], int]) -> Iterator[list[Command]]:
     yield from _settlements(generation_of("all"))
     yield from _level_two(generation_of("all"))
     yield from _level_three()
+    yield from _level_four()
     other = Append("second", [Write("s", ANY_VERSION, [event(1)])])
     yield [other, other, CreateStore(MAIN), DropStore("second")]
     yield [other, DropStore("never made")]
@@ -254,3 +261,17 @@ def _level_three() -> Iterator[list[Command]]:
     policy = ArchivingPolicy(name="archives", pattern="f", max_count=100, archive="usb")
     yield [SetArchivingRetention(MAIN, policy), SetArchivingRetention(MAIN, policy)]
     yield [SetArchivingRetention("not made", policy)]
+
+
+def _level_four() -> Iterator[list[Command]]:
+    hour_ms, day_us = 3_600_000, 24 * roll_up_events.HOUR_US
+    found, _ = roll_up_events.rolled_up([roll_up_events.event(n, n * day_us, {"n": n}) for n in (1, 2)])
+    rows = [RollUpRow(*row) for row in found]
+    policy = ArchivingPolicy(name="rolls", pattern="h", max_count=100, archive=None)
+    yield [append("h", NO_STREAM, 60, 61, 62, 63, 64)]
+    yield [SetRollingRetention(store, policy, hour_ms) for store in (MAIN, MAIN, "not made")]
+    cut = RollUpAndCut(MAIN, "h", 2, Removed(), 0, 0, hour_ms, rows)
+    yield [CutStream(MAIN, "h", 2, Removed()), cut, cut]
+    yield [CutSkippingRollUps(MAIN, name, 3, Removed()) for name in ("h", "h", "none")]
+    removal = RemoveRollUps(MAIN, "h", 3, 0, [rows[0].key])
+    yield [removal, removal]
