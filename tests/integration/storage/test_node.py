@@ -77,7 +77,8 @@ async def test_a_refused_start_leaves_no_thread_and_no_lock(tmp_path):
             with pytest.raises(DataDirLocked):
                 await Node.open(small(tmp_path))
         # Allow one extra thread, because the open node may still be starting a helper thread.
-        assert own_threads() <= before + 1
+        # A refused node's last thread ends only after it has reported its result.
+        await until(lambda: own_threads() <= before + 1)
 
 
 async def test_stores_are_independent(tmp_path):
