@@ -6,7 +6,9 @@ import gc
 import os
 import shutil
 import signal
+from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Iterator
+from functools import wraps
 from pathlib import Path
 
 import pytest
@@ -81,6 +83,28 @@ def shortcut_unless_disabled() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if os.environ.get("SHOAL_NO_SHORTCUT") == "1":
             patch.setattr("shoal.http.service._DIRECT_BYTES", -1)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def late_connections_are_closed() -> Iterator[None]:
+    """Close a connection whose listener was closed just after it accepted it.
+
+    asyncio drops such a connection without closing it, and the garbage collector then fails whichever test is running.
+    Many tests close a fake server while a node still retries. shoal's own listeners use `close_listeners`, and its
+    tests run without this.
+    """
+    hand_over = BaseSelectorEventLoop._accept_connection2
+
+    @wraps(hand_over)
+    async def unless_closed(loop, factory, connection, extra, tls, server, *more):
+        if server.is_serving():
+            await hand_over(loop, factory, connection, extra, tls, server, *more)
+        else:
+            connection.close()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BaseSelectorEventLoop, "_accept_connection2", unless_closed)
         yield
 
 

@@ -24,7 +24,7 @@ from shoal.http.protocol.connections import Connections
 from shoal.http.tls import load_certificate
 from shoal.security.served_files import ServedFiles
 from shoal.security.tokens import TokenFile
-from shoal.system.listening import bind_address
+from shoal.system.listening import bind_address, close_listeners
 from shoal_device.paths import BoardPaths
 
 GRACE_S: Final = 60
@@ -97,7 +97,7 @@ class RepairPort:
             stack.push_async_callback(connections.drain, 2)
             for each in await bind_address(address):
                 server = await asyncio.get_running_loop().create_server(connections, sock=each, ssl=tls)
-                stack.callback(server.close)
+                stack.push_async_callback(close_listeners, server)
             self._listening = stack.pop_all()
         self._report(f"{self._reason} The agent listens at {'http' if tls is None else 'https'}://{address}")
 

@@ -46,7 +46,7 @@ from shoal.storage.disk.files import FILES_PER_STORE, allow_files, read_past_cac
 from shoal.storage.disk.workers import run_job
 from shoal.storage.tables.oversized import notes_of
 from shoal.system.heap import HeapTrimmer, limit_heap
-from shoal.system.listening import bind_address
+from shoal.system.listening import bind_address, close_listeners
 from shoal.system.safe_output import STDOUT, LogFiles, print_ready
 
 if TYPE_CHECKING:
@@ -330,15 +330,7 @@ class Shoald:
 
     async def _drain(self, listeners: list[asyncio.Server]) -> None:
         """Refuse new connections, finish the requests in progress, and end the event streams."""
-        # asyncio needs two turns of the loop to hand over a connection that it has accepted, and leaves it open and
-        # unanswered if the listener closes meanwhile. So stop accepting first.
-        for listener in listeners:
-            for each in listener.sockets:
-                asyncio.get_running_loop().remove_reader(each.fileno())
-        for _ in range(2):
-            await asyncio.sleep(0)
-        for listener in listeners:
-            listener.close()
+        await close_listeners(*listeners)
         self._service.context.closing.set()
         await self._connections.drain(DRAIN_S)
 

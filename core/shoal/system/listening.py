@@ -1,4 +1,4 @@
-"""Binds listening sockets, even to an IP address that is not assigned yet because DHCP or Wi-Fi is still starting."""
+"""Binds and closes listening sockets. Their IP address may not be assigned yet, while DHCP or Wi-Fi is starting."""
 
 from __future__ import annotations
 
@@ -38,6 +38,23 @@ async def bind_address(address: str) -> list[socket.socket]:
             "this machine has no address %s yet: port %d becomes reachable once it is assigned", host, port
         )
     return bound
+
+
+async def close_listeners(*listeners: asyncio.Server) -> None:
+    """Close `listeners`, once every connection that they have accepted has reached its protocol.
+
+    asyncio needs two turns of the loop to hand over a connection, and leaves it open and unanswered if the listener
+    closes meanwhile. So this stops accepting first.
+    """
+    try:
+        for listener in listeners:
+            for each in listener.sockets:
+                listener.get_loop().remove_reader(each.fileno())
+        for _ in range(2):
+            await asyncio.sleep(0)
+    finally:
+        for listener in listeners:
+            listener.close()
 
 
 def _bind(endpoints: Sequence[_Endpoint], *, missing: bool) -> list[socket.socket]:

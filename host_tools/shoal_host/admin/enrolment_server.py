@@ -17,7 +17,7 @@ from shoal.enrolment.signer import Enroller
 from shoal.errors import ConfigError
 from shoal.security.authority import load_authority
 from shoal.security.identity import ENROLMENT, TlsIdentity, issue, load_identity
-from shoal.system.listening import bind_address
+from shoal.system.listening import bind_address, close_listeners
 
 NODE_ID: Final = "enrolment-desk"
 """The node id in the temporary certificate that the enrolment server issues to itself."""
@@ -54,7 +54,7 @@ async def serve_enrolment(
                 server = await asyncio.get_running_loop().create_server(
                     enroller.protocol, sock=bound, ssl=identity.accept, ssl_handshake_timeout=_HANDSHAKE_S
                 )
-                await listening.enter_async_context(server)
+                listening.push_async_callback(close_listeners, server)
             ready(bound.getsockname()[:2])
             await _wait_for_signal()
     finally:

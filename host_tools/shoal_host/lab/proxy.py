@@ -12,6 +12,8 @@ import time
 from contextlib import suppress
 from typing import Final
 
+from shoal.system.listening import close_listeners
+
 _CHUNK: Final = 64 * 1024
 _WAITING_CHUNKS: Final = 64
 """The number of chunks that a connection buffers before it stops reading, like a socket buffer."""
@@ -64,7 +66,8 @@ class Proxy:
     async def close(self) -> None:
         """Stop listening and close all connections."""
         if self._server is not None:
-            self._server.close()
+            await close_listeners(self._server)
+            await asyncio.sleep(0)  # The task of the last connection has to begin before it can be cancelled.
         self.drop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 

@@ -115,7 +115,7 @@ async def test_each_problem_is_named_once_with_a_remedy_and_as_plain_text(node):
         await shown(node, "hot", "delivery_error")
         broker = {"url": f"mqtt://127.0.0.1:{closed_port()}", "topics": ["a/#"]}
         assert (await node.call("PUT", "/v1/inputs/home", broker)).status < 300
-        while not (await node.call("GET", "/v1/health")).json["problems"]:  # noqa: ASYNC110
+        while not (await node.call("GET", "/v1/health")).json["problems"]:  # noqa: ASYNC110 - a poll
             await asyncio.sleep(0.01)
         found = await report(node.url, code=1)
         text = (await shoal("status", "--url", node.url, code=1)).stdout
@@ -236,13 +236,13 @@ async def test_a_cluster_through_a_follower_until_it_has_no_leader(tmp_path, mon
         assert (found["node"]["id"], found["cluster"]["may_fail"], found["store"]["events"]) == (first, 1, 1)
         assert (found["alarms"], found["not_checked"]) == ([], [])
         await cluster.stop(second)
-        while (await leader.view())["quorum"]["margin"]:  # noqa: ASYNC110
+        while (await leader.view())["quorum"]["margin"]:  # noqa: ASYNC110 - a poll
             await asyncio.sleep(0.05)
         assert (
             sum(f"{second} is down" in what for what in whats((await report(url, code=1))["problems"])) == 1
         )
         await cluster.stop(leading)
-        while (await cluster.up[first].view())["quorum"]["margin"] >= 0:  # noqa: ASYNC110
+        while (await cluster.up[first].view())["quorum"]["margin"] >= 0:  # noqa: ASYNC110 - a poll
             await asyncio.sleep(0.05)
         found = await report(url, code=5)
         assert (found["cluster"]["may_fail"], found["store"]["events"], found["alarms"]) == (None, 1, None)
@@ -258,7 +258,7 @@ async def test_a_witness_shows_the_store_of_the_other_members(tmp_path, monkeypa
         assert (found["node"]["role"], found["store"]["events"], found["not_checked"]) == ("witness", 1, [])
         for name in ("n1", "n2"):
             await cluster.stop(name)
-        while (await witness.view())["quorum"]["margin"] >= 0:  # noqa: ASYNC110
+        while (await witness.view())["quorum"]["margin"] >= 0:  # noqa: ASYNC110 - a poll
             await asyncio.sleep(0.05)
         assert (await report(witness.http.url, code=5))["store"]["events"] is None
 

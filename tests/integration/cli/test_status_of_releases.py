@@ -16,7 +16,7 @@ from tests.support.released import data as kept
 
 
 @pytest.mark.slow
-async def test_a_released_node_is_shown_without_a_guessed_number_of_events(release, tmp_path):  # noqa: F811
+async def test_a_released_node_is_shown_without_a_guessed_number_of_events(release, tmp_path):  # noqa: F811 - a fixture
     async with released_node(tmp_path, release) as node:
         await node.append("oven", 1, 2)
         result = await asyncio.to_thread(run, "status", "--url", node.url, "--json")
@@ -28,7 +28,7 @@ async def test_a_released_node_is_shown_without_a_guessed_number_of_events(relea
 
 
 @pytest.mark.slow
-async def test_the_numbers_of_an_old_store_are_those_that_can_be_read(commit, tmp_path):  # noqa: F811
+async def test_the_numbers_of_an_old_store_are_those_that_can_be_read(commit, tmp_path):  # noqa: F811 - a fixture
     async with running_node(kept.unpack(commit, kept.BOARD, tmp_path / "board")) as node:
         result = await asyncio.to_thread(run, "status", "--url", node.url, "--json")
         async with shoal.connect(node.url) as store:

@@ -44,7 +44,7 @@ def prepared() -> Shell:
     async def policies() -> list[RetentionPolicy]:
         return [ARCHIVING]
 
-    shoal.store.retention.list = policies  # type: ignore[method-assign]
+    shoal.store.retention.list = policies
     return shoal
 
 
@@ -113,7 +113,7 @@ def refuse() -> NoReturn:
 )
 def test_a_script_deletes_with_a_warning(listing: Callable[[], NoReturn] | None, warning: str) -> None:
     shoal = prepared()
-    shoal.store.retention.list = listing or shoal.store.retention.list  # type: ignore[method-assign]
+    shoal.store.retention.list = listing or shoal.store.retention.list
     result = shoal("delete", "s")
     assert (result.stdout, warning in result.stderr) == ("deleted s\n", True)
 
