@@ -10,7 +10,7 @@ import pytest
 from eventsourcing.utils import clear_topic_cache
 
 import shoal.sync
-from shoal.adapters.eventsourcing.datastore import Datastore
+from shoal.adapters.eventsourcing.datastore import _SHARED, Datastore
 from shoal.config import Config, HttpConfig, StorageConfig
 from shoal.server.shoald import Shoald
 from shoal.sync.loop import LoopThread
@@ -60,6 +60,9 @@ def no_store(monkeypatch):
     # close them during a later test.
     for release in releases:
         release()
+    # The garbage collector may be closing a store in another thread. Wait for that, before its directory is removed.
+    for store in list(_SHARED._stores.values()):
+        store.close()
     # `eventsourcing` caches classes by name and refuses duplicates, which repeated tests would create.
     clear_topic_cache()
 
