@@ -16,6 +16,7 @@ import shoal
 from shoal.errors import NoLeader
 from shoal.features.connectors.definitions import MAX_GATHER_MS, InputDefinition
 from shoal.features.connectors.mqtt.inbox import USUAL_WINDOW, Inbox
+from shoal.features.connectors.mqtt.packets import Message
 from tests.integration.connectors.test_mqtt import both_versions, broker, site, until  # noqa: F401 - fixtures
 from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.cluster import in_process_cluster
@@ -225,3 +226,36 @@ async def test_a_wrong_time_is_refused(tmp_path, gather_ms):
     async with running_node(tmp_path) as node:
         body = {"url": "mqtt://127.0.0.1:1", "topics": ["a"], "gather_ms": gather_ms}
         assert (await node.call("PUT", "/v1/inputs/home", body)).json["pointer"] == "/gather_ms"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("retain", "most_bytes"), [(True, 300), (False, 80)])
+async def test_remembering_the_last_messages_of_fifty_topics_costs_little(
+    site, monkeypatch, retain, most_bytes
+):
+    save, written = site.store.documents.save, []
+
+    async def watched(base, content, *arguments, writes=(), **options):
+        written.append(len(content) + (0 if writes else 4096))  # a sync of its own costs a page
+        await save(base, content, *arguments, writes=writes, **options)
+
+    connector = site.input("t/+", gather_ms=1_000)
+    recorder = connector._recorder
+    await recorder.connected(["t/+"], resumed=False, is_version_5=True)
+
+    def message(n, **fields):
+        payload = b"%d" % n
+        return Message(b"t/%d" % (n % 50), payload, len(payload), shows_retain=True)._replace(**fields)
+
+    for first in range(0, 900, 6):
+        if first == 300:
+            monkeypatch.setattr(site.store.documents, "save", watched)
+        await recorder.record([message(n, retained=retain, packet_id=n + 1) for n in range(first, first + 6)])
+    assert sum(written) / 600 < most_bytes
+    if retain:
+        replay = [message(n, retained=True, replayed=True) for n in range(850, 901)]
+        site.store.documents._loaded.clear()
+        without_gathering = site.input("t/+")._recorder
+        await without_gathering.connected(["t/+"], resumed=True, is_version_5=True)
+        repeat = message(899, retained=True, packet_id=900, dup=True)
+        assert await without_gathering.record([repeat, *replay]) == 1

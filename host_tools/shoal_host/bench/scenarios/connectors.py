@@ -63,7 +63,10 @@ async def mqtt_in(bench: Bench) -> list[Row]:
 
 async def mqtt_gathered(bench: Bench) -> list[Row]:
     """Measure how much an MQTT input writes to the disk for each reading, with and without `gather_ms`."""
-    name, what = "mqtt-gather", "bytes to disk per MQTT reading, 5 a second from 50 sensors, --gather 1s"
+    name, what = (
+        "mqtt-gather",
+        "bytes to disk per retained MQTT reading, 5 a second from 50 sensors, --gather 1s",
+    )
     if _mosquitto() is None:
         return [Row(name, what, problem=_NO_MOSQUITTO)]
     readings = bench.sizes.gathered_readings
@@ -281,30 +284,31 @@ async def _broker(directory: str) -> AsyncIterator[int]:
 
 
 async def bytes_for_readings(directory: str, readings: int, gather_ms: int) -> int:
-    """Return all that a node writes while it gets a retained reading of each sensor, and then `readings` more.
+    """Return all that a node writes while it gets a reading of each sensor, and then `readings` more.
 
-    That includes its shutdown, because SQLite gets most rows only then. Runs in a child process.
+    That includes its shutdown, because SQLite gets most rows only then. The readings are retained and have QoS 1,
+    which costs most. Runs in a child process.
     """
     from paho.mqtt import client as paho
     from paho.mqtt import enums
 
     sensors = paho.Client(enums.CallbackAPIVersion.VERSION2)
 
-    def publish(n: int, *, retain: bool = False) -> None:
+    def publish(n: int) -> None:
         reading = {
             "temperature": 20 + n % 97 / 10,
             "humidity": 40 + n % 89 / 10,
             "pressure": 1000 + n % 83 / 10,
         }
         payload = msgspec.json.encode(reading | {"carbon_dioxide": 400 + n % 79})
-        sensors.publish(f"sensors/{n % _SENSORS}", payload, qos=1, retain=retain)
+        sensors.publish(f"sensors/{n % _SENSORS}", payload, qos=1, retain=True)
 
     async with _broker(directory) as port:
         sensors.connect("127.0.0.1", port)
         sensors.loop_start()
         try:
             for n in range(_SENSORS):
-                publish(n, retain=True)
+                publish(n)
             async with _node(directory, "node") as node:
                 await node.define(
                     "inputs", url=f"mqtt://127.0.0.1:{port}", topics=["sensors/+"], gather_ms=gather_ms

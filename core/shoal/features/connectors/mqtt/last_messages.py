@@ -1,15 +1,16 @@
 """Remembers the last stored message of each topic, to decide whether a replayed retained message is new.
 
 The streams alone cannot tell, because their events may have been removed. Changes are saved atomically with each batch
-of events, and are moved to a table when they become many. The table is thus written rarely, and is never out of date.
+of events, and are moved to a table once that is cheaper. The table is thus written rarely, and is never out of date.
 """
 
 from __future__ import annotations
 
 import secrets
+import zlib
+from base64 import b64encode
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from math import isqrt
 from typing import Final, NamedTuple
 
 import msgspec
@@ -22,10 +23,14 @@ from shoal.features.connectors.mqtt.redeliveries import digest
 
 _TOPICS: Final = 10_000
 _FEW_CHANGES: Final = 16
+_PAGE_ENTRIES: Final = 160
+"""A sync writes at least one page of the disk, which is the size of about this many topics' entries."""
 _SEARCHED_EVENTS: Final = 100_000
 _PAGE_EVENTS: Final = 1_000
 _NOT_RETAINED: Final = "-"
 """Stands for the digest of a message that the broker does not retain, and so cannot replay."""
+_AS_STORED: Final = "="
+"""Stands for the digest of a retained message that is also the last stored one."""
 
 
 class Last(NamedTuple):
@@ -34,20 +39,43 @@ class Last(NamedTuple):
     stored: str = ""
     retained: str = ""
 
+    @property
+    def retained_digest(self) -> str:
+        """`retained` in full."""
+        return self.stored if self.retained == _AS_STORED else self.retained
+
 
 class Topics(msgspec.Struct):
     """The last messages by the digest of their topic.
 
     Changes apply only to a table of the same `generation`. An earlier release does not record changes, so a new
-    generation begins whenever such a release has stored a batch.
+    generation begins whenever such a release has stored a batch. `repeated` counts the entries that batches have
+    saved again unchanged since the table was written.
     """
 
     generation: str = ""
     last: dict[str, Last] = {}
+    repeated: int = 0
+
+
+def short_digest(content: bytes) -> str:
+    """Return all bits of `digest` in fewer characters, because each batch writes many of them."""
+    return b64encode(bytes.fromhex(digest(content))).decode().rstrip("=")
+
+
+def packed(document: msgspec.Struct, *, sparing: bool) -> bytes:
+    """Return a document as JSON. With `sparing` it is compressed, which only releases that can gather can read."""
+    content = msgspec.json.encode(document)
+    return zlib.compress(content) if sparing else content
+
+
+def unpacked(content: bytes | None) -> bytes:
+    """Return the JSON of a document from `packed`, or an empty object if it was never saved."""
+    return zlib.decompress(content) if content and not content.startswith(b"{") else content or b"{}"
 
 
 def _decode(content: bytes | None, _secrets: bytes | None) -> Topics:
-    return msgspec.json.decode(content or b"{}", type=Topics)
+    return msgspec.json.decode(unpacked(content), type=Topics)
 
 
 def is_known(message: Message, content: str, last: Last, *, resumed: bool) -> bool:
@@ -55,7 +83,7 @@ def is_known(message: Message, content: str, last: Last, *, resumed: bool) -> bo
     if content == last.stored or (message.outdated and last.stored):
         return True
     # If the session was lost, the broker has probably restarted, and the value was published again.
-    return resumed and bool(last.stored) and content == last.retained
+    return resumed and bool(last.stored) and content == last.retained_digest
 
 
 async def without_known(
@@ -73,8 +101,9 @@ async def without_known(
     """
     if not changes.generation.startswith(f"{context.id}/"):
         changes = Topics(f"{context.id}/{secrets.token_hex(4)}")
-    table, changed = await _load(context, changes)
-    keys = [digest(message.topic) for message, _ in messages]
+    table, changes = await _load(context, changes, sparing=sparing)
+    changed = dict(changes.last)
+    keys = [short_digest(message.topic) for message, _ in messages]
     searched = await _search(
         context,
         (
@@ -90,7 +119,7 @@ async def without_known(
             # The broker may now retain this message, so what was known about the topic no longer holds.
             new = last and Last(last.stored if not message.size else "")
         else:
-            content = digest(mapped.event.data)
+            content = short_digest(mapped.event.data)
             if not message.replayed:
                 known = False
             elif last is None:
@@ -99,27 +128,33 @@ async def without_known(
                 known = is_known(message, content, last, resumed=resumed)
             if not known:
                 kept.append((message, mapped))
-            retained = content if message.retained else last.retained if last else ""
+            retained = content if message.retained else last.retained_digest if last else ""
             if sparing and message.shows_retain and content != retained:
                 content = _NOT_RETAINED
-            new = Last(last.stored if known and last else content, retained if message.shows_retain else "")
+            stored = last.stored if known and last else content
+            new = Last(
+                stored, "" if not message.shows_retain else _AS_STORED if retained == stored else retained
+            )
         if new and new != last:
             changed[key] = new
-    return kept, Topics(changes.generation, changed)
+    repeated = sum(changed[key] == last for key, last in changes.last.items())
+    return kept, Topics(changes.generation, changed, changes.repeated + repeated)
 
 
-async def _load(context: ConnectorContext, changes: Topics) -> tuple[dict[str, Last], dict[str, Last]]:
-    """Return the table and a copy of the changes, after moving the changes to the table if they are many."""
+async def _load(
+    context: ConnectorContext, changes: Topics, *, sparing: bool
+) -> tuple[dict[str, Last], Topics]:
+    """Return the table and the changes, after moving the changes to the table if that is due."""
     documents = context.store.documents
     base = await documents.load(f"inputs/{context.name}/topics", _decode)
     table = base.value.last if base.value.generation == changes.generation else {}
-    # This limit minimises the bytes that are written for the changes and the table together.
-    if len(changes.last) <= max(_FEW_CHANGES, isqrt(2 * len(table))):
-        return table, dict(changes.last)
+    # The fewest bytes are written if the table is saved when repeating the changes has cost as much as that will.
+    if len(changes.last) <= _FEW_CHANGES or changes.repeated < len(table) + _PAGE_ENTRIES:
+        return table, changes
     unchanged = (each for each in table.items() if each[0] not in changes.last)
     table = dict([*unchanged, *changes.last.items()][-_TOPICS:])
-    await documents.save(base, msgspec.json.encode(Topics(changes.generation, table)))
-    return table, {}
+    await documents.save(base, packed(Topics(changes.generation, table), sparing=sparing))
+    return table, Topics(changes.generation)
 
 
 async def _search(context: ConnectorContext, events: Iterable[Mapped]) -> dict[bytes | None, str]:
@@ -136,7 +171,7 @@ async def _search(context: ConnectorContext, events: Iterable[Mapped]) -> dict[b
                 for each in page.events:
                     if each.metadata_raw in missing:
                         missing.remove(each.metadata_raw)
-                        found[each.metadata_raw] = digest(each.data_raw)
+                        found[each.metadata_raw] = short_digest(each.data_raw)
                 if page.next is None:
                     break
                 start, count, searched = page.next, _PAGE_EVENTS, searched + count

@@ -15,11 +15,18 @@ from shoal.base.ids import EventIds
 from shoal.errors import InvalidRequest, StreamTombstoned, Unavailable
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.mqtt.copies import Copies
-from shoal.features.connectors.mqtt.last_messages import Last, Topics, without_known
+from shoal.features.connectors.mqtt.last_messages import (
+    Last,
+    Topics,
+    packed,
+    short_digest,
+    unpacked,
+    without_known,
+)
 from shoal.features.connectors.mqtt.mapping import Mapped, Mapping, is_own, origin_of
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.problems import Problems
-from shoal.features.connectors.mqtt.redeliveries import Redeliveries, digest
+from shoal.features.connectors.mqtt.redeliveries import Redeliveries
 from shoal.model.machine.commands import TimedWrite
 from shoal.model.machine.feature_levels import RETAIN_SHOWN
 from shoal.outbound.mqtt import new_client_id
@@ -76,14 +83,14 @@ def _decode_session(content: bytes | None, secrets: bytes | None) -> SavedSessio
 
 
 def _decode_batch(content: bytes | None, _secrets: bytes | None) -> _LastBatch:
-    return msgspec.json.decode(content or b"{}", type=_LastBatch)
+    return msgspec.json.decode(unpacked(content), type=_LastBatch)
 
 
 class Recorder:
     """Stores batches of messages, except those that are stored already. Only one call may run at a time.
 
     The caller sets `heard_ms` to the time at which it last heard from the broker, and clears `retries` when it stops.
-    `sparing` is as in `without_known`.
+    `sparing` is as in `without_known` and `packed`.
     """
 
     def __init__(self, mapping: Mapping, context: ConnectorContext, *, sparing: bool) -> None:
@@ -260,12 +267,12 @@ class Recorder:
                     writes.append(TimedWrite(stream_id, ANY_VERSION, []))
                 writes[-1].events.append(event)
             try:
-                await self._store.documents.save(base, msgspec.json.encode(batch), writes=writes)
+                await self._store.documents.save(base, packed(batch, sparing=self._sparing), writes=writes)
             except StreamTombstoned as error:
                 for message, mapped in events:
                     if mapped.stream_id == error.stream_id:
                         self.problems.lose(message.topic, f"{error.detail}: exclude the topic")
-                        batch.topics.last[digest(message.topic)] = Last()
+                        batch.topics.last[short_digest(message.topic)] = Last()
                 events[:] = [each for each in events if each[1].stream_id != error.stream_id]
 
 
