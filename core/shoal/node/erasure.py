@@ -152,20 +152,25 @@ class Erasure:
     async def _try_round(self) -> bool:
         """Return whether a round was completed."""
         try:
-            await self._round()
+            await self._round_or_free_space()
         except _Postponed as reason:
             self._waits_until = str(reason)
         except Exception as error:  # noqa: BLE001 - reported to the node, which stops
-            if is_disk_full(error):
-                self._release_reserve()
-                self._waits_until = "the disk has some free space"
-            else:
-                self._closing.set()
-                self._failed(error)
+            self._closing.set()
+            self._failed(error)
         else:
             self._waits_until = ""
             return True
         return False
+
+    async def _round_or_free_space(self) -> None:
+        try:
+            await self._round()
+        except Exception as error:
+            if not is_disk_full(error):
+                raise
+            await run_job(self._journal_worker, self._release_reserve)
+            raise _Postponed("the disk has some free space") from error
 
     async def _round(self) -> None:
         journal, consensus = self._journal, self._consensus

@@ -14,6 +14,7 @@ import apsw
 import pytest
 
 from shoal.config import Config, StoreConfig
+from shoal.errors import DiskFull
 from shoal.node.node import Node
 from shoal.storage import recovery
 from shoal.storage.disk.workers import run_job
@@ -413,3 +414,16 @@ async def test_an_import_from_another_node_waits_for_a_running_compaction(
         await asyncio.to_thread(importer.close)
         await commit(node)
         assert (await asyncio.to_thread(node.make_importer)).cursor  # A second import can start.
+
+
+async def test_compaction_on_a_full_disk_releases_the_reserve(tmp_path: Path) -> None:
+    config = small(tmp_path / "data", "main", "own", reserve_bytes=1 << 16)
+    reserve = config.data_dir / "reserve"
+    async with filled(config) as node:
+        await until(node, reserve.exists)
+        await run_job(node.helper, lambda: None)
+        node._free_space.close()  # so that the disk stays full
+        node._free_space.full = DiskFull("the disk is full")
+        await node.store("main").streams.delete("gone")
+        await until(node, lambda: (config.data_dir / "db" / "CURRENT").read_text() == "g2")
+        assert not await asyncio.to_thread(reserve.exists)

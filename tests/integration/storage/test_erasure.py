@@ -10,7 +10,7 @@ from random import Random
 import apsw
 import pytest
 
-from shoal.errors import DatabaseCorrupt
+from shoal.errors import DatabaseCorrupt, DiskFull
 from shoal.model.machine.commands import DeleteStream, DropStore, Proposal, encode, erases
 from shoal.node import erasure
 from shoal.node.node import Dependencies, Node
@@ -249,3 +249,24 @@ def test_nothing_is_taken_for_unused_where_the_structures_disagree(tmp_path: Pat
 def test_the_entries_that_need_erasure_are_recognised(store: str) -> None:
     commands = (DropStore(store), *(DeleteStream(store, "s", -2, hard) for hard in (True, False)))
     assert [erases(encode(Proposal(1, 1, [each]))) for each in commands] == [True, True, False]
+
+
+async def test_an_erasure_that_finds_the_disk_full_releases_the_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reserve = tmp_path / "reserve"
+    async with opened(small(tmp_path, reserve_bytes=1 << 16)) as node:
+        await fill(node)
+        await until(reserve.exists)
+        end_segment, released = node._cache.end_segment, []
+
+        def only_without_the_reserve() -> int:
+            if reserve.exists() and not released:
+                raise DiskFull("the disk is full")
+            released.append(True)
+            return end_segment()
+
+        monkeypatch.setattr(node._cache, "end_segment", only_without_the_reserve)
+        await erase(node)
+        assert released
+        assert holders(tmp_path) == []

@@ -77,9 +77,9 @@ class FreeSpace:
         self._worker.submit(self._hold, self._on_reserve)
 
     def release_reserve(self) -> None:
-        """Delete the reserve file to make space for an operation that frees space. Safe to call from any thread.
+        """Delete the reserve file to make space for an operation that frees space.
 
-        Appends are refused until the reserve is allocated again.
+        Blocks, so never call it on the event loop. Appends are refused until the reserve is allocated again.
         """
         self._reserve.release()
         self._loop.call_soon_threadsafe(self.mark_full)

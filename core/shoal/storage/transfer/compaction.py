@@ -124,12 +124,10 @@ class Compaction:
     async def _copy(self, worker: Worker) -> None:
         if not self._next_generation.acquire(blocking=False):
             return
-        if self._free_space.full is not None:
-            # The disk is full, so release the disk space kept in reserve. Compaction needs space for its copy of the
-            # databases.
-            self._free_space.release_reserve()
         copy = self._make_copy(appends_need_bytes=self._free_space.appends_need_bytes)
         try:
+            if self._free_space.full is not None:  # the copy of the databases needs the space
+                await run_job(worker, self._free_space.release_reserve)
             await self._writer.commit_and(copy.begin)
             await run_job(worker, copy.make)
             await self._writer.commit_and(partial(copy.switch_over, self._readers))
