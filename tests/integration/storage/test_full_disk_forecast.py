@@ -7,24 +7,34 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 
+from shoal.node.forecast import watch
 from shoal.node.forecast.history import HOUR_MS
 from shoal.node.forecast.watch import GROWTH_FILE
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import RealFiles
+from shoal.store import retention
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.fixtures.tokens import add, bearer
+from tests.support.waiting import TIMEOUT_S
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a loaded machine from responding with the previous forecast."""
+    monkeypatch.setattr(watch, "FRESH_S", TIMEOUT_S)
 
 
 class Board(RealFiles):
@@ -55,17 +65,34 @@ class Board(RealFiles):
             await health(node)
             yield node
 
-    async def record(self, node: HttpNode, hours: int) -> None:
-        """Append about 100 kB in every six hours."""
+    async def record(
+        self, node: HttpNode, hours: int, also: Callable[[], Awaitable[object]] | None = None
+    ) -> None:
+        """Append about 100 kB in every six hours, and call `also` as often."""
         for _ in range(hours // 6):
             for name, count in (("air-1", 50), ("air-2", 40), ("door", 2)):
                 assert (await node.append(name, *["x" * 850] * count)).status == 201
+            if also is not None:
+                await also()
             self.clock.advance(6 * HOUR_MS)
             await health(node)
 
 
+class SteadyBoard(Board):
+    """A board whose free space changes only by `leave_free`, and not with checkpoints in the background."""
+
+    def free_bytes(self, path: Path) -> int:
+        return self.size_bytes
+
+
 async def health(node: HttpNode, **settings: Any) -> Any:
     return (await node.call("GET", "/v1/health", **settings)).json
+
+
+async def advised(node: HttpNode) -> list[list[str]]:
+    """Return the words of each command that the warning advises."""
+    (problem,) = (await health(node))["problems"]
+    return [shlex.split(each) for each in re.findall("`shoal (retention set [^`]*)`", problem)]
 
 
 async def shoal(node: HttpNode, *words: str) -> str:
@@ -139,3 +166,120 @@ async def test_another_program_that_fills_the_disk_is_noticed(tmp_path: Path) ->
             found = await health(node)
         assert found["days_until_full"] == pytest.approx(17, abs=0.5)
         assert "Files other than the databases" in found["problems"][0]
+
+
+async def test_rare_but_large_events_are_named_and_a_policy_for_others_does_not_hide_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch, "SAMPLED_PER_DAY", 4)  # as few of the events as on a busy board
+    board = SteadyBoard(tmp_path)
+    async with board.running() as node:
+        await board.record(node, 78, partial(node.append, "camera", "x" * 400_000))
+        await shoal(node, "retention", "set", "air-*", "--max-age", "5d")
+        await board.leave_free(32_000_000)
+        found = await health(node)
+        assert found["days_until_full"] == pytest.approx(19, rel=0.15)
+        assert "grow most are camera" in found["problems"][0]
+        (command,) = await advised(node)
+        assert command[2] == "camera"
+        await shoal(node, *command)
+        assert (await health(node))["problems"] == []
+
+
+async def test_a_policy_does_not_hide_the_growth_of_snapshots(tmp_path: Path) -> None:
+    board, versions = SteadyBoard(tmp_path), iter(range(100))
+    async with board.running() as node:
+
+        async def save_snapshot() -> None:
+            path = f"/v1/streams/door/snapshots/{next(versions)}"
+            assert (await node.call("PUT", path, {"data": "x" * 900_000})).status < 300
+
+        await board.record(node, 78, save_snapshot)
+        await shoal(node, "retention", "set", "*", "--max-age", "5d")
+        await board.leave_free(64_000_000)
+        assert (await health(node))["days_until_full"] == pytest.approx(19, rel=0.15)
+        assert await advised(node) == []
+        assert "old snapshots" in (await health(node))["problems"][0]
+
+
+async def test_an_import_of_many_streams_changes_neither_the_advice_nor_its_effect(tmp_path: Path) -> None:
+    board = SteadyBoard(tmp_path)
+    board.clock.set_wall(board.clock.wall().epoch_us, "rtc")  # so that the advice has a limit of bytes
+    async with board.running() as node:
+        await board.record(node, 48)
+        for number in range(20):
+            await node.append(f"old-{number}", *[0] * 400)
+        await board.record(node, 48)
+        await board.leave_free(8_000_000)
+        (command,) = await advised(node)
+        age_days = int(command[command.index("--max-age") + 1].removesuffix("d"))
+        assert int(command[command.index("--max-bytes") + 1]) == pytest.approx(age_days * 200_000, rel=0.3)
+        await shoal(node, *command)
+        days = (await health(node))["days_until_full"]
+        assert days is None or days > 200
+
+
+async def test_a_restart_does_not_excuse_a_policy_that_removes_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def never_due(*_: object) -> bool:
+        return False
+
+    monkeypatch.setattr(retention, "may_be_due", never_due)
+    board = SteadyBoard(tmp_path)
+    async with board.running() as node:
+        await shoal(node, "retention", "set", "*", "--max-count", "10")
+        await board.record(node, 144)
+        await board.leave_free(8_000_000)
+        assert (await health(node))["days_until_full"] == pytest.approx(20, rel=0.15)
+    async with board.running() as node:
+        await board.leave_free(8_000_000)
+        assert (await health(node))["days_until_full"] == pytest.approx(20, rel=0.15)
+    board.clock.advance(30 * 24 * HOUR_MS)
+    async with board.running() as node:
+        assert (await health(node))["problems"] == []  # after a long pause, any policy is behind
+
+
+async def test_the_forecast_follows_a_directory_that_moves_to_another_disk(tmp_path: Path) -> None:
+    board = SteadyBoard(tmp_path / "card")
+    async with board.running() as node:
+        await board.record(node, 78)
+    board.directory = await asyncio.to_thread(board.directory.rename, tmp_path / "smaller")
+    await board.leave_free(8_000_000)
+    async with board.running() as node:
+        await board.record(node, 6)
+        await board.leave_free(8_000_000)
+        assert (await health(node))["days_until_full"] == pytest.approx(20, rel=0.15)
+
+
+async def test_a_file_that_can_be_neither_read_nor_written_is_logged_and_stops_nothing(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    board = SteadyBoard(tmp_path)
+    async with board.running():
+        pass
+    await asyncio.to_thread((tmp_path / GROWTH_FILE).unlink)
+    await asyncio.to_thread((tmp_path / GROWTH_FILE).mkdir)
+    async with board.running() as node:
+        await board.record(node, 54)
+        await board.leave_free(8_000_000)
+        assert (await health(node))["days_until_full"] == pytest.approx(20, rel=0.15)
+    assert "cannot be read" in caplog.text
+    assert "cannot be saved" in caplog.text
+
+
+async def test_a_new_policy_that_has_removed_the_sampled_events_ends_the_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retention, "INTERVAL_S", 0.05)
+    board = SteadyBoard(tmp_path)
+    async with board.running() as node:
+        await board.record(node, 78)
+        await board.leave_free(8_000_000)
+        assert (await health(node))["problems"]
+        await shoal(node, "retention", "set", "*", "--max-count", "1")
+        async with asyncio.timeout(TIMEOUT_S):
+            while len((await node.call("GET", "/v1/events?limit=9")).json["events"]) == 9:  # noqa: ASYNC110 - only HTTP shows it
+                await asyncio.sleep(0.02)
+        board.clock.advance(2 * HOUR_MS)
+        assert (await health(node))["days_until_full"] is None

@@ -132,7 +132,9 @@ def test_other_programs_count_unless_they_are_noise() -> None:
 
 def test_an_imported_stream_does_not_count_as_growing() -> None:
     def day(name: str) -> list[SampledEvent | None]:
-        return [SampledEvent(name, 0, 100, 1, is_last=False, stream_events=9, oldest_us=0)] * 64
+        return [
+            SampledEvent(name, 0, 100, 1, is_last=False, stream_events=9, oldest_us=0, later_events=1)
+        ] * 64
 
     (found,) = growing_streams("main", [day("air"), day("old"), day("air")], 10, 0)
     assert (found.stream_id, found.bytes_per_day) == ("air", 1000)

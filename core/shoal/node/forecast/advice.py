@@ -55,6 +55,11 @@ def remedy(disk: Disk, rules: Rules, *, can_roll_up: bool) -> str:
         sentences.append(
             f"The data grows by {_size(disk.own_per_day)}B a day, and the streams that grow most are {names}"
         )
+    if disk.unexplained_per_day > disk.own_per_day / 2:
+        sentences.append(
+            f"A growth of {_size(disk.unexplained_per_day)}B a day was not traced to a stream, "
+            "so look for old snapshots and for subscriptions that fall behind"
+        )
     # A policy that is set again without an interval keeps the one that it has.
     commands = [
         _command(store, policy, roll_up=can_roll_up and (store, policy.name) not in rules.rolling_up)

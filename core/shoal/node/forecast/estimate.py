@@ -8,11 +8,12 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from statistics import fmean
 from typing import Final, NamedTuple
 
 from shoal.model.machine.retention_policies import governs
-from shoal.node.forecast.history import DAY_MS
-from shoal.storage.queries.growth import SampledEvent
+from shoal.node.forecast.history import DAY_MS, growth_per_day
+from shoal.storage.queries.growth import LargeStream, SampledEvent
 from shoal.store.retention import MIN_EVENTS, MIN_FRACTION
 from shoal.types import RetentionPolicy
 
@@ -60,20 +61,32 @@ class Rules(NamedTuple):
 class Disk(NamedTuple):
     """A disk with `room_bytes` left for events, and by how much the databases and other programs fill it each day.
 
-    `has_policies` says that retention may be why `streams` account for less than `own_per_day`.
+    `was_cut` says that a new policy may be why `streams` account for less than `own_per_day`.
     """
 
     room_bytes: int
     own_per_day: float
     foreign_per_day: float = 0.0
     streams: Sequence[Growing] = ()
-    has_policies: bool = False
+    was_cut: bool = False
+
+    @property
+    def unexplained_per_day(self) -> float:
+        """The growth of snapshots, subscriptions and streams that the sample has missed. No known policy ends it."""
+        explained = sum(each.bytes_per_day for each in self.streams)
+        return 0.0 if self.was_cut else max(0.0, self.own_per_day - explained)
 
 
 def growing_streams(
     store: str, days: Sequence[Sequence[SampledEvent | None]], events_per_day: float, now_us: int
 ) -> list[Growing]:
     """Return the streams that grow, from a sample of each day's events. None stands for a removed event."""
+    # An import shrinks the other streams' shares, so their own counts set a lower bound.
+    at_least: dict[str, float] = {}
+    for index, day in enumerate(days):
+        for each in filter(None, day):
+            at_least.setdefault(each.stream_id, min(events_per_day, each.later_events / (len(days) - index)))
+    days = [day for day in days if day]
     days = [day for day in days if day.count(None) <= (1 - INTACT) * len(day)] or days
     # What was written on one day only is an import. Streams of a few events each are new every day, and stay.
     seen = Counter(name for day in days for name in {each.stream_id for each in day if each})
@@ -94,14 +107,33 @@ def growing_streams(
                 store,
                 name,
                 bytes_per_day=events_per_day * size / count,
-                events_per_day=events_per_day * first.share,
+                events_per_day=max(events_per_day * first.share, at_least[name]),
                 event_bytes=size / len(events),
                 events=first.stream_events,
-                age_days=max(0, now_us - first.oldest_us) / 1000 / DAY_MS,
+                age_days=_age_days(first, now_us),
                 has_ended=first.is_last,
             )
         )
     return found
+
+
+def with_large_streams(
+    store: str, streams: Sequence[Growing], large: Sequence[LargeStream], now_us: int
+) -> list[Growing]:
+    """Add the `large` streams that grow. Their counts replace what the sample says of them."""
+    by_name = {each.stream_id: each for each in streams}
+    for latest, counts, _ in large:
+        if rate := growth_per_day(counts):
+            last, size = latest[-1], fmean(each.bytes for each in latest)
+            age_days = _age_days(last, now_us)
+            by_name[last.stream_id] = Growing(
+                store, last.stream_id, rate * size, rate, size, last.stream_events, age_days, has_ended=False
+            )
+    return [*by_name.values()]
+
+
+def _age_days(event: SampledEvent, now_us: int) -> float:
+    return max(0, now_us - event.oldest_us) / 1000 / DAY_MS
 
 
 def calibrated(streams: Sequence[Growing], own_per_day: float) -> list[Growing]:
@@ -146,14 +178,12 @@ def days_of_growth(stream: Growing, rules: Rules, proposed: Sequence[RetentionPo
 def days_until_full(disk: Disk, growth_days: Sequence[float]) -> float | None:
     """Return the days until `disk` is full, or None if it never is. `growth_days` has a value for each stream."""
     foreign = disk.foreign_per_day if disk.foreign_per_day * FOREIGN_DAYS >= disk.room_bytes else 0.0
-    is_limited = disk.has_policies or any(map(math.isfinite, growth_days))
+    unexplained = disk.unexplained_per_day
 
     def growth(days: float) -> float:
-        own = disk.own_per_day * days
-        if is_limited:
-            pairs = zip(disk.streams, growth_days, strict=True)
-            own = min(own, sum(stream.bytes_per_day * min(days, limit) for stream, limit in pairs))
-        return own + foreign * days
+        pairs = zip(disk.streams, growth_days, strict=True)
+        own = unexplained * days + sum(stream.bytes_per_day * min(days, limit) for stream, limit in pairs)
+        return min(own, disk.own_per_day * days) + foreign * days
 
     low, high = 0.0, HORIZON_DAYS
     if growth(high) <= max(0, disk.room_bytes):

@@ -34,6 +34,8 @@ class Timeline(msgspec.Struct):
     now_ms: int = 0
     offset_ms: int | None = None
     """How far the clock was ahead of `now_ms` when it was last trusted."""
+    resumed_ms: int = 0
+    """When the last pause of more than a day ended, also if it did not count."""
 
     def advance(self, elapsed_ms: int, wall: WallReading, *, after_pause: bool) -> None:
         """Add running time. `after_pause` says that this process has not yet seen a trusted clock."""
@@ -45,6 +47,8 @@ class Timeline(msgspec.Struct):
             pause_ms = wall_ms - self.offset_ms - self.now_ms
             if 0 < pause_ms <= LONGEST_PAUSE_MS:
                 self.now_ms += pause_ms
+            if pause_ms > DAY_MS:
+                self.resumed_ms = self.now_ms
         self.offset_ms = wall_ms - self.now_ms
 
 

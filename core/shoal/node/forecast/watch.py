@@ -31,6 +31,7 @@ from shoal.node.forecast.estimate import (
     days_of_growth,
     days_until_full,
     growing_streams,
+    with_large_streams,
 )
 from shoal.node.forecast.history import (
     DAY_MS,
@@ -47,7 +48,7 @@ from shoal.storage.disk.files import Files
 from shoal.storage.disk.generation import DataLayout, layout_of, write_atomically
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.readers import StoreReaders
-from shoal.storage.queries.growth import sample_events
+from shoal.storage.queries.growth import large_streams, sample_events
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.types import RetentionPolicy
 
@@ -60,6 +61,8 @@ FRESH_S: Final = 2.0
 """For how long the streams of a sample are reused, and for how long a request waits for a new forecast."""
 SAMPLED_PER_DAY: Final = 64
 SAMPLED_STORES: Final = 8
+IMPORT_FACTOR: Final = 4
+"""A day with this many times the usual events had an import, and is not sampled."""
 
 _log: Final = logging.getLogger("shoal.node")
 
@@ -87,8 +90,19 @@ class NodeState(NamedTuple):
 
 
 class _Saved(msgspec.Struct):
+    """`policies` is a digest of the retention policies, which were first seen at `policies_ms` of the timeline."""
+
     timeline: Timeline = msgspec.field(default_factory=Timeline)
     history: list[Measurement] = []
+    policies: bytes = b""
+    policies_ms: int = 0
+
+
+class _Sample(NamedTuple):
+    """The growing streams of a disk, and whether any of the events that were looked for had been removed."""
+
+    streams: list[Growing]
+    met_removal: bool
 
 
 class _Space(NamedTuple):
@@ -127,9 +141,7 @@ class GrowthWatch:
         self._is_unsaved = False
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
-        self._policies: Mapping[str, Sequence[RetentionPolicy]] = {}
-        self._policies_ms = self._started_ms
-        self._streams: dict[str, list[Growing]] = {}
+        self._samples: dict[str, _Sample] = {}
         self._sampled_s = -math.inf
         self._days: float | None = None
         self._remedy: Callable[[], str] = str
@@ -253,7 +265,7 @@ class GrowthWatch:
         state = self._state()
         rules = self._rules(state)
         if self._loop.time() - self._sampled_s >= FRESH_S:
-            self._streams, self._sampled_s = {}, self._loop.time()
+            self._samples, self._sampled_s = {}, self._loop.time()
         found: list[tuple[float, Disk]] = []
         for name, space in spaces.items():
             disk = await self._disk(name, space, state)
@@ -271,11 +283,16 @@ class GrowthWatch:
 
     def _rules(self, state: NodeState) -> Rules:
         policies = {name: store.policies for name, store in state.stores.items() if store.policies}
-        if policies != self._policies:
-            self._policies, self._policies_ms, self._sampled_s = policies, self._observed_ms, -math.inf
+        saved, timeline = self._saved, self._saved.timeline
+        encoded = (msgspec.msgpack.encode((name, each)) for name in policies for each in policies[name])
+        if (digest := row_digest(sorted(encoded))) != saved.policies:
+            saved.policies, saved.policies_ms = digest, timeline.now_ms
+            self._sampled_s, self._is_unsaved = -math.inf, True
+        # After a long pause, working policies are behind too.
+        are_new = timeline.now_ms - max(saved.policies_ms, timeline.resumed_ms) < HOUR_MS
         wait_days = state.clock.wait_ms / DAY_MS if state.clock.reading.quality == "ntp" else math.inf
         rolling_up = {(name, policy) for name, store in state.stores.items() for policy in store.rolling_up}
-        return Rules(policies, wait_days, self._observed_ms - self._policies_ms < HOUR_MS, rolling_up)
+        return Rules(policies, wait_days, are_new, rolling_up)
 
     async def _disk(self, name: str, space: _Space, state: NodeState) -> Disk:
         stores, history = self._stores_on(space, state.stores), self._saved.history
@@ -290,35 +307,38 @@ class GrowthWatch:
         has_policies = any(each.policies for each in stores.values())
         if not own or not (is_near or has_policies):
             return disk
-        if name not in self._streams:
+        if name not in self._samples:
             try:
-                streams = await self._sample(stores, state.clock.reading.epoch_us)
+                self._samples[name] = await self._sample(stores, state.clock.reading.epoch_us)
             except (ShoalError, apsw.Error):  # a store that is damaged or busy must not prevent the warning
                 return disk
-            self._streams[name] = calibrated(streams, own)
-        # Snapshots and subscriptions grow without events, and no policy ends that.
-        return disk._replace(
-            streams=self._streams[name], has_policies=has_policies and known[0].heads != known[-1].heads
-        )
+        streams, met_removal = self._samples[name]
+        # What a policy removed throughout the measurements is not part of the measured growth.
+        was_cut = has_policies and met_removal and self._saved.policies_ms > known[0].at_ms
+        return disk._replace(streams=calibrated(streams, own), was_cut=was_cut)
 
-    async def _sample(self, stores: Mapping[str, StoreState], now_us: int) -> list[Growing]:
+    async def _sample(self, stores: Mapping[str, StoreState], now_us: int) -> _Sample:
         """Find the growing streams of the busiest stores."""
         history = self._saved.history
         curves = {name: [(each.at_ms, each.heads.get(name, 0)) for each in history] for name in stores}
         rates = await asyncio.to_thread(lambda: {name: growth_per_day(each) for name, each in curves.items()})
         streams: list[Growing] = []
+        met_removal = False
         for name in sorted(rates, key=lambda name: -rates[name])[:SAMPLED_STORES]:
             if rates[name] and (readers := self._readers.get(name)) is not None:
-                days = await readers.run(sample_events, _positions(curves[name]))
-                streams += growing_streams(name, days, rates[name], now_us)
-        return streams
+                days = await readers.run(sample_events, _positions(curves[name], rates[name]))
+                large = await readers.run(large_streams, curves[name])
+                sampled = growing_streams(name, days, rates[name], now_us)
+                streams += with_large_streams(name, sampled, large, now_us)
+                met_removal |= any(None in day for day in days) or any(each.is_cut for each in large)
+        return _Sample(streams, met_removal)
 
 
 def _days_until_full(disk: Disk, rules: Rules) -> float | None:
     return days_until_full(disk, [days_of_growth(each, rules) for each in disk.streams])
 
 
-def _positions(heads: Curve) -> list[list[int]]:
+def _positions(heads: Curve, events_per_day: float) -> list[list[int]]:
     """Choose positions of each day. Even steps could meet the same one of several sensors that report in turn."""
     random = Random(0)  # noqa: S311 - the same sample keeps the warning steady
     days = (
@@ -326,8 +346,9 @@ def _positions(heads: Curve) -> list[list[int]]:
     )
     return [
         [day[int((step + random.random()) * len(day) / SAMPLED_PER_DAY)] for step in range(SAMPLED_PER_DAY)]
+        if 0 < len(day) <= IMPORT_FACTOR * events_per_day
+        else []
         for day in days
-        if day
     ]
 
 

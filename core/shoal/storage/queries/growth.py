@@ -2,13 +2,29 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import apsw
 
 from shoal.model.machine.sizes import EVENT_ROW_BYTES
 
+LARGE_BYTES: Final = 4096
+"""A stream with events of this size can fill a disk although it has too few of them to appear in a sample."""
+SEARCHED_STREAMS: Final = 1_000
+LARGE_STREAMS: Final = 8
+COUNTED_EVENTS: Final = 20_000
+"""A stream that has gained more events than this is left to the sample."""
+_SIZED_EVENTS: Final = 16
+
+_LARGE: Final = """
+    SELECT s.id, s.version, s.visible_from
+    FROM (SELECT * FROM stream ORDER BY id LIMIT ?) s JOIN event e ON e.stream = s.id AND e.version = s.version
+    WHERE e.position > ? AND length(e.data) >= ? AND s.version >= s.visible_from AND NOT s.tombstoned
+    ORDER BY length(e.data) DESC LIMIT ?
+"""
+_POSITIONS: Final = "SELECT position FROM event WHERE stream = ? AND version >= ? ORDER BY version"
 _EVENT: Final = """
     SELECT s.name, e.version, s.version, s.visible_from,
         length(e.data) + coalesce(length(e.metadata), 0) + coalesce(length(e.tags), 0),
@@ -22,7 +38,7 @@ class SampledEvent(NamedTuple):
     """An event of about `bytes` in the database, and the state of its stream.
 
     `share` is the stream's part of the store's events from this event on. The stream holds `stream_events`, of which
-    the oldest was recorded at `oldest_us`.
+    the oldest was recorded at `oldest_us`, and `later_events` are this one and its successors.
     """
 
     stream_id: str
@@ -32,6 +48,18 @@ class SampledEvent(NamedTuple):
     is_last: bool
     stream_events: int
     oldest_us: int
+    later_events: int
+
+
+class LargeStream(NamedTuple):
+    """A stream of large events: its latest events, and how many it had gained at each of some times.
+
+    `is_cut` says that events of this stream have been removed.
+    """
+
+    latest: list[SampledEvent]
+    counts: list[tuple[int, int]]
+    is_cut: bool
 
 
 def sample_events(
@@ -45,9 +73,25 @@ def sample_events(
         if row is None:
             return None
         name, version, last, first, size, oldest_us = row
-        share = (last + 1 - version) / (head + 1 - position)
+        later = last + 1 - version
+        share = later / (head + 1 - position)
         return SampledEvent(
-            name, version, size + EVENT_ROW_BYTES, share, version == last, last + 1 - first, oldest_us
+            name, version, size + EVENT_ROW_BYTES, share, version == last, last + 1 - first, oldest_us, later
         )
 
     return [[sampled(position) for position in group] for group in groups]
+
+
+def large_streams(connection: apsw.Connection, heads: Sequence[tuple[int, int]]) -> list[LargeStream]:
+    """Count the events of streams whose last event is large. `heads` pairs times with the store's last position."""
+    found, since = [], min(head for _, head in heads)
+    arguments = (SEARCHED_STREAMS, since, LARGE_BYTES, LARGE_STREAMS)
+    rows: list[Any] = connection.execute(_LARGE, arguments).fetchall()
+    for stream, last, first in rows:
+        start = max(first, last + 1 - COUNTED_EVENTS)
+        positions = [each for (each,) in connection.execute(_POSITIONS, (stream, start)) if each > since]
+        (latest,) = sample_events(connection, [positions[-_SIZED_EVENTS:]])
+        if len(positions) < COUNTED_EVENTS and any(latest):
+            counts = [(at_ms, bisect_right(positions, head)) for at_ms, head in heads]
+            found.append(LargeStream([each for each in latest if each], counts, first > 0))
+    return found
