@@ -16,7 +16,7 @@ import pytest
 
 from shoal.config import Config
 from shoal.model.machine.commands import RollUpAndCut, RollUpRow
-from shoal.model.reads.roll_ups import RollUp, intervals, lost_events
+from shoal.model.reads.roll_ups import Reader, RollUp, intervals
 from shoal.model.reads.roll_ups_merge import merge
 from shoal.node.node import Node
 from shoal.storage.queries import queries
@@ -100,7 +100,7 @@ async def counted(config: Config) -> Counted:
                 (name, us // HOUR_US - FIRST_HOUR)
                 for name, row in rows
                 for us in intervals(row)
-                if us not in lost_events(row)
+                if us not in Reader(row).lost()
             ),
             Counter(
                 (each.stream_id, each.clock_us // HOUR_US - FIRST_HOUR)

@@ -143,12 +143,15 @@ async def test_aligned_series_stay_the_same_through_removals(node, monkeypatch, 
             await commit(node)
 
 
-async def test_a_long_history_is_read_in_steps(node, monkeypatch):
+@pytest.mark.parametrize("is_committed", [False, True])
+async def test_a_long_history_is_read_in_steps(node, monkeypatch, is_committed):
     monkeypatch.setattr(series_roll_ups, "STEP_ROWS", 2)
     store, query = node.store("main"), HOURS._replace(every=None, points=2, increase=True)
     await append(store, [(day * 1_440, 100 + day) for day in range(11)])
     expected = await store.scans.series(query, Scope())
     await roll_up(store, 10)
+    if is_committed:
+        await commit(node)
     view = scan_view(store._context, Scope(), EventFilter(), "a")
     first = await store._context.reader.run(store._context.queries.series, view, query)
     assert (first.points[START_US].events, first.rest_us) == (2, START_US + 48 * HOUR_US)
@@ -221,3 +224,17 @@ async def test_roll_ups_are_hidden_from_other_tokens_and_go_with_their_stream(no
     assert not (await store.scans.series(HOURS, Scope(("b*",)))).points
     await store.streams.delete("a")
     assert not (await store.scans.series(HOURS, Scope())).points
+
+
+@pytest.mark.parametrize("late_roll_up_ms", [None, HOUR_MS // 4, 2 * HOUR_MS])
+async def test_a_late_reading_between_rolled_up_hours_counts_in_the_increase_of_their_day(
+    node, late_roll_up_ms
+):
+    store, days = node.store("main"), HOURS._replace(every=parse_every("1d"), increase=True)
+    await append(store, [(0, 100), (970, 30)])
+    await append(store, [(730, 150), (2_000, 40)])
+    await roll_up(store, 2)
+    if late_roll_up_ms:
+        await roll_up(store, 1, roll_up_ms=late_roll_up_ms)
+    await commit(node)
+    assert [*(await store.scans.series(days, Scope())).increases.values()] == [50 + 30, 10]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from datetime import UTC, date, datetime, timedelta, tzinfo
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from typing import Final, NamedTuple
 
 from shoal.errors import InvalidRequest
@@ -102,6 +102,8 @@ class Every(NamedTuple):
 
     def _offset_us(self, time_us: int) -> int:
         """Return how far the wall clock is ahead of UTC."""
+        if isinstance(self.zone, timezone):  # A fixed offset needs no date, which is slow to build.
+            return self.zone.utcoffset(None) // _MICROSECOND
         moment = _EPOCH + min(max(time_us, EARLIEST_US + _DAY_US), LATEST_US - _DAY_US) * _MICROSECOND
         return (moment.astimezone(self.zone).utcoffset() or timedelta()) // _MICROSECOND
 

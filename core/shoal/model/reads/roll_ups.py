@@ -20,12 +20,13 @@ __all__ = [
     "MAX_ROW_BYTES",
     "RUN",
     "Column",
+    "Reader",
     "RollUp",
     "check",
     "column",
+    "column_in",
     "field_names",
     "intervals",
-    "lost_events",
     "plain_name",
     "pointer",
     "run_start",
@@ -66,7 +67,11 @@ def column(row: RollUp, fields: Fields, event_type: str | None, *, opening: bool
 
     With `opening`, only the readings count that are dated exactly at the start of their interval.
     """
-    reader = Reader(row)
+    return column_in(Reader(row), fields, event_type, opening=opening)
+
+
+def column_in(reader: Reader, fields: Fields, event_type: str | None, *, opening: bool) -> Column | None:
+    """Like `column`, for a row whose index is already decoded."""
     key = _key(reader, fields.value, Key(fields.states, event_type, "", opening))
     if key not in reader:
         return None
@@ -105,11 +110,6 @@ def _extremes(
             values += (value for value, shape in side(others[start_us]) if key.name in shape)
         found.append(best(values, default=side(cell)[0][0]))
     return found
-
-
-def lost_events(row: RollUp) -> dict[int, int]:
-    """Return the number of placeholders for lost events in each interval that had some, keyed by its start."""
-    return Reader(row).lost()
 
 
 def intervals(row: RollUp) -> list[int]:

@@ -70,6 +70,8 @@ class Timeline:
         self._interval = Span(0, -1)
         self._reached: tuple[float, int] = (-math.inf, 0)
         self._roll_up_us = 0
+        self.events_from_us: float = -math.inf
+        """No event of the series is earlier. `series` sets this before it takes the first roll-up."""
 
     def add(self, summaries: Iterable[Summary]) -> None:
         """Add summaries that each lie within one interval. They do not count towards an increase."""
@@ -89,6 +91,8 @@ class Timeline:
             self.add(blocks.summaries(self.intervals, load))
         for values in loose:
             self.add(values.summaries(self.intervals))
+        firsts_us = chain(*(each.blocks.first_us[:1] for each in cached), *(each.times_us for each in loose))
+        self.events_from_us = min(firsts_us, default=math.inf)
         placed = filter(None, map(self._place, rolled_up))
         if self._query.increase and not sampled:
             kept = (Cached(Blocks.of([each]), [each].__getitem__) for each in loose if each.values)

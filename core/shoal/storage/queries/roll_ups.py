@@ -10,6 +10,7 @@ import heapq
 import json
 from collections.abc import Generator, Iterator
 from contextlib import closing
+from itertools import islice
 from operator import attrgetter
 from typing import Any, Final
 
@@ -50,6 +51,24 @@ def rows(
     with closing(_stored(connection, stream_id, since, until, backward=backward)) as stored:
         kept: Iterator[RollUpRow] = (row for row in stored if row.key not in changed)
         yield from heapq.merge(kept, new, key=key, reverse=backward) if changed else stored
+
+
+def start_after(
+    connection: apsw.Connection, pending: PendingRollUps, stream_id: str, since_us: int, count: int
+) -> int | None:
+    """Return the start of the row that follows about `count` rows from `since_us` on, or None if there are fewer."""
+    if stream_id in pending:
+        with closing(rows(connection, pending, stream_id, since_us)) as later:
+            return next((row.start_us for row in islice(later, count, None)), None)
+    if not has_roll_ups(connection):
+        return None
+    # The index is enough, which saves reading and checking each row twice.
+    sql = (
+        f"SELECT CAST(r.start_us AS INTEGER) FROM stream s CROSS JOIN roll_up r ON r.stream = s.id AND r.life = {LIFE} "  # noqa: S608 - a constant
+        "WHERE s.name = ? AND r.start_us >= ? ORDER BY r.start_us LIMIT 1 OFFSET ?"
+    )
+    found: int | None = connection.execute(sql, (stream_id, since_us, count)).get
+    return found
 
 
 def streams(connection: apsw.Connection, pending: PendingRollUps, prefix: str = "") -> list[str]:

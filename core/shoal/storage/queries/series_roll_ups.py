@@ -7,16 +7,17 @@ import json
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from functools import partial
-from itertools import chain, islice
+from functools import partial, reduce
+from itertools import chain, pairwise
 from typing import Final
 
 import apsw
 
 from shoal.accel.filter import filter_by_wildcard
 from shoal.model.machine.commands import RollUpRow
-from shoal.model.machine.roll_ups import ROW_SPAN_US
-from shoal.model.reads.roll_ups import Column, RollUp, column, intervals, lost_events
+from shoal.model.machine.roll_ups import FARTHEST_US, ROW_SPAN_US
+from shoal.model.reads.increase import Run
+from shoal.model.reads.roll_ups import Column, Reader, RollUp, column, column_in, intervals
 from shoal.model.reads.series import Series, SeriesQuery, Summary, Value
 from shoal.model.reads.timeline import RolledUp, Timeline
 from shoal.model.rows import STREAM_ID, VERSION
@@ -48,10 +49,11 @@ def _readable(names: Sequence[str], scope: Scope) -> list[str]:
 
 
 class RollUpReader:
-    """The roll-ups that one query reads. It holds one row at a time."""
+    """The roll-ups that one query reads. It holds two rows at a time."""
 
     def __init__(self, connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> None:
         self._rows = partial(roll_ups.rows, connection, view.roll_ups)
+        self._start_after = partial(roll_ups.start_after, connection, view.roll_ups)
         self._query = query
         self._span = query.span(ALWAYS)
         self._names: list[str]
@@ -101,10 +103,9 @@ class RollUpReader:
         """
         until_us, most = span.until_us, max(1, STEP_ROWS // max(1, len(self._names)))
         for name in self._names:
-            with closing(self._rows(name, span.since_us, until_us + 1)) as rows:
-                for row in islice(rows, most, most + 1):
-                    day = max(row.start_us // _DAY_US, span.since_us // _DAY_US + 1)
-                    until_us = min(until_us, day * _DAY_US - 1)
+            if (start_us := self._start_after(name, span.since_us, most)) is not None:
+                day = max(start_us // _DAY_US, span.since_us // _DAY_US + 1)
+                until_us = min(until_us, day * _DAY_US - 1)
         self._span = Span(span.since_us, until_us)
         return Timeline(self._query, span, self._span)
 
@@ -114,15 +115,19 @@ class RollUpReader:
 
     def _parts_of(self, name: str, timeline: Timeline) -> Iterator[RolledUp]:
         waiting: list[tuple[int, int, RolledUp]] = []
+        reached_us = -FARTHEST_US
         with closing(self._rows(name, self._span.since_us, self._span.until_us + 1)) as rows:
-            for row in rows:
+            for row, following in pairwise(chain(rows, [None])):
+                if row is None:
+                    break
                 while waiting and waiting[0][0] < row.start_us:
                     yield heapq.heappop(waiting)[2]
-                decodable = _decodable(row)
-                self._lost += sum(
-                    n for start_us, n in lost_events(decodable).items() if self._touches(start_us, row)
-                )
-                for part in self._parts_in(decodable, timeline, opening=False):
+                reader = Reader(_decodable(row))
+                self._lost += sum(n for start_us, n in reader.lost().items() if self._touches(start_us, row))
+                others_us = min(timeline.events_from_us, following.start_us if following else FARTHEST_US)
+                is_alone = reached_us <= row.start_us and row.end_us <= others_us
+                reached_us = max(reached_us, row.end_us)
+                for part in self._parts_in(reader, row.interval_us, timeline, is_alone=is_alone):
                     self._found_in.add(name)
                     heapq.heappush(waiting, (part.first_us, part.summary.last.position, part))
         yield from (part for _, _, part in sorted(waiting))
@@ -130,25 +135,32 @@ class RollUpReader:
     def _touches(self, start_us: int, row: RollUpRow) -> bool:
         return self._span.since_us < start_us + row.interval_us and start_us <= self._span.until_us
 
-    def _parts_in(self, row: RollUp, timeline: Timeline, *, opening: bool) -> Iterator[RolledUp]:
+    def _parts_in(
+        self,
+        reader: Reader,
+        length_us: int,
+        timeline: Timeline,
+        *,
+        is_alone: bool = False,
+        opening: bool = False,
+    ) -> Iterator[RolledUp]:
+        """Yield a row's intervals. `is_alone` says that no event and no other row lies within its time."""
         query = self._query
-        found = column(row, query.fields, query.event_type, opening=opening)
+        found = column_in(reader, query.fields, query.event_type, opening=opening)
         if found is None:
             return
         runs = found.runs() if query.increase or query.looks_back else []
-        openings = partial(self._parts_in, row, timeline, opening=True)
+        openings = partial(self._parts_in, reader, length_us, timeline, opening=True)
         starts_us, start = found.starts_us, 0
         while start < len(starts_us):
             stop = start + 1
-            # Merge what lies within one point at once. An increase cannot, as other readings may lie in between.
-            if not query.increase and self._span.has(starts_us[start]):
+            # Merge what lies within one point at once. An increase cannot if other readings may lie in between.
+            if (is_alone or not query.increase) and self._span.has(starts_us[start]):
                 end_us = timeline.around(starts_us[start]).until_us + 1
-                stop = bisect_right(starts_us, end_us - row.interval_us, stop)
-            run = runs[start] if runs else None
+                stop = bisect_right(starts_us, end_us - length_us, stop)
+            run = reduce(Run.then, runs[start:stop]) if runs else None
             first_us = found.first_times_us[start]
-            yield RolledUp(
-                starts_us[start], row.interval_us, first_us, _summary(found, start, stop), run, openings
-            )
+            yield RolledUp(starts_us[start], length_us, first_us, _summary(found, start, stop), run, openings)
             start = stop
 
     def completed(self, series: Series) -> Series:

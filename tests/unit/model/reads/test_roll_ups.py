@@ -14,7 +14,7 @@ import pytest
 from shoal.model.lost import placeholder
 from shoal.model.reads import roll_ups_merge
 from shoal.model.reads.increase import Run
-from shoal.model.reads.roll_ups import RollUp, check, column, field_names, intervals, lost_events
+from shoal.model.reads.roll_ups import Reader, RollUp, check, column, field_names, intervals
 from shoal.model.reads.roll_ups_fields import NUMBER_FIELDS
 from shoal.model.reads.roll_ups_merge import REPORTED_FIELDS, drop_before, merge, touched
 from shoal.model.reads.series import Fields, Summary, Value, field_path, summary_of
@@ -129,7 +129,7 @@ def test_placeholders_are_counted_and_an_event_of_their_type_is_not() -> None:
     [row], _ = rolled_up(
         [placeholder("air", 0, 0, 5)], [placeholder("air", 1, 1, 6), event(2, 7, {}, "$lost")]
     )
-    assert (lost_events(row), intervals(row)) == ({0: 2}, [0])
+    assert (Reader(row).lost(), intervals(row)) == ({0: 2}, [0])
 
 
 def test_only_intervals_that_have_ended_are_dropped() -> None:
@@ -137,7 +137,7 @@ def test_only_intervals_that_have_ended_are_dropped() -> None:
     [row], _ = rolled_up([placeholder("air", 9, 9, 5), *events])
     rest = drop_before(row, 2 * HOUR_US - 1)
     assert rest is not None
-    assert (intervals(rest), lost_events(rest)) == ([HOUR_US, 2 * HOUR_US], {})
+    assert (intervals(rest), Reader(rest).lost()) == ([HOUR_US, 2 * HOUR_US], {})
     assert field_names(rest, None) == ["a", "only1", "only2"]
     assert read([rest], fields("a", "only2")) == expected(events[1:], fields("a", "only2"), None)
     assert drop_before(row, 3 * HOUR_US) is None
@@ -232,7 +232,7 @@ def test_a_stored_row_of_the_first_format_stays_readable() -> None:
     assert read([row], fields("kwh"), "Reading", opening=True) == [Summary(0, 0, Value(0, 0, 0), 1, 0)]
     assert [each.last.number for each in read([row], fields("on", states=True))] == ["true"]
     assert [each.total for each in read([row], fields("a.b"))] == [4]
-    assert lost_events(row) == {0: 1}
+    assert Reader(row).lost() == {0: 1}
     found = column(row, fields("kwh"), None)
     assert found is not None
     assert found.runs() == [Run.of([0, 2.5]), Run.of([3, 0])]
