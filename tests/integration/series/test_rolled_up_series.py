@@ -238,3 +238,26 @@ async def test_a_late_reading_between_rolled_up_hours_counts_in_the_increase_of_
         await roll_up(store, 1, roll_up_ms=late_roll_up_ms)
     await commit(node)
     assert [*(await store.scans.series(days, Scope())).increases.values()] == [50 + 30, 10]
+
+
+@pytest.mark.parametrize("step_rows", [1, 512])
+async def test_a_wrong_field_gets_suggestions_also_where_only_roll_ups_remain(
+    tmp_path, monkeypatch, step_rows
+):
+    monkeypatch.setattr(series_roll_ups, "STEP_ROWS", step_rows)
+    async with opened(small(tmp_path)) as node:
+        await append(store := node.store("main"), [(1, 1), (1_441, 2), (2_881, 3), (9_001, 4)])
+        await roll_up(store, 3)
+        await store.streams.append("a", ANY_VERSION, [NewEvent("t", {"new": 1}, occurred_at=START_US)])
+        assert (
+            await store.series("a", "new", since=START_US, until=START_US + 72 * HOUR_US)
+        ).numeric_fields == ()
+    async with running_node(tmp_path) as http:
+        for selection in ("stream=a", "stream_pattern=a*", "type=t"):
+            path = f"/v1/series?{selection}&from={START_US + 1}&until={START_US + 100 * HOUR_US}&field=V"
+            assert sorted((await http.call("GET", path)).json["numeric_fields"]) == ["high", "low", "on", "v"]
+        between_readings = f"from={START_US + 5 * HOUR_US}&until={START_US + 6 * HOUR_US}"
+        assert (
+            "numeric_fields"
+            not in (await http.call("GET", f"/v1/series?stream=a&field=v&{between_readings}")).json
+        )

@@ -227,7 +227,7 @@ class Reader:
     """Decodes the parts of one row on demand. Raises DatabaseCorrupt if the row is damaged or of a newer format."""
 
     def __init__(self, row: RollUp) -> None:
-        self._row = row
+        self.row = row
         self._require(len(row.data) >= _HEAD.size, "it is cut off")
         version, checksum, index_bytes = _HEAD.unpack_from(row.data)
         self._require(version == VERSION, f"its format is {version}, and this release reads only {VERSION}")
@@ -251,7 +251,7 @@ class Reader:
 
     def lost(self) -> dict[int, int]:
         """Return the number of placeholders for lost events in each interval that had some, keyed by its start."""
-        row = self._row
+        row = self.row
         return {row.start_us + number * row.interval_us: count for number, count in self._index.lost.items()}
 
     def timing(self, key: Key) -> Timing:
@@ -263,7 +263,7 @@ class Reader:
         numbers, counts, heads_us, tails_us, steps = (
             plain[at : at + count] for at in range(0, 5 * count, count)
         )
-        start_us, interval_us = self._row[:2]
+        start_us, interval_us = self.row[:2]
         self._require(
             0 <= numbers[0] <= numbers[-1] < RUN and [*numbers] == sorted({*numbers}) and min(counts) > 0,
             "a field's intervals are impossible",
@@ -303,7 +303,7 @@ class Reader:
         self._require(len(extremes) == count, "a field has the wrong number of extremes")
         cells = {}
         for at, (start_us, events, first_us, last_us, position) in enumerate(zip(*timing, strict=True)):
-            inside = start_us <= first_us <= last_us < start_us + self._row.interval_us
+            inside = start_us <= first_us <= last_us < start_us + self.row.interval_us
             self._require(inside and 0 <= position < 2**63, "a value's time or position is impossible")
             low_shapes, lows, high_shapes, highs = extremes[at]
             self._require(not (key.states and (lows or highs)), "a state has numbers")
@@ -351,7 +351,7 @@ class Reader:
     def _inflated(self, start: int, stop: int) -> bytes:
         inflater = zlib.decompressobj(_RAW_DEFLATE)
         try:
-            plain = inflater.decompress(self._row.data[start:stop], _MAX_PART_BYTES)
+            plain = inflater.decompress(self.row.data[start:stop], _MAX_PART_BYTES)
         except zlib.error as error:
             raise self._damaged(str(error)) from error
         self._require(inflater.eof, "a part is cut off or too large")
@@ -369,6 +369,6 @@ class Reader:
 
     def _damaged(self, reason: str) -> DatabaseCorrupt:
         return DatabaseCorrupt(
-            f"The roll-ups that begin at {self._row.start_us} (microseconds since 1970) cannot be read: {reason}. "
+            f"The roll-ups that begin at {self.row.start_us} (microseconds since 1970) cannot be read: {reason}. "
             "Run `shoal verify`, and restore a backup if it finds damage."
         )

@@ -135,7 +135,7 @@ class Series(NamedTuple):
     that only some of the events were read.
 
     Two fields help to explain an empty series: `events_without_value` counts the events read, and `numeric_fields`
-    lists the numeric fields of the last event.
+    lists the numeric fields of the last event, or without one those of a roll-up.
 
     If an increase was requested and the series is exact, `runs` has the readings of each interval, and `increases` has
     what they add. `rolled_up_until_us` and `roll_up_us` are set if roll-ups did not fit into the intervals. `lost`
@@ -169,7 +169,8 @@ class Series(NamedTuple):
             points=points,
             runs=runs,
             sampled=self.sampled or later.sampled,
-            events_without_value=0 if points else later.events_without_value,
+            events_without_value=0 if points else self.events_without_value + later.events_without_value,
+            numeric_fields=() if points else later.numeric_fields or self.numeric_fields,
             rolled_up_until_us=coarse.rolled_up_until_us,
             roll_up_us=coarse.roll_up_us,
             lost=self.lost + later.lost,

@@ -89,7 +89,9 @@ def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> S
             )
             loose.append(sorted_values(read, states=query.fields.states))
     found = roll_ups.completed(timeline.series(roll_ups.parts(timeline), (), loose, sampled=sampled))
-    return found if found.points or found.roll_up_us else _explained(connection, events, view, found)
+    if found.points or found.roll_up_us:
+        return found
+    return _explained(connection, events, view, found, roll_ups)
 
 
 def _batches(connection: apsw.Connection, positions: list[int]) -> Iterator[list[int]]:
@@ -110,7 +112,9 @@ def tail_values(view: ScanView, fields: Fields) -> Values:
     return Values.of(filter(None, found))
 
 
-def _explained(connection: apsw.Connection, events: _Events, view: ScanView, empty: Series) -> Series:
+def _explained(
+    connection: apsw.Connection, events: _Events, view: ScanView, empty: Series, roll_ups: RollUpReader
+) -> Series:
     """Add hints to an empty series, so that the caller can distinguish a wrong field from a range without events."""
     sql = f"SELECT count(*), max(e.position) FROM {events.source}"  # noqa: S608 - constants
     count, position = connection.execute(sql, events.arguments).get
@@ -121,7 +125,8 @@ def _explained(connection: apsw.Connection, events: _Events, view: ScanView, emp
         else connection.execute(sql, (position,)).fetchone()
     )
     data = decode_payload(*last) if last and len(last[0]) <= SUGGESTING_BYTES else None
-    names = (name for name in islice(numeric_fields(data), SUGGESTED_FIELDS) if len(name) <= FIELD_BYTES)
+    known = numeric_fields(data) if last else roll_ups.other_fields()
+    names = (name for name in islice(known, SUGGESTED_FIELDS) if len(name) <= FIELD_BYTES)
     return empty._replace(events_without_value=count + len(view.tail), numeric_fields=tuple(names))
 
 

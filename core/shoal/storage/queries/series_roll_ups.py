@@ -17,7 +17,7 @@ from shoal.accel.filter import filter_by_wildcard
 from shoal.model.machine.commands import RollUpRow
 from shoal.model.machine.roll_ups import FARTHEST_US, ROW_SPAN_US
 from shoal.model.reads.increase import Run
-from shoal.model.reads.roll_ups import Column, Reader, RollUp, column, column_in, intervals
+from shoal.model.reads.roll_ups import Column, Reader, RollUp, column, column_in, field_names, intervals
 from shoal.model.reads.series import Series, SeriesQuery, Summary, Value
 from shoal.model.reads.timeline import RolledUp, Timeline
 from shoal.model.rows import STREAM_ID, VERSION
@@ -49,7 +49,7 @@ def _readable(names: Sequence[str], scope: Scope) -> list[str]:
 
 
 class RollUpReader:
-    """The roll-ups that one query reads. It holds two rows at a time."""
+    """The roll-ups that one query reads. It holds only a few rows at a time."""
 
     def __init__(self, connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> None:
         self._rows = partial(roll_ups.rows, connection, view.roll_ups)
@@ -65,6 +65,7 @@ class RollUpReader:
             self._names = _readable([query.stream_id], view.scope)
         self._found_in: set[str] = set()
         self._lost = 0
+        self._without_field: RollUp | None = None
 
     def ends(self) -> list[int]:
         """Return times within the query's range, among which are those of its first and its last rolled-up value."""
@@ -148,6 +149,7 @@ class RollUpReader:
         query = self._query
         found = column_in(reader, query.fields, query.event_type, opening=opening)
         if found is None:
+            self._without_field = self._without_field if opening else reader.row
             return
         runs = found.runs() if query.increase or query.looks_back else []
         openings = partial(self._parts_in, reader, length_us, timeline, opening=True)
@@ -167,6 +169,10 @@ class RollUpReader:
         """Add to a series what `parts` has found out: how many events were lost, and where the roll-ups end."""
         until_us = max(map(self._until_us, self._found_in)) if series.roll_up_us else None
         return series._replace(rolled_up_until_us=until_us, lost=self._lost)
+
+    def other_fields(self) -> list[str]:
+        """Return the numeric fields of the last row in which `parts` did not find the query's field."""
+        return [] if self._without_field is None else field_names(self._without_field, self._query.event_type)
 
     def _until_us(self, name: str) -> int:
         """Return the end of the stream's last rolled-up interval."""

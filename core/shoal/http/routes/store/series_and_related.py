@@ -255,7 +255,7 @@ async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: boo
         if last is None
         else PreviousValue(timestamp(last.clock_us), last.clock_us, last.number),
         events_without_value=found.events_without_value or UNSET,
-        numeric_fields=found.numeric_fields if found.events_without_value else UNSET,
+        numeric_fields=found.numeric_fields if found.events_without_value or found.numeric_fields else UNSET,
     )
 
 
@@ -312,9 +312,11 @@ async def _series_of_streams(
     if coarse:
         times, lengths = zip(*coarse, strict=True)
         page = msgspec.structs.replace(page, rolled_up_until=max(times), roll_up_us=max(lengths))
-    if found or not without_value:
+    if found or not (without_value or suggested):
         return page
-    return msgspec.structs.replace(page, events_without_value=without_value, numeric_fields=suggested)
+    return msgspec.structs.replace(
+        page, events_without_value=without_value or UNSET, numeric_fields=suggested
+    )
 
 
 async def _shared_span(
