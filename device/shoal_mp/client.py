@@ -100,16 +100,16 @@ class Client:
         """Print the errors of the network and the flash on the console, if they have changed."""
         error, flash_error = self.error, self.log.error
         if error:
-            check = (
-                "the key (shoal mp provision)" if "HTTP 401" in error else "Wi-Fi, address, firewall and node"
-            )
+            check = "Wi-Fi, address, firewall and node"
+            if "HTTP 401" in error:
+                check = "the key (shoal mp provision)"
+            elif "MemoryError" in error:
+                check = "the app's use of memory"
             error = "cannot deliver: %s. Check %s" % (error, check)
         elif "net" in self._printed:
             error = "delivering again"
-        for topic, text in (
-            ("net", error),
-            ("flash", flash_error and "flash is full or failing: %r" % flash_error),
-        ):
+        cause = "no memory to log" if isinstance(flash_error, MemoryError) else "flash is full or failing"
+        for topic, text in (("net", error), ("flash", flash_error and "%s: %r" % (cause, flash_error))):
             if text and text != self._printed.get(topic):
                 self._printed[topic] = text
                 print("shoal:", text)  # noqa: T201

@@ -147,7 +147,7 @@ class Device(Client):
             # Records written before the real time was known have timestamps relative to this clock. Keep the clock
             # until the node has acknowledged them all.
             self.clock.save(sleep_ms, renew=0 < self._dated <= log.mark)
-        except OSError as error:
+        except (OSError, MemoryError) as error:
             log.error = error
 
     async def _timer(self) -> None:

@@ -128,7 +128,7 @@ class Log:
             try:
                 files.replace(self._path("id"), state)
                 self._saved = state
-            except OSError as error:
+            except (OSError, MemoryError) as error:
                 self.error = error
 
     def batch(self) -> tuple[int, int, int, memoryview]:

@@ -87,6 +87,29 @@ async def test_losses_that_the_flash_cannot_record_reach_the_node(sender, tmp_pa
     assert capsys.readouterr().out == "shoal: flash is full or failing: OSError(28)\n"
 
 
+async def test_a_lack_of_memory_is_blamed_on_neither_the_flash_nor_the_network(
+    sender, tmp_path, capsys, monkeypatch
+):
+    def exhausted(*_):
+        raise MemoryError
+
+    async def program(device):
+        await device.flush()
+        with monkeypatch.context() as patch:
+            patch.setattr("shoal_mp.files.write", exhausted)
+            assert not device.emit("t", 0, urgent=True)
+            await device.flush()
+            patch.setattr(device, "push", exhausted)
+            device.emit("t", 1, urgent=True)
+            await device.flush()
+
+    await start(sender, tmp_path, program)
+    assert "make its program use less memory" in await last_error(sender)
+    logging, delivering = capsys.readouterr().out.splitlines()
+    assert logging == "shoal: no memory to log: MemoryError()"
+    assert delivering.endswith("Check the app's use of memory")
+
+
 async def test_a_report_is_shortened_escaped_and_logged_once(sender, caplog):
     for _ in range(2):
         await sender.ask(rest=json.dumps({"flash_error": "\x1b\n" + "x" * 4000}).encode())

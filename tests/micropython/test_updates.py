@@ -59,9 +59,9 @@ async def main(device):
 """
 GREEDY = """
 import asyncio, gc
+held = []  # global, so that a crash of main frees nothing
 async def main(device):
     await device.flush()
-    held = []
     while gc.mem_free() > 5500:
         held.append(bytes(200))
         gc.collect()

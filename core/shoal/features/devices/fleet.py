@@ -65,8 +65,11 @@ def _problem_in(report: wire.Report) -> str | None:
     problems = []
     if report.flash_error:
         lost = f", and {report.dropped} events were lost" if report.dropped else ""
+        error = report.flash_error[:_ERROR_CHARACTERS]
         problems.append(
-            f"the device's flash was full or failed ({report.flash_error[:_ERROR_CHARACTERS]}){lost}: "
+            f"the device had no memory to log an event ({error}){lost}: make its program use less memory"
+            if error.startswith("MemoryError")
+            else f"the device's flash was full or failed ({error}){lost}: "
             "remove files that its program has written, or check the settings of its log"
         )
     if report.error:
