@@ -104,10 +104,11 @@ async def test_gateway_options_that_are_not_a_mapping_are_refused(shoald):
             await gateway.read_until("main", "a", "2100-01-01T00:00:00Z", 10)
 
 
-async def test_a_history_with_a_line_end_is_refused_before_the_first_response(shoald):
+@pytest.mark.parametrize("history", ["saved\n", " ", "saved "])
+async def test_a_history_that_no_header_can_carry_is_refused_before_the_first_response(shoald, history):
     async with shoal.connect(*shoald.urls) as store:
         with pytest.raises(InvalidRequest, match="history"):
-            await store.streams.read_events(EventFilter(), history="saved\n")
+            await store.streams.read_events(EventFilter(), history=history)
 
 
 async def test_none_as_the_type_of_a_subscription_matches_any_type(store):

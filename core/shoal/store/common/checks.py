@@ -92,8 +92,8 @@ def check_consistency(value: object) -> None:
 
 
 def check_history(value: object) -> None:
-    """Raise InvalidRequest unless `value` is a printable string, and so could be a store's history id."""
-    if not (isinstance(value, str) and value.isprintable()):
+    """Raise InvalidRequest unless `value` could be a store's history id, and passes through a header unchanged."""
+    if not (isinstance(value, str) and value.isprintable() and value == value.strip()):
         raise InvalidRequest(
             f"history must be a value of `store.history`, not {value!r:.60}", pointer="history"
         )
