@@ -15,6 +15,8 @@ import pytest
 from blockbuster import BlockBuster, BlockBusterFunction, blockbuster_ctx
 from hypothesis import settings
 
+from tests.support.shortcut import disable_shortcut
+
 # The tests in these folders need other event stores, an emulator or a browser. Each folder has its own make target.
 collect_ignore = ["bench", "firmware", "page"]
 
@@ -82,7 +84,7 @@ def shortcut_unless_disabled() -> Iterator[None]:
     """Turns off the HTTP fast path for appends in this process, if SHOAL_NO_SHORTCUT=1."""
     with pytest.MonkeyPatch.context() as patch:
         if os.environ.get("SHOAL_NO_SHORTCUT") == "1":
-            patch.setattr("shoal.http.service._DIRECT_BYTES", -1)
+            disable_shortcut(patch)
         yield
 
 

@@ -21,6 +21,7 @@ from shoal.http.routes.store import append
 from shoal.server.shoald import Shoald
 from tests.support.fixtures import tokens
 from tests.support.fixtures.http_node import HttpNode, configured, running_node
+from tests.support.shortcut import disable_shortcut
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -193,6 +194,17 @@ async def test_a_bug_after_the_append_is_reported_and_the_append_is_not_repeated
         assert json.loads(body)["outcome"] == "unknown"
         assert "TypeError" in caplog.text
         assert (await node.call("GET", "/v1/events")).json["head"] == 1
+
+
+async def test_tests_can_disable_the_shortcut(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, direct: list[bytes]
+) -> None:
+    async with running_node(tmp_path) as node:
+        assert (await node.append("a", 1)).status == 201
+        assert len(direct) == 1
+        disable_shortcut(monkeypatch)
+        assert (await node.append("a", 2)).status == 201
+        assert len(direct) == 1
 
 
 async def test_the_cache_of_paths_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
