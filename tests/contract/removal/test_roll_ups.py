@@ -57,8 +57,12 @@ async def test_every_removal_rolls_up_and_only_the_list_of_streams_shows_it(stor
         StreamInfo("a", 59, has_roll_ups=True),
         StreamInfo("b", 2),
     ]
-    page = await store.streams.read_events(EventFilter(system=True))
-    assert (len(page.events), page.head) == (2, head)
+    # A page can be empty while the rows of the removed events are still being deleted.
+    found, after = [], 0
+    while after < head:
+        page = await store.streams.read_events(EventFilter(system=True), after)
+        found, after = found + page.events, page.next
+    assert (len(found), page.head) == (2, head)
     await store.streams.delete("a")
     await hourly(store, "a", 1)
     assert not (await store.streams.list_page()).streams[0].has_roll_ups
