@@ -81,9 +81,11 @@ def heading(stream_id: str, said: StreamDescription, override: Override) -> Head
     """Return the names of a stream. Each word in them is from the id, the description or the override."""
     topic = topic_of(stream_id)
     device = said.device_name or _device(topic)
-    part = "" if topic.part == "SENSOR" else topic.part.removeprefix("sensor/").removesuffix(":0")
+    part = "" if topic.part in ("SENSOR", "status") else topic.part.removeprefix("sensor/").removesuffix(":0")
     if topic.part == "STATE" and any(each.quantity == "switch" for each in said.fields.values()):
         part = "switch"
+    endpoint = _endpoint(said)
+    part = endpoint or part
     part = " ".join(part.lower().replace("_", " ").replace("/", " ").split())
     if [*said.fields] == [BARE] or (len(said.fields) == 1 and not device):
         (field,) = said.fields.values()
@@ -92,8 +94,10 @@ def heading(stream_id: str, said: StreamDescription, override: Override) -> Head
         title = readable(part) if part and not device and part.islower() else part
     else:
         title = f"{device} {part}".strip()
-    if topic.publisher == "zigbee2mqtt":  # a device has one topic, whose upper levels usually name the room
-        group = readable(topic.device.rpartition("/")[0]) if "/" in topic.device else None
+    if topic.publisher == "zigbee2mqtt" or _is_zigbee(said):
+        # The upper levels of a device's name usually name the room.
+        name = topic.device.removesuffix(f"/{endpoint}") or device or ""
+        group = readable(name.rpartition("/")[0]) if "/" in name else None
     else:
         group = device if topic.publisher or BARE in said.fields else None
     if not title and (series := series_names(stream_id)):
@@ -103,6 +107,17 @@ def heading(stream_id: str, said: StreamDescription, override: Override) -> Head
         _first(override.group, said.group or group or "") or None,
         device,
     )
+
+
+def _is_zigbee(said: StreamDescription) -> bool:
+    return (said.device or "").startswith("zigbee2mqtt_")
+
+
+def _endpoint(said: StreamDescription) -> str:
+    """Zigbee2MQTT repeats each light or cover of a device that has several on a topic below the device's."""
+    parent, _, last = (said.topic or "").rpartition("/")
+    is_below = parent.endswith(f"/{said.device_name}") and last != said.device_name
+    return last if is_below and _is_zigbee(said) else ""
 
 
 def _device(topic: Topic) -> str | None:

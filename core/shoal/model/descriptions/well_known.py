@@ -50,7 +50,7 @@ STATES: Final = _table(
         "occupancy motion presence": Known(40, words=_DETECTED),
         "vibration sound": Known(50, words=_DETECTED),
         "lock lock_state": Known(60),
-        "action": Known(SWITCH - 10),
+        "action": Known(SWITCH + 5),
         "state switch relay output power": Known(SWITCH, words=("on", "off")),
         "tamper": Known(MINOR, words=_DETECTED),
         "battery_low low_battery": Known(DIAGNOSTIC + 1, "Battery state", words=LOW),
@@ -69,6 +69,8 @@ CLASSES_OF_STATES: Final = STATES | {
 
 NUMBERS: Final = _table(
     {
+        # A thermostat may also report an open window, occupancy or power, but it is there for this.
+        "local_temperature": Known(25, "Temperature"),
         "co2 carbon_dioxide carbondioxide": Known(100, "CO2", "ppm"),
         "pm25 pm2_5": Known(110, "PM2.5"),
         "power": Known(120, "Power"),
@@ -80,7 +82,7 @@ NUMBERS: Final = _table(
         "yieldday": Known(145, "Yield today", "Wh", counter=True),
         "produced_energy water_consumed": Known(145, counter=True),
         "ret_aenergy.total": Known(MINOR, "Returned energy", "Wh", counter=True),
-        "temperature temp tmp local_temperature": Known(200, "Temperature"),
+        "temperature temp tmp": Known(200, "Temperature"),
         "tc tempc celsius": Known(200, "Temperature", "°C"),
         "tf tempf fahrenheit": Known(202, "Temperature", "°F"),
         "humidity hum rh relative_humidity": Known(210, "Humidity", "%"),
@@ -105,7 +107,7 @@ NUMBERS: Final = _table(
 )
 """The names of numbers. A name with a dot includes the key of the enclosing object."""
 
-CLASSES_OF_NUMBERS: Final = NUMBERS | dict.fromkeys(("gas", "water"), Known(140, counter=True))
+CLASSES_OF_NUMBERS: Final = NUMBERS | _table({"gas water": Known(140, counter=True), "position": Known(115)})
 
 TASMOTA_ENERGY: Final = _table(
     {

@@ -159,6 +159,7 @@ def test_a_button_can_name_the_device_of_a_sensor(home, order):
         ),
         ("switch", {"pl_on": "go", "stat_on": "running"}, {"value": Field(quantity="switch", on="running", off="OFF")}),
         ("light", {"schema": "json", "name": None}, {"state": Field(quantity="switch", on="ON", off="OFF")}),
+        ("humidifier", {"stat_t": "t", "curr_hum_t": "s"}, {"value": Field("Humidity", "%", "humidity", False)}),
         ("cover", {"stat_clsd": "CLOSE"}, {"value": Field(words={"open": "open", "CLOSE": "closed"})}),
         (
             "climate",
@@ -202,6 +203,7 @@ def test_a_unit_in_latin_1_is_read(home):
         ("binary_sensor", {"stat_t": "shed/status", "pl_on": "online", "pl_off": "offline"}),
         ("sensor", {"~": "shed", "stat_t": "~/alive", "avty": [{"t": "~/alive"}]}),
         *(("sensor", {"stat_t": each}) for each in ("shed/debug", "tele/a/LWT", "a/set", "cmnd/a/POWER", SENSOR, LIST)),
+        ("sensor", {"stat_t": "zigbee2mqtt/a/get"}),
     ],
 )  # fmt: skip
 def test_bridges_commands_logs_and_availability_are_left_out(home, platform, entity):
@@ -209,9 +211,10 @@ def test_bridges_commands_logs_and_availability_are_left_out(home, platform, ent
     assert home.sources() == {}
 
 
-def test_a_state_topic_below_the_discovery_prefix_is_stored(home):
-    home.publish(SENSOR, {"stat_t": "homeassistant/sensor/shed/state"})
-    assert home.publish("homeassistant/sensor/shed/state", 1)
+@pytest.mark.parametrize("topic", ["homeassistant/sensor/shed/state", "shed/temperature/get"])
+def test_a_state_topic_that_resembles_a_description_or_a_command_is_stored(home, topic):
+    home.publish(SENSOR, {"stat_t": topic})
+    assert home.publish(topic, 1)
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,8 @@ _ABBREVIATIONS: Final = {
     "avty_tpl": "availability_template",
     "cmps": "components",
     "cns": "connections",
+    "curr_hum_t": "current_humidity_topic",
+    "curr_hum_tpl": "current_humidity_template",
     "curr_temp_t": "current_temperature_topic",
     "curr_temp_tpl": "current_temperature_template",
     "dev": "device",
@@ -98,7 +100,7 @@ _EXTRAS: Final = {
     "climate": _THERMOSTAT,
     "water_heater": _THERMOSTAT,
     "humidifier": (_HUMIDITY,),
-    "cover": (_Extra("position", "Position"),),
+    "cover": (_Extra("position", "Position", "position"),),
 }
 
 
@@ -183,7 +185,8 @@ def _values(
         name, is_plain = reading_of(template)
         if not is_noise(topic) and not _is_availability(topic, name, field, entity):
             shown = field if is_plain else _calculated(field)
-            yield topic, name, replace(shown, diagnostic=True) if is_secondary else shown
+            # Zigbee2MQTT calls `action` a diagnostic, but it is what a button is for.
+            yield topic, name, replace(shown, diagnostic=True) if is_secondary and name != "action" else shown
 
 
 def _topic(value: Any, entity: dict[str, Any]) -> str | None:

@@ -35,12 +35,12 @@ _FORBIDDEN: Final = re.compile(
 )
 _NOISE: Final = re.compile(
     r"""
-    (?:^|/)(?:set|get|cmd|command|availability|lwt|debug|logs?|logging|SYStoMQTT)$
+    (?:^|/)(?:set|cmd|command|availability|lwt|debug|logs?|logging|SYStoMQTT)$
     | ^(?:cmnd|esphome/discover|zigbee2mqtt/bridge|tasmota/discovery)/
     | ^homeassistant/status$
     | ^(?:tele|stat)/.+/(?:RESULT|INFO\d|HASS_STATE)$
     | ^shellies/(?:[^/]+/)?(?:online|announce)$
-    | ^zigbee2mqtt/.+/[sg]et/
+    | ^zigbee2mqtt/.+/[sg]et(?:/|$)
     | /bridge/(?:state|info|devices|groups|event|health|config|definitions|extensions|(?:request|response)/.+)$
     | /(?:_CLIENTS|_EVENTS|commands)/
     | ^solar/dtu/

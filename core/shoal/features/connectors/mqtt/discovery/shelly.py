@@ -29,9 +29,10 @@ _HUMIDITY: Final = FieldDescription("Humidity", "%", "humidity")
 _LIGHT: Final = FieldDescription("Illuminance", "lx", "illuminance")
 _BATTERY: Final = FieldDescription("Battery", "%", "battery", diagnostic=True)
 _OWN_HEAT: Final = FieldDescription("Device temperature", "°C", diagnostic=True)
-_POSITION: Final = FieldDescription("Position", "%")
+_POSITION: Final = FieldDescription("Position", "%", "position")
 _LEAK: Final = FieldDescription("Water leak", quantity="moisture", on="true", off="false")
 _SMOKE: Final = FieldDescription("Smoke", quantity="smoke", on="true", off="false")
+_MOTION: Final = FieldDescription("Motion", quantity="motion", on="true", off="false")
 _SWITCH: Final = FieldDescription("Switch", quantity="switch", on="true", off="false")
 
 _GEN1_TOPIC: Final = re.compile(r"shellies/([^/]+)/([a-z_]+)(?:/([0-9]))?(/[a-z_]+)?")
@@ -55,13 +56,23 @@ _GEN1: Final = {
     "sensor/state": FieldDescription("Contact", quantity="opening", on="open", off="close"),
     "sensor/flood": _LEAK,
     "sensor/smoke": _SMOKE,
-    "sensor/motion": FieldDescription("Motion", quantity="motion", on="true", off="false"),
+    "sensor/motion": _MOTION,
     "sensor/concentration": FieldDescription("Gas", "ppm"),
     "temperature": _OWN_HEAT,
     "ext_temperature": _CELSIUS,
     "ext_humidity": _HUMIDITY,
     "adc": _VOLTAGE,
 }
+_GEN1_STATUS_TOPIC: Final = re.compile(r"shellies/([^/]+)/status")
+_GEN1_STATUS: Final = {
+    "motion": _MOTION,
+    "vibration": FieldDescription("Vibration", quantity="vibration", on="true", off="false"),
+    "lux": _LIGHT,
+    "bat": _BATTERY,
+    "tmp.value": _CELSIUS,
+    "target_t.value": FieldDescription("Target temperature"),
+}
+"""The motion sensors and the radiator valve send one object instead of a topic for each value."""
 
 _COMPONENT: Final = re.compile(r"([a-z0-9]+):([0-9]{1,3})")
 _GEN2_TOPIC: Final = re.compile(r"(?:shellies/)?([^/]+)/(?:events/rpc|status/([a-z0-9]+:[0-9]{1,3}))")
@@ -108,14 +119,28 @@ _GEN2: Final = {
 def measurements(topic: str, payload: bytes) -> StreamDescription | None:
     """Describe a message, or return None if it is not one of a Shelly's measurements."""
     fields: dict[str, FieldDescription] = {}
-    if found := _GEN2_TOPIC.fullmatch(topic):
-        try:
+    try:
+        if found := _GEN2_TOPIC.fullmatch(topic):
             fields = _gen2_fields(object_in(payload), found[2])
-        except ValueError:
-            return None
-    elif (found := _GEN1_TOPIC.fullmatch(topic)) and (field := _GEN1.get(found[2] + (found[4] or ""))):
-        fields = {"value": _numbered(field, int(found[3] or 0))}
+        elif found := _GEN1_STATUS_TOPIC.fullmatch(topic):
+            fields = _gen1_status_fields(object_in(payload))
+        elif (found := _GEN1_TOPIC.fullmatch(topic)) and (field := _GEN1.get(found[2] + (found[4] or ""))):
+            fields = {"value": _numbered(field, int(found[3] or 0))}
+    except ValueError:
+        return None
     return describe(topic, fields, f"shelly_{found[1]}", as_text(found[1])) if found and fields else None
+
+
+def _gen1_status_fields(data: dict[str, Any]) -> dict[str, FieldDescription]:
+    if "motion" not in data and "tmp" not in data:
+        return {}
+    names = (field_name(path) for path, _ in islice(leaves(data), MAX_FIELDS))
+    fields = {name: _GEN1_STATUS.get(name, DIAGNOSTIC) for name in names}
+    for key in ("tmp", "target_t"):
+        if (name := f"{key}.value") in fields:
+            letter = as_object(data.get(key)).get("units")
+            fields[name] = replace(fields[name], unit=f"°{letter}" if letter in ("C", "F") else "")
+    return fields
 
 
 def _gen2_fields(data: dict[str, Any], component: str | None) -> dict[str, FieldDescription]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from itertools import accumulate
 from typing import Any, Final
@@ -32,7 +33,9 @@ _COMMAS: Final = 600_000
 """Limits the memory for the entries of a list. A real one has a comma in every 20 bytes or so."""
 _DEPTH: Final = 4
 _PUBLISHED, _SETTABLE = 1, 2
-_COUNTERS: Final = frozenset({"energy", "produced_energy", "water_consumed", "gas", "precipitation"})
+_COUNTERS: Final = frozenset({"energy", "produced_energy", "water_consumed", "precipitation"})
+_NO_COUNTER: Final = re.compile("yesterday|last|previous|balance|remain")
+_OPENINGS: Final = {"OPEN": "open", "OPENED": "open", "CLOSE": "closed", "CLOSED": "closed"}
 _SWITCHES: Final = ("switch", "light", "fan")
 _CONTROLS: Final = frozenset(
     {
@@ -137,21 +140,32 @@ def _field(expose: dict[str, Any], kind: Any, *, is_settable: bool) -> FieldDesc
         words = {on: "locked", off: "unlocked"}
     elif name == "state" and kind == "cover":
         words = {"OPEN": "open", "CLOSE": "closed", "STOP": "stopped"}
+    elif on in _OPENINGS and off in _OPENINGS:  # Some devices count a closed window as on.
+        words = {state: _OPENINGS[state] for state in (on, off)}
     is_secondary = (
         expose.get("category") in ("diagnostic", "config")
         or (is_settable and name not in _CONTROLS)
         or (name == "voltage" and unit == "mV")
+        or name.startswith("action_")
     )
-    is_counter = expose.get("type") == "numeric" and (
-        name in _COUNTERS or (unit == "kWh" and name.startswith(("energy_", "produced_energy_")))
-    )
+    is_number = expose.get("type") == "numeric"
     return FieldDescription(
         label=as_text(f"{label} {as_text(expose.get('endpoint')) or ''}"),
         unit=unit,
         quantity=quantity or None,
-        diagnostic=is_secondary or None,
-        counter=is_counter or None,
+        # Zigbee2MQTT calls `action` a diagnostic, but it is what a button is for.
+        diagnostic=False if name == "action" else is_secondary or None,
+        counter=_is_counter(name, unit, is_settable=is_settable) if is_number else None,
         words=words,
         on=on,
         off=off,
     )
+
+
+def _is_counter(name: str, unit: str | None, *, is_settable: bool) -> bool | None:
+    """Return None where the table of well-known names should decide."""
+    if name == "gas":  # a meter's volume, or a detector's concentration
+        return unit == "m³"
+    if name in _COUNTERS:
+        return True
+    return not is_settable and not _NO_COUNTER.search(name) if unit in ("Wh", "kWh") else None
