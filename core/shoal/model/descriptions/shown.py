@@ -81,7 +81,8 @@ def heading(stream_id: str, said: StreamDescription, override: Override) -> Head
     """Return the names of a stream. Each word in them is from the id, the description or the override."""
     topic = topic_of(stream_id)
     device = said.device_name or _device(topic)
-    part = "" if topic.part in ("SENSOR", "status") else topic.part.removeprefix("sensor/").removesuffix(":0")
+    is_whole_device = topic.part == "SENSOR" or (topic.publisher, topic.part) == ("shelly1", "status")
+    part = "" if is_whole_device else topic.part.removeprefix("sensor/").removesuffix(":0")
     if topic.part == "STATE" and any(each.quantity == "switch" for each in said.fields.values()):
         part = "switch"
     endpoint = _endpoint(said)
