@@ -88,11 +88,14 @@ def test_the_page_reports_an_unreachable_node_and_continues_when_it_returns(
     own_node, page, expected_errors, script
 ) -> None:
     expected_errors.append("net::ERR_")
-    page.add_init_script(script or ";")
+    own_node.kill()
+    own_node.start(freezable=True)
+    # Requests never time out here, so the warning has to come while they are still waiting.
+    page.add_init_script(f"{script}; AbortController.prototype.abort = () => {{}}")
     page.goto(f"{own_node.url}/#/events")
     expect(page.get_by_text("There are no events yet")).to_be_visible()
     own_node.process.send_signal(signal.SIGSTOP)
-    expect(page.locator("#status")).to_contain_text("The node does not respond", timeout=4000)
+    expect(page.locator("#status")).to_contain_text("The node does not respond")
     own_node.kill()
     own_node.start()
     for kind in ("missed", "live"):

@@ -141,9 +141,16 @@ class BlockingNode:
         self.name, self.url, self.data_dir = place.node_id, place.url, place.data_dir
         self._command = shoald_command(place.data_dir, place.listen, cluster_options(place, places))
 
-    def start(self) -> None:
+    def start(self, *, freezable: bool = False) -> None:
+        """Start the process. If it is `freezable`, it has its own process group, so that SIGSTOP lasts.
+
+        The kernel sends SIGHUP and SIGCONT to a group with a stopped member when the shell that started it exits.
+        """
         self.process = subprocess.Popen(
-            self._command, env=clean_environ() | {"SHOAL_DISCOVERY_DEVICE_PORT": "0"}, stdout=subprocess.PIPE
+            self._command,
+            env=clean_environ() | {"SHOAL_DISCOVERY_DEVICE_PORT": "0"},
+            stdout=subprocess.PIPE,
+            process_group=0 if freezable else None,
         )
         assert b"ready" in self.process.stdout.readline()
 
