@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import ast
+import re
 import subprocess
+from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
 from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent
+from tests.support import ROOT
 from tests.support.fixtures.page import card, check_view, confirm, fill, press
 from tests.support.processes.emulated_board import until
 from tests.support.processes.shoald import free_port, running
 from tests.support.servers.mosquitto import Mosquitto
 
 PASSWORD = "p@ss/w#rd %s?:ü"
+REWORD = """async (messages) => {
+    const { advice, PAGE_WORDS } = await import("./page/views/connector-problems.js");
+    const unused = PAGE_WORDS.filter(([pattern]) => !messages.some((each) => each.match(pattern)));
+    return [unused.map(String), messages.map((each) => advice(each).textContent)];
+}"""
 
 
 @pytest.fixture
@@ -148,9 +157,34 @@ def test_an_edit_keeps_the_login_and_the_other_options(page, visit, node, store_
     node.call("DELETE", path)
 
 
-def test_a_button_excludes_the_topic_that_the_advice_names(page, visit, node, store_name, broker) -> None:
+def connector_texts() -> Iterator[str]:
+    """The strings in the source of the connectors, without docstrings."""
+    for file in (ROOT / "core/shoal/features/connectors").rglob("*.py"):
+        for parent in ast.walk(ast.parse(file.read_text("utf-8"))):
+            for each in () if isinstance(parent, ast.Expr) else ast.iter_child_nodes(parent):
+                if isinstance(each, ast.Constant) and isinstance(each.value, str):
+                    yield each.value
+
+
+def test_the_page_has_its_own_words_for_the_advice_that_the_node_gives(page, visit) -> None:
+    visit("connectors")
+    # The name of an output follows in this command.
+    messages = [re.sub(r"`shoal output replay $", r"\g<0>central`", each) for each in connector_texts()]
+    unused, shown = page.evaluate(REWORD, messages)
+    assert unused == []
+    # Only the node's health names a store, and the page shows that as the command that it is.
+    assert [each for each in shown if re.search(r" --(?!store)[a-z]", each)] == []
+
+
+@pytest.mark.parametrize("cause", ["too large", "deleted stream"])
+def test_a_button_excludes_the_topic_that_the_advice_names(
+    page, visit, node, store, store_name, broker, cause
+) -> None:
     path = f"/v1/stores/{store_name}/inputs/home"
-    broker.publish("camera/image", "x" * 200, retain=True)
+    if cause == "deleted stream":
+        store.streams.append("home/camera/image", ANY_VERSION, [NewEvent("message", {})])
+        store.streams.delete("home/camera/image", hard=True)
+    broker.publish("camera/image", "x" * (200 if cause == "too large" else 1), retain=True)
     node.call("PUT", path, {"url": broker.url, "topics": ["#"], "exclude": ["a"], "max_message_bytes": 100})
     visit("connectors")
     confirm(card(page, "home"), "Exclude the topic", "no longer stored")

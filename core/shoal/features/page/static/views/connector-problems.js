@@ -6,9 +6,11 @@ import { FieldError, field, openDialog } from "../forms.js";
 import { button, notice, row, text, time, warning } from "../widgets.js";
 import { change } from "./connector-changes.js";
 
-// The node words its advice for the command line.
-const PAGE_WORDS = [
+// The node words its advice for the command line. A test compares these patterns with its messages.
+export const PAGE_WORDS = [
 	[/set --from beginning/g, "edit it to start from the beginning"],
+	[/set the input again and add --topic/g, "edit the input, and add the topic"],
+	[/with --table SCHEMA.NAME/g, "in the option “Table”, as SCHEMA.NAME"],
 	[/--table/g, "the option “Table”"],
 	[/a --prefix/g, "a prefix"],
 	[/--type-template/g, "the option “Event type”"],
