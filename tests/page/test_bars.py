@@ -95,6 +95,24 @@ def test_the_bars_are_whole_days_of_the_browsers_zone(
         ]
 
 
+def test_the_hour_that_occurs_twice_has_two_bars_that_name_their_zones(
+    browser, node, store, describe
+) -> None:
+    hourly(store, datetime(2024, 10, 26, 20, tzinfo=UTC), range(1000, 1010))
+    describe("meter", "Meter", "total", METER)
+    night = "from=2024-10-26T23:00:00Z&until=2024-10-27T03:00:00Z"
+    with browser.new_context(timezone_id="Europe/Berlin", locale="en-GB") as context:
+        page = context.new_page()
+        page.goto(f"{node.url}/?store={store.name}#/chart?stream=meter&field=total&{night}")
+        expect(page.locator(".bar")).to_have_count(4)
+        assert [re.findall(r"\d\d:00(?: CES?T)?", tip) for tip in read_bars(page)] == [
+            ["01:00", "02:00"],
+            ["02:00 CEST", "02:00 CET"],
+            ["02:00 CET", "03:00 CET"],
+            ["03:00", "04:00"],
+        ]
+
+
 def test_a_small_dip_keeps_the_baseline_and_an_outage_is_named(page, visit, store, describe) -> None:
     readings = {600: 100, 540: 102, 480: 101.99, 120: 110}
     record(store, "meter", "read", [(ago, {"total": total}) for ago, total in readings.items()])

@@ -9,12 +9,19 @@ const NEAR_ZERO = 0.01;
 const DATE = { day: "numeric", month: "short" };
 
 function ofClock(every, name, ms, longestMs) {
-	const format = new Intl.DateTimeFormat(undefined, { ...DATE, hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
+	const options = { ...DATE, hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
+	const format = new Intl.DateTimeFormat(undefined, options);
+	const zoned = new Intl.DateTimeFormat(undefined, { ...options, timeZoneName: "short" });
 	const start = (time, step = 0) => {
 		const localMs = time - new Date(time).getTimezoneOffset() * 60_000;
 		return time - (((localMs % ms) + ms) % ms) + step * ms;
 	};
-	return { every, name, ms, longestMs, start, format, title: (time) => format.formatRange(time, time + ms) };
+	function title(time) {
+		// Where daylight saving time begins or ends, times of day are skipped or occur twice.
+		const [before, after] = [time - HOUR_MS, time + HOUR_MS].map((each) => new Date(each).getTimezoneOffset());
+		return before === after ? format.formatRange(time, time + ms) : [time, time + ms].map(zoned.format).join(" – ");
+	}
+	return { every, name, ms, longestMs, start, format, title };
 }
 
 function ofCalendar(every, name, days, longestDays, options, dateOf) {
