@@ -40,6 +40,7 @@ def test_a_policy_shows_what_it_removes_before_it_is_saved(page, visit, store) -
     expect(dialog).to_contain_text("overrules 'air-?' (90 days, 1,000 events)")
     expect(dialog).to_contain_text("is overruled by 'air-?'")
     expect(dialog).to_contain_text("Removal by age")
+    expect(dialog).not_to_contain_text("--")
     check_view(page, "retention-preview")
     press(dialog, "Cancel")
     assert [each.name for each in store.retention.list()] == ["air-?"]
@@ -114,5 +115,6 @@ def test_a_new_policy_has_no_roll_ups_below_their_feature_level(page, visit, sto
     fill(page, {"Streams": "log/*", "Number of events": "10"})
     press(page, "Preview")
     expect(page.get_by_role("dialog")).to_contain_text("No stream matches")
+    expect(page.get_by_role("dialog")).to_contain_text("It removes nothing now, but later each event")
     save(page)
     assert store.retention.get("log/*").roll_up_ms is None

@@ -116,7 +116,7 @@ function warnings(plan, policies) {
 			(other) => `this policy overrules ${other}: it can remove events that the other policy keeps`,
 		),
 		...named(plan.overruled_by).map((other) => `this policy is overruled by ${other}, which can remove events earlier`),
-		...(plan.notes ?? []),
+		...(plan.notes ?? []).map((note) => note.replace(" (--max-bytes)", "")), // the form has a field for the size
 	].map((each) => warning(sentence(each)));
 }
 
@@ -206,9 +206,10 @@ async function review(name, body) {
 		h(
 			"p",
 			{},
-			h("strong", {}, `It ${plan.archive ? "archives and removes" : "removes"} ${amount}`),
-			waits ? " now or once the board's clock is trusted," : " now,",
-			" and then each event that passes a limit. This cannot be undone.",
+			h("strong", {}, `It ${plan.archive ? "archives and removes" : "removes"} ${plan.events ? amount : "nothing"}`),
+			waits && plan.events ? " now or once the board's clock is trusted," : " now,",
+			plan.events ? " and then" : " but later",
+			" each event that passes a limit. This cannot be undone.",
 		),
 		!streams.length && warning("No stream matches yet. Check the pattern: it must match whole names, in their case."),
 		!plan.roll_up_ms && !plan.archive && warning("It keeps no roll-ups, so charts will not show the removed events."),
