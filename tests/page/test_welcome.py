@@ -47,7 +47,10 @@ def test_a_broker_is_connected_and_followed_until_the_first_tile(page, visit, no
 
 def test_the_command_works_when_it_is_pasted(page, visit) -> None:
     visit("now")
+    expect(card(page, "No sensors yet")).to_be_visible()
+    expect(page.get_by_role("searchbox")).to_have_count(0)
     paste(page)
+    expect(page.get_by_role("searchbox")).to_be_visible()
 
 
 def test_each_role_sees_only_what_it_can_do(own_node, page) -> None:
@@ -63,6 +66,8 @@ def test_each_role_sees_only_what_it_can_do(own_node, page) -> None:
     follow(page, "Now")
     expect(card(page, "Append a reading")).to_be_visible()
     expect(page.locator("main form")).to_have_count(0)
+    page.get_by_role("heading", name="The board", exact=True).scroll_into_view_if_needed()
+    expect(page.get_by_text("This token has access to no readings of the board")).to_be_visible()
     assert limited not in page.content()
     paste(page, f"{limited}\n")
 

@@ -39,12 +39,16 @@ export async function nowView(parameters, signal) {
 	const { shared, sensors, board } = sections(RANGES.get(range), parameters, () => update(), signal);
 	const [ranges, errors, paging] = [row(), stack(), stack()];
 	const welcome = welcomeSection(signal);
+	const label = "Search sensors";
+	const attributes = { type: "search", "aria-label": label, placeholder: label, value: parameters.search, oninput };
+	const search = h("input", attributes);
 
 	function show(page) {
 		patch(ranges, rangeLinks("now", { ...parameters, range }));
 		sensors.show(page.streams, parameters.search);
 		patch(paging, describePage(page, parameters));
-		return welcome.show(!page.streams.length && !page.next && !parameters.search && !parameters.after);
+		search.hidden = !page.streams.length && !page.next && !parameters.search && !parameters.after;
+		return welcome.show(search.hidden);
 	}
 
 	// One read at a time, so that a slow response cannot replace that of a later search.
@@ -83,10 +87,8 @@ export async function nowView(parameters, signal) {
 	// The dashboard is on top, so what is on the screen is known only after it has been read.
 	await Promise.all([show(page), shared.ready]);
 	refresh(); // for the events between the first read and the start of the live ones
-	const label = "Search sensors";
-	const search = { type: "search", "aria-label": label, placeholder: label, value: parameters.search, oninput };
 	const parts = [shared.element, errors, welcome.element, sensors.element, paging, board.element];
-	return h("div", { class: "stack now" }, heading("Now", h("input", search), ranges), parts);
+	return h("div", { class: "stack now" }, heading("Now", search, ranges), parts);
 }
 
 /** The parts of the view that have charts. Only those on the screen are loaded and kept live, from the top. */
@@ -192,6 +194,7 @@ function boardSection(rangeMs, parameters, screen, changed, signal) {
 	let [charts, known] = [[], -1];
 	function build({ boards, shown, readings }) {
 		const remedy = "To record them, run `python -m shoal_device.agent` on the board, or start it with `make run`.";
+		if (!readings.length && !hasGlobalRole("read")) return hint("This token has access to no readings of the board.");
 		if (!readings.length) return card("No readings of the board yet", hint(remedy));
 		charts = boardCharts(readings).map((definition) => new Chart(definition, rangeMs));
 		const onchange = ({ target }) => location.assign(address("now", { ...parameters, board: target.value }));
