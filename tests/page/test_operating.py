@@ -193,7 +193,8 @@ def test_a_disk_that_fills_up_is_shown_above_every_view(page, visit):
 
     page.route("**/v1/health", filling)
     visit("streams")
-    expect(page.get_by_text(problem)).to_be_visible()
+    expect(page.get_by_text(problem.replace("`", ""))).to_be_visible()
+    expect(page.locator("#status code")).to_have_text("shoal retention set '<b>-*'")
     visit("board")
     expect(card(page, "Disk")).to_contain_text("about 12 days")
     page.unroute_all(behavior="ignoreErrors")

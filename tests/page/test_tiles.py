@@ -118,6 +118,21 @@ def test_small_groups_share_a_row_and_charts_line_up_below_whole_words(page, vis
     assert page.evaluate(BROKEN_WORDS) == []
 
 
+def test_values_are_whole_and_line_up_beside_a_warning(page, visit, store) -> None:
+    record(store, "bedroom", "message", [(0, CLIMATE | {"battery": 3})])
+    record(store, "garden", "message", [(0, {"temperature_celsius": -0.0})])
+    record(store, "meter", "read", [(0, {"energy_kwh": 123_456_789.12})])
+    page.set_viewport_size({"width": 1100, "height": 800})
+    visit("now")
+    values = page.locator(".head strong")
+    expect(values).to_have_text(["18.25 °C", "0 °C", "123,456,789.12 kWh"])
+    bedroom, garden, _ = values.evaluate_all(BOXES)
+    assert bedroom["top"] == garden["top"]
+    for width in (1100, 360):
+        page.set_viewport_size({"width": width, "height": 800})
+        assert values.evaluate_all("all => all.every((each) => each.scrollWidth <= each.clientWidth)")
+
+
 def test_a_title_does_not_repeat_the_heading_of_its_device(page, visit, store) -> None:
     for name in ("temperature", "humidity"):
         record(store, f"home/attic/sensor/{name}/state", "message", [(0, {"value": 21})])

@@ -7,7 +7,7 @@ const pad = (value) => String(value).padStart(2, "0");
 export function number(value) {
 	const size = Math.abs(value);
 	if (size >= 1e16 || (size > 0 && size < 1e-6)) return value.toExponential(2);
-	return (size < 1 ? SMALL : DECIMAL).format(value);
+	return (size < 1 ? SMALL : DECIMAL).format(value + 0); // the sum turns -0 into 0
 }
 
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;

@@ -4,7 +4,7 @@ import { hasGlobalRole, inStore, queryString, request, session } from "./api.js"
 import { h, patch } from "./dom.js";
 import { count, duration, offset } from "./format.js";
 import { repeat } from "./polling.js";
-import { address, link, stack, text, warning } from "./widgets.js";
+import { address, link, report, stack, text, warning } from "./widgets.js";
 
 const NO_RESPONSE = "The node does not respond, so this page may be out of date. It keeps trying.";
 const SLOW_MS = 1400;
@@ -84,7 +84,7 @@ async function clockWarning() {
 
 async function damageWarnings() {
 	const { node } = await request("GET", "v1/info");
-	return (node.damage ?? []).map((problem) => warning("Critical: ", text(problem, 600)));
+	return (node.damage ?? []).map((problem) => warning("Critical: ", report(problem)));
 }
 
 /** The node's warning that its disk is filling up, if there is one. */
@@ -96,7 +96,7 @@ export async function fillingProblem() {
 async function diskWarning() {
 	const found = await fillingProblem();
 	if (found === undefined) return null;
-	return warning(link("board", {}, "Disk"), ": ", text(found, 2000), await retentionLinks(found));
+	return warning(link("board", {}, "Disk"), ": ", report(found), await retentionLinks(found));
 }
 
 /** For admins, a link to each policy that `problem` suggests, or else to the list of policies. */

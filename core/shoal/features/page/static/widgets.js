@@ -18,9 +18,13 @@ export const notice = (...content) => h("p", { class: "notice" }, content);
 export const warning = (...content) => h("p", { class: "notice warning" }, content);
 export const problem = (error) => h("p", { class: "notice warning", role: "alert" }, text(error.message, 600));
 
+const withCode = (sentence) => sentence.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+
+/** A problem that the node reports about itself. Its commands are shown as code. */
+export const report = (message) => h("bdi", {}, withCode(visible(message, 2000)));
+
 /** A help text. Text between backticks is shown as code. */
 export function hint(...content) {
-	const withCode = (sentence) => sentence.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
 	return h(
 		"p",
 		{ class: "muted" },

@@ -23,6 +23,7 @@ export const PHONE = matchMedia("(max-width: 37.5rem)");
 const LISTED_VALUES = 4;
 const PHONE_CHARTS = 4;
 const LONG_WORD = 20;
+const LONG_VALUE = 10;
 const STATE_CHARACTERS = 32;
 const OLD_MS = 3_600_000;
 
@@ -178,9 +179,11 @@ export class Tile {
 		].filter(Boolean);
 		const unit = first.unit && [" ", h("span", {}, text(first.unit, 20))];
 		const warnings = [...warningsOf(stream), silent && "silent"].filter(Boolean);
+		const length = valueText(info).length + first.unit.length / 2;
+		const style = [silent && "old", length > LONG_VALUE && "long"].filter(Boolean).join(" ");
 		return [
 			h("h3", {}, control),
-			h("strong", { class: silent && "old" }, text(valueText(info), 40), unit),
+			h("strong", { class: style }, text(valueText(info), 40), unit),
 			h(
 				"small",
 				{},

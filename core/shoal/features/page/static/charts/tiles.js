@@ -69,15 +69,15 @@ function tileGrid(tileOf) {
 			[...groups.values()].map((group) => group.element),
 		);
 	}
-	/** A row of tiles takes three rows of the grid: for a group's heading, the tiles' heads, and their charts. */
+	/** A row of tiles takes five rows of the grid: for a group's heading, and the titles, values, remarks and charts. */
 	function place(columns) {
 		element.style.setProperty("--columns", columns);
 		for (const [name, group] of groups) {
 			const rows = Math.ceil(group.tiles.length / columns);
 			const width = rows <= (name ? 2 : 1) ? Math.ceil(group.tiles.length / rows) : columns;
-			group.element.style.gridArea = `span ${3 * rows} / span ${width}`;
+			group.element.style.gridArea = `span ${5 * rows} / span ${width}`;
 			for (const [index, tile] of group.tiles.entries())
-				tile.element.style.gridRow = `${3 * Math.floor(index / width) + 2} / span 2`;
+				tile.element.style.gridRow = `${5 * Math.floor(index / width) + 2} / span 4`;
 		}
 	}
 	return { element, show, place, tiles: () => [...groups.values()].flatMap(({ tiles }) => tiles) };

@@ -16,6 +16,7 @@ import {
 	link,
 	notice,
 	problem,
+	report,
 	stack,
 	text,
 	time,
@@ -47,7 +48,7 @@ export function boardView(_parameters, signal) {
 		const firmware = board?.firmware && hasGlobalRole("admin") && (await get("v1/device").then(firmwareCard, problem));
 		return [
 			stack(
-				health.problems.map((each) => warning(text(each, 2000))),
+				health.problems.map((each) => warning(report(each))),
 				firmware,
 			),
 			cards(
