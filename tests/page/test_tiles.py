@@ -17,6 +17,9 @@ from tests.support.home.house import Home, stream_of
 CLIMATE = {"battery": 87, "humidity": 50.5, "linkquality": 90, "temperature_celsius": 18.25}
 BOXES = "all => all.map(each => each.getBoundingClientRect().toJSON())"
 HEADS = """all => all.map((head) => [head.querySelector("h3 a").hash, head.querySelector("strong").textContent])"""
+HOLD_SERIES = """const [send, released] = [fetch, new Promise((resolve) => (window.release = resolve))];
+window.fetch = (url, options) =>
+    (url.includes("/series?") ? released : Promise.resolve()).then(() => send(url, options));"""
 BROKEN_WORDS = """() => [...document.querySelectorAll(".tile h3")].flatMap((title) => {
     const texts = document.createTreeWalker(title, NodeFilter.SHOW_TEXT);
     const broken = [];
@@ -133,6 +136,18 @@ def test_values_are_whole_and_line_up_beside_a_warning(page, visit, store) -> No
         assert values.evaluate_all("all => all.every((each) => each.scrollWidth <= each.clientWidth)")
 
 
+def test_a_tile_keeps_its_size_when_its_chart_arrives(page, visit, store) -> None:
+    record(store, "bedroom", "message", [(0, CLIMATE)])
+    page.add_init_script(HOLD_SERIES)
+    visit("now")
+    tile = card(page, "bedroom")
+    expect(tile).to_contain_text("Loading…")
+    height = tile.bounding_box()["height"]
+    page.evaluate("release()")
+    expect(tile).not_to_contain_text("Loading…")
+    assert tile.bounding_box()["height"] == height
+
+
 def test_a_title_does_not_repeat_the_heading_of_its_device(page, visit, store) -> None:
     for name in ("temperature", "humidity"):
         record(store, f"home/attic/sensor/{name}/state", "message", [(0, {"value": 21})])
@@ -203,6 +218,7 @@ def test_the_screen_loads_first_and_updates_disturb_nothing(
     last = card(page, "room-209")
     last.get_by_text("Diagnostics").click()
     expect(last.get_by_role("img", name="highest 18.25 °C")).to_be_visible()
+    expect(page.get_by_text("Loading…")).to_have_count(0)
     top = last.bounding_box()["y"]
     for name in ("room-000", "room-209"):
         record(store, name, "measured", [(0, CLIMATE | {"temperature_celsius": 30, "battery": 9})])

@@ -191,6 +191,7 @@ export class Chart {
 			ticks.map((tick) => h("span", {}, tick)),
 		);
 		if (states) this.element.style.setProperty("--bands", lines.length);
+		this.element.classList.toggle("loading", !this.wasLoaded);
 		this.element.classList.toggle("bars", Boolean(bars));
 		this.element.classList.toggle("states", Boolean(states));
 		this.#plot.ariaLabel = `${visible(this.title, 80)}. ${summary}. The arrow keys read single values.`;

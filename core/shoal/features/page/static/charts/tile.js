@@ -172,13 +172,15 @@ export class Tile {
 		if (!info) return h("h3", {}, control);
 		const silent = isSilent(stream);
 		const repeatsTitle = stream.title.toLowerCase().endsWith(first.title.toLowerCase());
+		const warnings = [...warningsOf(stream), silent && "silent"].filter(Boolean);
+		// A second line would make the whole row taller, so a warning takes the place of a recent time.
+		const hasRoom = !PHONE.matches && !warnings.length;
 		const about = [
 			PHONE.matches && this.group && text(this.group, 40),
 			!repeatsTitle && text(first.title, 40),
-			(!PHONE.matches || silent || ageMs(info) > OLD_MS) && ago(info),
+			(hasRoom || silent || ageMs(info) > OLD_MS) && ago(info),
 		].filter(Boolean);
 		const unit = first.unit && [" ", h("span", {}, text(first.unit, 20))];
-		const warnings = [...warningsOf(stream), silent && "silent"].filter(Boolean);
 		const length = valueText(info).length + first.unit.length / 2;
 		const style = [silent && "old", length > LONG_VALUE && "long"].filter(Boolean).join(" ");
 		return [
