@@ -52,10 +52,14 @@ def configuration() -> str:
 
 
 def levels() -> str:
-    """What each feature level changes."""
+    """What each feature level changes. Only `shoal cluster confirm` also says what the rule was before."""
     return _table(
         "| level | what changes |",
-        (f"| {level} | {change} |" for level, changes in CHANGES.items() for change in changes),
+        (
+            f"| {level} | {change.partition(' Before, ')[0]} |"
+            for level, changes in CHANGES.items()
+            for change in changes
+        ),
     )
 
 

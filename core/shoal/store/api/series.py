@@ -12,7 +12,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
 
     The interval begins at `time`, which has the UTC offset of the requested zone, or at `epoch_us` in microseconds
     since 1970. `last_epoch_us` is the time of `last`. `increase` is None unless it was requested and the series is
-    exact. `mean` is None if the sum is too large for a float. Nodes before 0.4.0 send no `mean` and no `last_epoch_us`.
+    exact. `mean` is None if the sum is too large for a float.
     """
 
     time: datetime

@@ -102,7 +102,7 @@ class Store(Protocol):
 
         The first request for a long series builds its summaries. An embedded store waits for them, and a remote store
         waits for up to its `timeout_ms`. A result that is still only a sample has `sampled` set, and issues a
-        SampledSeriesWarning. Raises InvalidRequest, also if the node's release lacks an argument.
+        SampledSeriesWarning. Raises InvalidRequest.
         """
         # A body keeps the classes valid that implemented this interface before it had the method.
         message = f"{type(self).__name__} does not implement series"

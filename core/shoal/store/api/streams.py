@@ -51,8 +51,8 @@ class Streams(Protocol):
         their ids, so retrying is safe:
 
         - If all events are already stored, nothing is stored again.
-        - If only some are stored, the append is refused. Set `skip_known` (needs feature level 3) to store the new
-          events and count the others as `skipped`.
+        - If only some are stored, the append is refused. Set `skip_known` to store the new events and count the others
+          as `skipped`.
         - An event with a stored id but different content is always refused.
         - The ids of a deleted stream's events are refused for 30 days, in case the append is a late retry. To store
           them again, catch EventDeleted and pass the error's `reuse_ids`, which is valid for that deletion only.
