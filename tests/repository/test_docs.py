@@ -11,6 +11,7 @@ import pytest
 
 from shoal.__main__ import parser, read_config
 from shoal.config import CONFIGURATION
+from tests.repository.test_conventions import project_files
 from tools.manual import DOCS, SECTIONS, parts
 
 ROOT = Path(__file__).parents[2]
@@ -125,3 +126,30 @@ def test_readme_has_two_commands_that_the_makefile_has() -> None:
         assert block == target
         assert re.search(rf"^{target}:", makefile, re.MULTILINE)
     assert re.search(r"^make\b[^\n]*\btest\b", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+
+
+def wrong_citations(text: str) -> Iterator[str]:
+    """Yields what `text` cites and the manual lacks: a page, an anchor, or a heading in quotes before its page."""
+    text = re.sub(r'"\s*\n\s*f?"', "", text)  # A message may continue in the next string.
+    for heading, name, anchor in re.findall(r"(?:'([^'\n]+)' in )?\bdocs/([\w/-]+\.md)(?:#([\w-]+))?", text):
+        page = DOCS / name
+        if not page.exists():
+            yield name
+        elif anchor and anchor not in anchors_in(page):
+            yield anchor
+        elif heading and f"# {heading}\n" not in prose_of(page):
+            yield heading
+
+
+def test_the_pages_and_headings_that_the_source_cites_exist() -> None:
+    sources = (path for path in project_files() if path.relative_to(ROOT).parts[0] != "tests")
+    cited = {(path.name, name) for path in sources for name in wrong_citations(path.read_text("utf-8"))}
+    assert cited == set()
+
+
+def test_a_wrong_citation_is_found() -> None:
+    text = """docs/operate/gone.md docs/operate/backup.md#gone docs/operate/backup.md#damaged-data
+        "see 'Damaged data' in docs/operate/backup.md, or 'Damage' "
+        "in docs/operate/backup.md"
+    """
+    assert list(wrong_citations(text)) == ["operate/gone.md", "gone", "Damage"]
