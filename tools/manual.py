@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +26,8 @@ ALL_METRICS: Final = merged(METRICS, *(feature.metrics for feature in FEATURES))
 DOCS: Final = Path(__file__).parents[1] / "docs"
 SHARED: Final = ("url", "token", "token_file", "ca_file", "store", "as_json", "help")
 """The options that most commands share. The CLI reference describes them only once."""
+DIRECTORIES: Final = (("db schema", "--data-dir"), ("ca show", "--ca-dir"), ("mp rotate", "--mp-dir"))
+"""Options for directories that many commands share, each with a command that has it. They are described once too."""
 
 
 def _table(head: str, rows: Iterator[str]) -> str:
@@ -107,10 +109,30 @@ def commands() -> str:
 
 def shared_options() -> str:
     """Options that most commands take."""
-    context = click.Context(cli)
-    read = cli.get_command(context, "read")
-    assert read is not None
-    return _options(read, lambda name: name in SHARED)
+    return _options(row for option, row in _option_rows(_find("read")) if option.name in SHARED)
+
+
+def directory_options() -> str:
+    """Options for directories that many commands take."""
+    return _options(_directory_rows())
+
+
+def _directory_rows() -> list[str]:
+    return [
+        row
+        for path, spelt in DIRECTORIES
+        for option, row in _option_rows(_find(path))
+        if spelt in option.opts
+    ]
+
+
+def _find(path: str) -> click.Command:
+    command: click.Command | None = cli
+    for name in path.split():
+        assert isinstance(command, click.Group)
+        command = command.get_command(click.Context(command), name)
+    assert command is not None
+    return command
 
 
 def _command(group: click.Group, name: str, path: str) -> Iterator[str]:
@@ -122,11 +144,16 @@ def _command(group: click.Group, name: str, path: str) -> Iterator[str]:
     path = f"{path} {name}"
     yield f"{'#' * (1 + path.count(' '))} {path}\n"
     own = click.Context(command, info_name=path)
-    yield f"`{path} {' '.join(command.collect_usage_pieces(own))}`\n"
+    if any(isinstance(param, click.Argument) for param in command.params):  # Else the heading says it all.
+        yield f"`{path} {' '.join(command.collect_usage_pieces(own))}`\n"
     yield _paragraphs(command.help or "")
-    if options := _options(command, lambda option: option not in SHARED):
-        yield options
-    if command.epilog:
+    rows = {row: option for option, row in _option_rows(command) if option.name not in SHARED}
+    directories = [rows.pop(row).opts[0] for row in _directory_rows() if row in rows]
+    if rows:
+        yield _options(rows)
+    for spelt in directories:
+        yield f"It takes [`{spelt}`](#directories).\n"
+    if command.epilog and command.epilog.partition(":")[2].split() != path.split():  # Not just its name.
         yield f"```text\n{inspect.cleandoc(command.epilog.replace(chr(8), '')).strip()}\n```\n"
     if isinstance(command, click.Group):
         for each in command.list_commands(own):
@@ -144,15 +171,18 @@ def _paragraphs(text: str) -> str:
     return "\n\n".join(shown) + "\n"
 
 
-def _options(command: click.Command, wanted: Callable[[str], bool]) -> str:
+def _option_rows(command: click.Command) -> Iterator[tuple[click.Option, str]]:
+    """Each option that the command's help shows, with its row in a table."""
     context = click.Context(command)
-    rows = []
     for param in command.params:
         record = param.get_help_record(context)
-        if record is not None and isinstance(param, click.Option) and wanted(param.name or ""):
+        if record is not None and isinstance(param, click.Option):
             spelt, description = (" ".join(part.split()).replace("|", "\\|") for part in record)
-            rows.append(f"| `{spelt}` | {description} |")
-    return _table("| option | what it does |", iter(rows)) if rows else ""
+            yield param, f"| `{spelt}` | {description} |"
+
+
+def _options(rows: Iterable[str]) -> str:
+    return _table("| option | what it does |", iter(rows))
 
 
 SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
@@ -162,6 +192,7 @@ SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("reference/cards.md", "layout"): lambda: manual_table(card_layout()),
     ("reference/http.md", "errors"): problems,
     ("reference/cli.md", "shared options"): shared_options,
+    ("reference/cli.md", "directory options"): directory_options,
     ("reference/cli.md", "commands"): commands,
     **{("reference/python.md", name): part for name, part in python_reference.PARTS.items()},
 }

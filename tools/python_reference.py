@@ -123,13 +123,15 @@ def _parameters(member: Any) -> str:
 
 def _value(cls: type) -> str:
     """Render a class as Markdown: its definition with its fields, followed by a list of its own members."""
-    body = "\n".join(f"    {field}" for field in _fields(cls))
+    base = types.Event if types.Event in cls.__mro__[1:] else None
+    inherited = set(_fields(base)) if base else set()
+    body = "\n".join(f"    {field}" for field in _fields(cls) if field not in inherited)
     properties = [
         f"- `{name}{_parameters(member)}`: {' '.join(inspect.getdoc(member).split())}\n"
         for name, member in _public_members(cls)
         if name in vars(cls)
     ]
-    entry = _entry(cls.__name__, f"class {cls.__name__}:\n{body}", cls)
+    entry = _entry(cls.__name__, f"class {cls.__name__}{'(Event)' if base else ''}:\n{body}", cls)
     return entry + "\n" + "".join(properties) if properties else entry
 
 
@@ -156,11 +158,10 @@ def _errors() -> str:
     def rows(kind: type[errors.ShoalError]) -> Iterator[str]:
         for child in kind.__subclasses__():
             if child.__module__ == errors.__name__:
-                summary = " ".join(inspect.getdoc(child).partition("\n\n")[0].split())
-                yield f"| `{child.__name__}` | `{kind.__name__}` | {summary} |\n"
+                yield f"| `{child.__name__}` | `{kind.__name__}` | `{child.code}` |\n"
                 yield from rows(child)
 
-    return "| error | subclass of | meaning |\n| --- | --- | --- |\n" + "".join(rows(errors.ShoalError))
+    return "| error | subclass of | code |\n| --- | --- | --- |\n" + "".join(rows(errors.ShoalError))
 
 
 PARTS: Final[dict[str, Callable[[], str]]] = {

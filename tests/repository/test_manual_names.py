@@ -161,7 +161,7 @@ def test_a_wrong_name_is_found(text: str, wrong: str) -> None:
     assert unknown_names(text) == [wrong]
 
 
-def test_the_table_of_subscription_options_names_exactly_those_that_exist() -> None:
-    table = (DOCS / "reference/subscriptions.md").read_text().partition("## Options")[2].partition("\n## ")[0]
-    first_column = " ".join(re.findall(r"^\|([^|]*)", table, re.MULTILINE))
-    assert set(re.findall(r"`(\w+)`", first_column)) == set(SubscriptionOptions.__struct_fields__)
+def test_the_reference_describes_every_subscription_option() -> None:
+    entry = (DOCS / "reference/python.md").read_text().partition("### `SubscriptionOptions`")[2]
+    described = re.findall(r"`(\w+)`", FENCED.sub("", entry.partition("\n#")[0]))
+    assert set(SubscriptionOptions.__struct_fields__) - set(described) == set()
