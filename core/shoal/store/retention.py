@@ -220,7 +220,7 @@ class LocalRetention(Retention):
             size += found.surplus.bytes
             with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
                 await roll_ups.examine(found.stream_id)
-                if before_us is not None and (reason := await self._why_kept(found, before_us)):
+                if reason := await self._why_kept(found, before_us):
                     blocked += 1
                     if blocked <= NOTES_MAX:
                         notes.append(f"old events of {found.stream_id!r} stay because {reason}")
@@ -242,16 +242,16 @@ class LocalRetention(Retention):
         )
         return with_conflicts(plan, policies)
 
-    async def _why_kept(self, found: _Found, before_us: int) -> str | None:
-        """Return the reason why a stream's expired events cannot be removed, or None."""
+    async def _why_kept(self, found: _Found, before_us: int | None) -> str | None:
+        """Return the reason why a stream's events beyond the policy's limits cannot be removed, or None."""
         stream_id, (first, end, last, _), recent = found
-        if (old_end := min(end, recent)) > first:
-            unsettled = await backlogs(self._context, stream_id, first, old_end)
-            if names := sorted(repr(each.subscription) for each in unsettled if each.held < old_end):
+        if end > first:
+            unsettled = await backlogs(self._context, stream_id, first, end)
+            if names := sorted(repr(each.subscription) for each in unsettled if each.held < end):
                 return f"subscriptions have not processed them: {', '.join(names)}"
         if end < recent:
             return "its latest snapshot does not cover them: save a newer snapshot with `shoal snapshot save`"
-        if end < last:
+        if before_us is not None and end < last:
             until = Exact(before_us - 1)
             later = await first_survivor(
                 lambda count: self._streams.read(stream_id, end + 1, count, until=until, consistency="local")

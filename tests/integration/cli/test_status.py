@@ -155,6 +155,19 @@ async def test_an_archive_that_blocks_retention_is_named_once(tmp_path):
     assert "usb" in problem["what"]
 
 
+@pytest.mark.parametrize("limit", [("--max-count", "1"), ("--max-bytes", "1k")])
+async def test_a_subscription_that_holds_up_any_limit_is_named(node, limit):
+    async with connect(node.url) as store:
+        await store.subscriptions.create("stream", "oven", "mail")
+        await node.append("oven", *range(50))
+        await shoal("retention", "set", "oven", *limit, "--url", node.url)
+        (problem,) = (await report(node.url, code=1))["problems"]
+        assert problem["what"].endswith("have not processed them: 'mail'")
+        assert problem["what"] in (await shoal("retention", "list", "--url", node.url)).stderr
+        await store.subscriptions.unsubscribe("mail")
+    await report(node.url)
+
+
 async def test_damage_has_its_own_exit_code_and_cannot_steer_the_terminal(node, monkeypatch):
     damage = ["the store \x1b[2Jmain is damaged. Run `shoal salvage`"]
     monkeypatch.setattr("shoal.node.node_damage.NodeDamage.problems", lambda _self: damage)

@@ -28,6 +28,17 @@ async def test_a_released_node_is_shown_without_a_guessed_number_of_events(relea
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("commit", ["99698b2"], indirect=True)
+async def test_status_admits_that_a_released_node_names_no_holder_of_a_count(release, tmp_path):  # noqa: F811 - a fixture
+    async with released_node(tmp_path, release) as node:
+        async with shoal.connect(node.url) as store:
+            await store.subscriptions.create("stream", "oven", "mail")
+            await store.retention.set("oven", max_count=1)
+        result = await asyncio.to_thread(run, "status", "--url", node.url, "--json")
+    assert "hold up a count or size limit" in json.loads(result.stdout)["not_checked"][-1]["what"]
+
+
+@pytest.mark.slow
 async def test_the_numbers_of_an_old_store_are_those_that_can_be_read(commit, tmp_path):  # noqa: F811 - a fixture
     async with running_node(kept.unpack(commit, kept.BOARD, tmp_path / "board")) as node:
         result = await asyncio.to_thread(run, "status", "--url", node.url, "--json")

@@ -35,7 +35,7 @@ _HARMLESS_NOTES: Final = ("removal by age begins in", "because of another policy
 
 
 def listed(survey: Survey, part: str) -> list[dict[str, Any]] | None:
-    """Return the store's inputs, outputs, alarms or subscriptions, or None if they could not be seen."""
+    """Return the store's inputs, outputs, alarms, subscriptions or policies, or None if they could not be seen."""
     answer = survey.parts[part]
     return None if isinstance(answer, ShoalError) else list(answer[part])
 
@@ -80,6 +80,8 @@ def _unchecked(survey: Survey) -> Iterator[tuple[str, str]]:
         yield "the subscriptions of other streams, other stores", limited
     if isinstance(counts, dict) and counts["events"] is None:
         yield "the number of events", "the node's release does not report it"
+        if listed(survey, "policies") and listed(survey, "subscriptions"):
+            yield "subscriptions that hold up a count or size limit", "the node's release does not report it"
     if isinstance(retention, dict) and not retention["complete"]:
         yield "retention", "it takes long on this store, so run `shoal retention list`"
     if isinstance(info, dict) and (others := [name for name in info["stores"] if name != survey.store]):

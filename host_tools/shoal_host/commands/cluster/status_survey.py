@@ -126,11 +126,10 @@ class _StoreQuestions:
         return {"streams": None if page.get("next") else len(page["streams"]), "events": None}
 
     async def _retention(self, listed: Answer) -> Answer:
-        """Return the plans of the policies that can be held up. `complete` is false if some took too long."""
+        """Return the plans of the policies. `complete` is false if some took too long."""
         if isinstance(listed, ShoalError):
             return listed
-        names = {each["name"] for each in listed["policies"] if each.get("max_age_ms") is not None}
-        waiting = sorted(names.union(listed.get("archives", ()), listed.get("roll_ups", ())))
+        waiting = sorted(each["name"] for each in listed["policies"])
         plans: dict[str, Answer] = {}
 
         async def ask_next() -> None:

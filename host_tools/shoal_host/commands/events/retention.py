@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any
 
 import click
 
-from shoal.errors import NotFound
+from shoal.errors import DatabaseCorrupt, NotFound, Unavailable
 from shoal.model.machine.retention_policies import DAY_MS, overrules, with_archive, with_roll_up
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
@@ -214,8 +213,8 @@ def _described(policy: RetentionPolicy) -> str:
 def list_(target: Target, *, as_json: bool) -> None:
     """List the policies of the store.
 
-    The command also says which policies overrule others. If an age limit does not apply yet, an archive
-    cannot be written or roll-ups are incomplete, it says why.
+    The command also says which policies overrule others. If an age limit does not apply yet, a subscription
+    holds events back, an archive cannot be written or roll-ups are incomplete, it says why.
     With --json these reasons are in "notes", if there are any.
     """
     found: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
@@ -238,9 +237,12 @@ def list_(target: Target, *, as_json: bool) -> None:
 async def _all_delays(store: Store, policies: Sequence[RetentionPolicy]) -> list[str]:
     delays: list[str] = []
     for policy in policies:
-        if policy.max_age_ms is not None or policy.archive is not None or policy.roll_up_ms is not None:
-            with suppress(NotFound):  # the policy may have been removed since it was listed
-                delays += _delays(await store.retention.get(policy.name))
+        try:
+            delays += _delays(await store.retention.get(policy.name))
+        except NotFound:  # the policy was removed since it was listed
+            continue
+        except (DatabaseCorrupt, Unavailable) as error:  # the list itself is still right
+            delays.append(visible(f"what holds up '{policy.name}' is unknown: {error.detail}"))
     return [*dict.fromkeys(delays)]
 
 
