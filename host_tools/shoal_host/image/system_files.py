@@ -49,6 +49,11 @@ def files_in(source: Path) -> Iterator[Path]:
             yield path
 
 
+def is_hidden(name: Path) -> bool:
+    """Return whether a board mounts another file system over `name`, a path relative to the root of an image."""
+    return name.parts[0] in _MOUNT_POINTS
+
+
 def add_directory(root: Path, source: Path, name: str = ".") -> None:
     """Copy the files in `source` to the directory `name` of the root file system."""
     for path in files_in(source):

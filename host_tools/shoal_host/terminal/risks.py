@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from shoal_host.terminal.exits import Failure, one_line
 from shoal_host.terminal.output import note
@@ -12,13 +14,27 @@ from shoal_host.terminal.prompts import ask_yes_no
 
 def can_ask() -> bool:
     """Return whether a person would see a question and could answer it."""
-    return sys.stdin.isatty() and sys.stderr.isatty()
+    if not (sys.stdin.isatty() and sys.stderr.isatty()):
+        return False
+    try:
+        # Reading would stop a process in the background, where `timeout` puts the commands of a script.
+        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    except OSError:  # it is not the controlling terminal, so it may always be read
+        return True
 
 
 def warn(warnings: Sequence[str]) -> None:
     """Print the warnings on stderr, also with --json."""
     for warning in warnings:
         note(one_line(f"warning: {warning}"))
+
+
+@contextmanager
+def warning_of(warnings: Sequence[str], *, as_json: bool) -> Iterator[None]:
+    """Print the warnings before the block. With --json they follow its success, as an error must be alone on stderr."""
+    warn(() if as_json else warnings)
+    yield
+    warn(warnings if as_json else ())
 
 
 def warn_and_ask(warnings: Sequence[str], question: str) -> None:

@@ -11,15 +11,13 @@ from msgspec.structs import replace
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import Firmware, UpdateStatus
-from shoal_host.commands.firmware import ota
-from shoal_host.image import build
 from shoal_host.ota.board import Board
 from shoal_host.ota.bundles import BundleFile
 from shoal_host.ota.goals import Goal
-from shoal_host.ota.single import SingleUpdate
 from shoal_host.terminal.exits import USAGE, Failure
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.firmware import RELEASE
+from tests.unit.host.ota_fakes import pushed_to, releases_built
 
 OLD, NEW = Firmware("1", 3), Firmware("2", 3)
 
@@ -35,16 +33,9 @@ def bundle(*interfaces: str) -> BundleFile:
 
 
 def test_an_image_records_its_optional_interfaces_in_a_fixed_order(tmp_path, monkeypatch) -> None:
-    built = []
-
-    def record(release, *_arguments, **_options) -> None:
-        built.append(release.interfaces)
-        raise Failure("not built")
-
-    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    monkeypatch.setattr(build, "build_image", record)
+    built = releases_built(monkeypatch, tmp_path)
     run("image", "build", "--board=rpi4", *(f"--enable={name}" for name in ("spi", "i2c", "1-wire", "spi")))
-    assert built == [("1-wire", "spi")]
+    assert [each.interfaces for each in built] == [("1-wire", "spi")]
 
 
 def test_a_rollout_names_every_board_that_would_lose_an_interface() -> None:
@@ -59,20 +50,7 @@ def test_a_rollout_names_every_board_that_would_lose_an_interface() -> None:
 
 @pytest.mark.parametrize(("options", "exit_code"), [((), USAGE), (("--disable", "1-wire"), 0)])
 def test_a_push_installs_only_if_the_loss_is_intended(options, exit_code, monkeypatch) -> None:
-    installed = []
-
-    class FakeBoard:
-        status = board("barn", "1-wire")
-
-        async def install(self, file, *, force) -> int:
-            installed.append(file)
-            return 0
-
-    async def find(_self, _cluster):
-        return FakeBoard(), ""
-
-    monkeypatch.setattr(SingleUpdate, "_find", find)
-    monkeypatch.setattr(ota, "open_bundle", lambda _path: bundle())
+    installed = pushed_to(monkeypatch, board("barn", "1-wire"), bundle()).installed
     result = run("ota", "push", __file__, "--no-reboot", *options)
     assert (result.exit_code, bool(installed)) == (exit_code, exit_code == 0), result.output
 

@@ -13,17 +13,15 @@ from shoal.firmware.device import DeviceStatus
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import Firmware, UpdateStatus
 from shoal_host.commands.firmware import ota
-from shoal_host.image import build
 from shoal_host.image.keys import create_keys
 from shoal_host.image.overlay_record import dropped_files, hashes_of, record_overlay
 from shoal_host.ota.bundles import BundleFile, open_bundle
 from shoal_host.ota.goals import Goal
-from shoal_host.ota.single import SingleUpdate
 from shoal_host.terminal import risks
-from shoal_host.terminal.exits import Failure
 from tests.support.fixtures.bundles import small_bundle
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.firmware import RELEASE
+from tests.unit.host.ota_fakes import pushed_to, releases_built
 
 
 def overlay(directory: Path, *names: str):
@@ -43,18 +41,22 @@ def bundle(level: int = 4) -> BundleFile:
 
 
 def test_the_record_depends_only_on_the_paths_in_the_image(tmp_path, monkeypatch) -> None:
-    built = []
-
-    def record(release, *_arguments, **_options) -> None:
-        built.append(release.overlay)
-        raise Failure("not built")
-
-    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    monkeypatch.setattr(build, "build_image", record)
+    built = releases_built(monkeypatch, tmp_path)
     overlay(tmp_path / "one", "etc/fstab", "opt/a b", "opt/__pycache__/a.pyc")
     run("image", "build", "--board=rpi4", f"--overlay={tmp_path / 'one'}")
-    assert built == [overlay(tmp_path / "renamed", "opt/a b", "etc/fstab")]
-    assert {file.name for file in built[0]} == {"/etc/fstab", "/opt/a b"}
+    assert [each.overlay for each in built] == [overlay(tmp_path / "renamed", "opt/a b", "etc/fstab")]
+    assert {file.name for file in built[0].overlay} == {"/etc/fstab", "/opt/a b"}
+
+
+def test_files_below_a_mount_point_are_reported_and_not_recorded(tmp_path, monkeypatch) -> None:
+    built, files = releases_built(monkeypatch, tmp_path), tmp_path / "files"
+    overlay(files, "database", "etc/data/a")
+    assert "warning" not in run("image", "build", "--board=rpi4", f"--overlay={files}").stderr
+    overlay(files, "data/app/a", "tmp/b")
+    (files / "run").symlink_to("/opt")
+    said = run("image", "build", "--board=rpi4", f"--overlay={files}").stderr
+    assert "on /data, /run, /tmp: /data/app/a, /run, /tmp/b. Move them" in said
+    assert built[0].overlay == built[1].overlay
 
 
 def test_only_a_missing_file_is_a_drop(tmp_path) -> None:
@@ -84,21 +86,7 @@ def test_a_rollout_warns_of_each_board_that_has_a_record(tmp_path, capsys) -> No
 
 @pytest.mark.parametrize(("answer", "installs"), [(None, True), (True, True), (False, False)])
 def test_a_push_warns_once_and_asks_only_on_a_terminal(answer, installs, tmp_path, monkeypatch) -> None:
-    installed = []
-
-    class FakeBoard:
-        status = board("barn", overlay(tmp_path, "etc/fstab"))
-
-        async def install(self, file, *, force) -> int:
-            installed.append(file)
-            return 0
-
-    async def find(_self, _cluster):
-        return FakeBoard(), ""
-
-    monkeypatch.setattr(SingleUpdate, "_find", find)
-    monkeypatch.setattr(ota, "open_bundle", lambda _path: bundle())
-    monkeypatch.setattr(ota, "with_device", lambda *_: FakeBoard.status)
+    installed = pushed_to(monkeypatch, board("barn", overlay(tmp_path, "etc/fstab")), bundle()).installed
     monkeypatch.setattr(risks, "ask_yes_no", lambda _: answer)
     for module in (ota, risks):
         monkeypatch.setattr(module, "can_ask", lambda: answer is not None)

@@ -19,11 +19,13 @@ from shoal_host.image.card_image import read_extent, read_manifest, sha256_of
 from shoal_host.image.certificates import describe_keyring, is_development
 from shoal_host.image.deltas import cache_delta_base
 from shoal_host.image.keys import development_keys, read_certificates
+from shoal_host.image.overlay_record import hidden_file_warnings
 from shoal_host.image.pi_hardware import INTERFACES
 from shoal_host.image.sources import card_layout, recipe
 from shoal_host.terminal.exits import DAMAGED, DENIED, Failure, one_line
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import steps
+from shoal_host.terminal.risks import warning_of
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _OUTPUT: Final = click.Path(dir_okay=False, path_type=Path)
@@ -110,7 +112,8 @@ def build(
         raise click.BadParameter(
             "the emulated board has no pin header; choose a Raspberry Pi", param_hint="--enable"
         )
-    with steps(quiet=as_json) as step:
+    warnings = [] if overlay is None else hidden_file_warnings(overlay)
+    with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:
         build_image(
             new_release(board, version, interfaces=enable, overlay=overlay),
             output,
