@@ -54,21 +54,19 @@ class Repeats:
     """
 
     def __init__(self, pages: Sequence[Sequence[Event]], first: Sequence[Record]) -> None:
-        are_timed = first[0].event.occurred_at is not None
+        self._are_timed = first[0].event.occurred_at is not None
         self._length = max(2, min(len(first), max(map(len, pages))))
         self._recent: deque[_Reading] = deque(maxlen=self._length)
         self._by_time: dict[_Reading, Event] = {}
         self._by_run: dict[tuple[_Values, ...], tuple[_Reading, Event]] = {}
         self._found: dict[str, Repeat] = {}
-        self._unclaimed = {event.event_id for page in pages for event in page}
+        self._claimed: set[str] = set()
+        self._ids: set[str] = set()
         self._values: set[_Values] = set()
         runs: dict[int, tuple[tuple[_Values, ...], _Reading, Event]] = {}
         for page in pages:
-            readings = [_stored_reading(event, are_timed=are_timed) for event in page]
+            readings = self.add(page)
             for at, (reading, event) in enumerate(zip(readings, page, strict=True), 1):
-                self._values.add(reading.values)
-                if reading.values and (reading.time_us is not None or reading.time_text):
-                    self._by_time[reading] = event
                 if at >= self._length:
                     runs[event.version] = _run(readings[at - self._length : at]), reading, event
         # Values that hardly change, or that come in cycles, also recur in rows that are really new.
@@ -76,6 +74,16 @@ class Repeats:
         for run, reading, event in runs.values():
             if counts[run] == 1 and len(set(run)) >= max(2, self._length // 3):
                 self._by_run[run] = reading, event
+
+    def add(self, events: Sequence[Event]) -> list[_Reading]:
+        """Compare the following rows also with these stored events, by their times. Return their readings."""
+        readings = [_stored_reading(event, are_timed=self._are_timed) for event in events]
+        for reading, event in zip(readings, events, strict=True):
+            self._ids.add(event.event_id)
+            self._values.add(reading.values)
+            if reading.values and (reading.time_us is not None or reading.time_text):
+                self._by_time[reading] = event
+        return readings
 
     def follow(self, record: Record) -> bool:
         """Take the file's next row. Return whether a stored event has its values, in which case call `compare`."""
@@ -86,7 +94,7 @@ class Repeats:
 
     def compare(self, record: Record, ids: Iterable[str | None]) -> None:
         """Look for an event that resembles the latest row. The import recognises that row by any of `ids`."""
-        self._unclaimed.difference_update(ids)
+        self._claimed |= self._ids.intersection(ids)
         reading = self._recent[-1]
         stored = self._by_time.get(reading)
         if stored is None and (run := self._by_run.get(_run(self._recent))) and _may_be_same(reading, run[0]):
@@ -96,7 +104,7 @@ class Repeats:
 
     def found(self) -> list[Repeat]:
         """Return the rows that resemble an event which the import does not recognise as one of the file's rows."""
-        return [repeat for event_id, repeat in self._found.items() if event_id in self._unclaimed]
+        return [repeat for event_id, repeat in self._found.items() if event_id not in self._claimed]
 
 
 def _run(readings: Iterable[_Reading]) -> tuple[_Values, ...]:

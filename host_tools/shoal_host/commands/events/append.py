@@ -32,6 +32,7 @@ from shoal_host.terminal.exits import Failure, visible
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.prompts import ask_yes_no
+from shoal_host.terminal.risks import can_ask, warn, warning_of
 
 _WITHOUT_TIME_WARNING: Final = (
     "{} rows were imported before feature level 2 was confirmed, and keep the time of that import; their own times "
@@ -160,9 +161,10 @@ def append(
     words such as NAN and n/a become null.
 
     A file can be sent again after an interruption, or with more events at its end: events that the stream already
-    has are not stored twice. With --time-column, this also holds for files that overlap. The command warns
-    first if it would store rows again, as with other options. On a terminal it then asks, as it does if the column
-    names look like data or the last line may be half written.
+    has are not stored twice. With --time-column, this also holds for files that overlap. Other options would
+    store rows again, so the command compares a file, but not a pipe, with samples of the stream, and warns if it finds
+    such rows. On a terminal it then asks, as it does if the column names look like data or the last line may be half
+    written.
     """
     _check_stream(stream_id, file, table)
     common = NewEvent(
@@ -180,10 +182,10 @@ def append(
     table = _checked_table(form, table, common)
     once = file is not None if deduplicate is None else deduplicate
     source = _Source(stream_id, file, form, table, common, growing)
-    source = _checked_file(target, source, once=once, asks=not yes and sys.stdin.isatty())
+    source, warnings = _checked_file(target, source, once=once, asks=not yes and can_ask())
     hints = file is None and file_format is None and event_type != "-" and not as_json
     appends = BatchAppender(target, expected_version, table, is_idempotent=once, reuses_ids=reuses_ids)
-    with ProgressBar("appending") as work:
+    with warning_of(warnings, as_json=as_json), ProgressBar("appending") as work:
         streams, has_more = source.read(report, work, hints=hints)
         appends.run(_in_batches(streams, batch, has_more, once=once), work)
     _show(appends.tally, report, as_json=as_json, of_many_streams=source.has_many_streams)
@@ -216,29 +218,30 @@ class _Source(NamedTuple):
         return [(self.stream_id, _with_array_hint(lines, records) if hints else records)], lines.has_more
 
 
-def _checked_file(target: Target, source: _Source, *, once: bool, asks: bool) -> _Source:
-    """Warn of what cannot be corrected after the import, and return the source as the user wants it read.
+def _checked_file(target: Target, source: _Source, *, once: bool, asks: bool) -> tuple[_Source, list[str]]:
+    """Ask about what cannot be corrected later. Return the source as the user wants it read, and warnings to print.
 
     Raises Failure if the user declines. A pipe is not checked, because it can be read only once.
     """
-    file, table = source.file, source.table
-    if file is None or not file.seekable() or file.isatty():
-        return source
+    file, table = source.file or sys.stdin.buffer, source.table
+    if not file.seekable() or file.isatty():
+        return source, append_checks.not_compared("a pipe can be read only once") if once else []
     if asks and table is not None:
         append_checks.confirm_names(file, table)
     if asks and not source.growing:
         source = source._replace(growing=append_checks.holds_back_last_line(file, is_table=table is not None))
     if not once:
-        return source
+        return source, []
     with append_checks.rewound(file), ProgressBar("comparing with the stored events") as work:
         streams, _ = source.read(Report(None), work)
         are_timed = table is not None and bool(table.time_columns)
-        warning = append_checks.repeat_warning(target, streams, work, are_timed=are_timed)
-    if warning is not None:
-        _warn(warning)
-        if asks and not ask_yes_no("Store them again?"):
-            raise Failure(append_checks.NOTHING_STORED)
-    return source
+        warnings, repeats = append_checks.repeat_warnings(target, streams, work, are_timed=are_timed)
+    if not (asks and repeats):
+        return source, warnings
+    warn(warnings)
+    if not ask_yes_no("Store them again?"):
+        raise Failure(append_checks.NOTHING_STORED)
+    return source, []
 
 
 async def _append_one(

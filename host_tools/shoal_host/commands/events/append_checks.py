@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
+from functools import partial
 from itertools import chain, islice
 from typing import BinaryIO, Final
 
@@ -20,8 +22,9 @@ from shoal.errors import (
     Unavailable,
     WrongExpectedVersion,
 )
+from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store, Streams
-from shoal.types import MAX_VERSION, Event, NewEvent
+from shoal.types import MAX_VERSION, Event, NewEvent, timestamp
 from shoal_host.arguments.options import Target, environment
 from shoal_host.commands.events.append_lines import Appender
 from shoal_host.event_files.event_ids import RowIds, with_chained_ids
@@ -30,12 +33,16 @@ from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record
 from shoal_host.event_files.repeats import RUN_ROWS, Repeat, Repeats
 from shoal_host.terminal.exits import Failure, visible
-from shoal_host.terminal.output import note
 from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.prompts import ask_yes_no
 
 SAMPLE_EVENTS: Final = 500
 """How many events are compared at each end of a stream, and on each side of the time of the file's first row."""
+SPREAD_PAGES: Final = 100
+"""How many short pages are compared between the ends of a long stream, at equal distances."""
+SPREAD_EVENTS: Final = 2 * RUN_ROWS
+LOOKUP_ROWS: Final = 250
+"""One in this many rows is also looked up by its time, which finds it in a stream of any length."""
 NOTHING_STORED: Final = "nothing was appended"
 
 
@@ -70,39 +77,48 @@ def holds_back_last_line(file: BinaryIO, *, is_table: bool) -> bool:
     )
 
 
-def repeat_warning(
+def not_compared(why: str) -> list[str]:
+    """Return a warning that no check was made, if a person is watching. A script would get it at every run."""
+    return [f"the rows are not compared with the stored events, because {why}"] if sys.stderr.isatty() else []
+
+
+def repeat_warnings(
     target: Target, streams: Iterable[tuple[str, Iterator[Record]]], work: ProgressBar, *, are_timed: bool
-) -> str | None:
-    """Return a warning if the import would store rows that a stream seems to have. Raises Unavailable."""
+) -> tuple[list[str], bool]:
+    """Return warnings, and whether the import would store rows that a stream seems to have. Raises Unavailable."""
     connection = AsyncExitStack()
     with asyncio.Runner() as runner:
         store = runner.run(connection.enter_async_context(environment().connect(target)))
         try:
-            for stream_id, records in streams:
+            for number, (stream_id, records) in enumerate(streams, 1):
                 rows = (row for row in with_chained_ids(records, stream_id) if not row.is_units)
                 if not (first := list(islice(rows, RUN_ROWS))):
                     continue
-                if not (pages := runner.run(_sample(store.streams, stream_id, first[0].event))):
+                # A file for many streams has the same history in all of them, so the later ones need fewer pages.
+                spread = -(-SPREAD_PAGES // number)
+                if not (pages := runner.run(_sample(store.streams, stream_id, first[0].event, spread))):
                     continue
                 repeats = Repeats(pages, first)
-                _compare(repeats, chain(first, rows), pages, work, are_timed=are_timed)
+                look_up = partial(_at_time_of, runner, store.streams, stream_id)
+                _compare(repeats, chain(first, rows), pages, look_up, work, are_timed=are_timed)
                 if repeat := runner.run(_first_new(store, repeats.found())):
-                    return _described(repeat)
-        except (InvalidRequest, Forbidden, StreamTombstoned):
-            # The import reports what is wrong with the file or the stream. A token that may not read can still append.
-            return None
+                    return [_described(repeat)], True
+        except (InvalidRequest, StreamTombstoned):  # the import reports what is wrong with the file or stream
+            return [], False
+        except Forbidden:  # a token that may not read can still append
+            return not_compared("the token does not allow it"), False
         except Unavailable as error:
             error.facts["appended"] = 0
             error.add_note(f"{NOTHING_STORED} before this")
             raise
         except ShoalError as error:
-            note(f"shoal: warning: the rows could not be compared with the stored events: {error.detail}")
+            return [f"the rows could not be compared with the stored events: {error.detail}"], False
         finally:
             runner.run(connection.aclose())
-    return None
+    return [], False
 
 
-async def _sample(streams: Streams, stream_id: str, first: NewEvent) -> list[list[Event]]:
+async def _sample(streams: Streams, stream_id: str, first: NewEvent, spread: int) -> list[list[Event]]:
     """Read the pages of a stream in which an earlier import of the same rows is most likely to be."""
     try:
         head = await streams.read_page(stream_id, None, SAMPLE_EVENTS)
@@ -111,20 +127,39 @@ async def _sample(streams: Streams, stream_id: str, first: NewEvent) -> list[lis
     pages = [head]
     if head.next is not None:
         pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, "backward"))
+        between = range(head.next - RUN_ROWS, head.version + 1 - SAMPLE_EVENTS)
+        # The pages of a shorter stream overlap, so that each run of rows lies whole in one of them.
+        starts = between[:: max(RUN_ROWS, -(-len(between) // spread))]
+        pages += [await streams.read_page(stream_id, max(0, start), SPREAD_EVENTS) for start in starts]
         if (time := first.occurred_at) is not None:
             pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, since=time))
             pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, "backward", until=time))
     return [sorted(page.events, key=lambda event: event.version) for page in pages if page.events]
 
 
+def _at_time_of(runner: asyncio.Runner, streams: Streams, stream_id: str, row: NewEvent) -> list[Event]:
+    time = timestamp(parse_timestamp(row.occurred_at, "occurred_at"))
+    return list(runner.run(streams.read_page(stream_id, None, SPREAD_EVENTS, since=time, until=time)).events)
+
+
 def _compare(
-    repeats: Repeats, rows: Iterable[Record], pages: list[list[Event]], work: ProgressBar, *, are_timed: bool
+    repeats: Repeats,
+    rows: Iterable[Record],
+    pages: list[list[Event]],
+    look_up: Callable[[NewEvent], list[Event]],
+    work: ProgressBar,
+    *,
+    are_timed: bool,
 ) -> None:
     # The import stores the rows before a faulty line, and then reports that line.
     with closing(RowIds(pages[0][0].stream_id)) as row_ids, suppress(InvalidRequest):
         row_ids.remember(chain.from_iterable(pages))
-        for row in rows:
+        for number, row in enumerate(rows):
             work.advance(1)
+            if number % LOOKUP_ROWS == 0 and row.event.occurred_at is not None:
+                stored = look_up(row.event)
+                row_ids.remember(stored)
+                repeats.add(stored)
             if repeats.follow(row):
                 chained_id = (row.misread or row.event).event_id
                 event = row_ids.with_id(row.event) if are_timed else row.event
@@ -150,7 +185,7 @@ async def _first_new(store: Store, found: list[Repeat]) -> Repeat | None:
 def _described(repeat: Repeat) -> str:
     record, stored = repeat
     return (
-        f"this import would store rows again: line {record.line}, for example, seems to be "
+        f"it seems that this import would store rows again: line {record.line}, for example, resembles "
         f"{visible(stored.stream_id)}@{stored.version}. Rows are recognised only with the same type and options as "
         "before, and files may overlap only with --time-column. Repeat the earlier options, or use another stream"
     )

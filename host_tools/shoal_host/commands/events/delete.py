@@ -12,8 +12,9 @@ from shoal.store.api import Store
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.positions import parse_expected_version
 from shoal_host.terminal.exits import Failure, visible
-from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.output import print_json
 from shoal_host.terminal.prompts import ask_yes_no
+from shoal_host.terminal.risks import can_ask, warn, warning_of
 
 
 @click.command(epilog=examples("shoal delete user-1", "shoal delete user-1 --hard --yes"))
@@ -47,7 +48,7 @@ def delete(
     With --json it prints one document: {"stream_id", "deleted", "existed"}. "deleted" is "hard" if this delete
     or an earlier one was permanent, otherwise "soft". "existed" says whether there was anything to delete.
     """
-    asks = not yes and sys.stdin.isatty()
+    asks = not yes and (sys.stdin.isatty() if hard else can_ask())
     if hard and not (yes or asks):
         raise click.UsageError("--hard cannot be undone: pass --yes as well")
     if asks:
@@ -58,10 +59,10 @@ def delete(
     async def delete_it(store: Store) -> tuple[bool, bool, str]:
         existed = await store.streams.exists(stream_id)
         also = await _and_roll_ups(store, stream_id) if existed else ""
-        if existed and not asks:
-            await _warn_of_archives(store, stream_id)
-        await store.streams.delete(stream_id, hard=hard, expected_version=expected_version)
-        return existed, hard or await _is_tombstoned(store, stream_id), also
+        warnings = await _archive_warnings(store, stream_id) if existed and not asks else []
+        with warning_of(warnings, as_json=as_json):
+            await store.streams.delete(stream_id, hard=hard, expected_version=expected_version)
+            return existed, hard or await _is_tombstoned(store, stream_id), also
 
     existed, is_permanent, also = with_store(target, delete_it)
     if as_json:
@@ -83,27 +84,24 @@ async def _prepare_question(store: Store, stream_id: str, *, hard: bool) -> str 
         page = await store.streams.read_page(stream_id, None, 1)
     except (StreamNotFound, StreamTombstoned):
         return f"Delete {name} permanently?" if hard else None
-    await _warn_of_archives(store, stream_id)
-    count = page.version + 1 - (page.begins_at or 0)
+    warn(await _archive_warnings(store, stream_id))
+    count = page.version + 1 - page.events[0].version if page.events else 0
     events = "Its 1 event" if count == 1 else f"Its {count:,} events"
     return f"Delete {name}{await _and_roll_ups(store, stream_id)}{how}? {events} cannot be brought back."
 
 
-async def _warn_of_archives(store: Store, stream_id: str) -> None:
+async def _archive_warnings(store: Store, stream_id: str) -> list[str]:
     try:
         archives = sorted(archives_of(await store.retention.list(), stream_id))
     except Forbidden:
-        note(
-            "warning: this token may not list policies. If the stream has an archive, it will not get the events"
-        )
-        return
+        return ["this token may not list policies. If the stream has an archive, it will not get the events"]
     except NotFound:  # a node of a release without retention has no archives
-        return
-    for archive in archives:
-        note(
-            f"warning: the archive '{archive}' will not get the events that {visible(stream_id)} has now. To keep "
-            "a copy, use `shoal export` before you delete"
-        )
+        return []
+    return [
+        f"the archive '{archive}' will not get the events that {visible(stream_id)} has now. To keep a copy, use "
+        "`shoal export` before you delete"
+        for archive in archives
+    ]
 
 
 async def _and_roll_ups(store: Store, stream_id: str) -> str:

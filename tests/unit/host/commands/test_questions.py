@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pty
 import select
@@ -15,19 +16,20 @@ from typing import NoReturn
 import psutil
 import pytest
 
-from shoal.errors import Forbidden
+from shoal.errors import DatabaseCorrupt, Forbidden
 from shoal.model.machine.retention_policies import with_archive
 from shoal.types import RetentionPolicy
 from tests.support.fixtures.cli import Shell
 
 ARCHIVING = with_archive(RetentionPolicy("s", "s", None, 10, None), "usb")
 SCRIPT = """
-import fcntl, sys, termios
+import fcntl, os, sys, termios
 from shoal_host.arguments.options import Environment
 from shoal_host.group import main
 from tests.unit.host.commands.test_questions import prepared
 
 fcntl.ioctl(0, termios.TIOCSCTTY)
+{before}
 shoal = prepared()
 try:
     main(sys.argv[1:], obj=Environment(connect=lambda target: shoal.store))
@@ -48,13 +50,16 @@ def prepared() -> Shell:
     return shoal
 
 
-def on_terminal(arguments: list[str], keys: bytes) -> tuple[int, str]:
-    """Run a command on its own terminal, type `keys` at its question, and return its exit code and the screen."""
+def on_terminal(arguments: list[str], keys: bytes, before: str = "") -> tuple[int, str]:
+    """Run a command on its own terminal, type `keys` at its question, and return its exit code and the screen.
+
+    `before` is Python code that runs first.
+    """
     ours, theirs = pty.openpty()
     modes = termios.tcgetattr(theirs)
     modes[3] |= termios.NOFLSH  # otherwise Ctrl-C may discard what the command prints in response
     termios.tcsetattr(theirs, termios.TCSANOW, modes)
-    words = [sys.executable, "-c", SCRIPT, *arguments]
+    words = [sys.executable, "-c", SCRIPT.format(before=before), *arguments]
     streams = [(os.POSIX_SPAWN_DUP2, theirs, number) for number in range(3)]
     pid = os.posix_spawn(sys.executable, words, os.environ, file_actions=streams, setsid=True)
     os.close(theirs)
@@ -102,6 +107,55 @@ def test_yes_skips_the_question_but_not_the_warning(tmp_path: Path, words: str) 
     (file := tmp_path / "log.csv").write_text("c\n1\n2")
     code, screen = on_terminal([*words.split(), *([str(file)] if "--file" in words else []), "--yes"], b"n\n")
     assert (code, "[y/N]" in screen, "warning: " in screen) == (0, False, True)
+
+
+IN_BACKGROUND = """
+if pid := os.fork():
+    ended = os.waitpid(pid, os.WUNTRACED)[1]
+    if os.WIFSTOPPED(ended):
+        os.kill(pid, 9)
+    os._exit(ended != 0)
+os.setpgid(0, 0)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("before", ["os.dup2(os.open(os.devnull, os.O_WRONLY), 2)", IN_BACKGROUND])
+@pytest.mark.parametrize(
+    ("words", "done"), [("delete s", "stored []"), ("append s x --file", "'version': 3")]
+)
+def test_a_script_never_waits_for_an_answer_that_cannot_come(tmp_path: Path, before, words, done) -> None:
+    (file := tmp_path / "log.csv").write_text("c\n1\n2\n")
+    code, screen = on_terminal([*words.split(), *([str(file)] if "--file" in words else [])], b"", before)
+    assert (code, done in screen) == (0, True)
+
+
+@pytest.mark.slow
+def test_a_person_is_told_that_a_pipe_is_not_compared() -> None:
+    empty_pipe = "reading, writing = os.pipe(); os.close(writing); sys.stdin = open(reading)"
+    code, screen = on_terminal(["append", "s", "t", "-", "--deduplicate"], b"", empty_pipe)
+    assert (code, "not compared with the stored events" in screen) == (0, True)
+
+
+@pytest.mark.parametrize("words", ["delete s", "append s other - --format csv --deduplicate"])
+def test_no_warning_precedes_an_error_in_json(words: str) -> None:
+    shoal, arguments = prepared(), [*words.split(), "--json"]
+    failed = shoal(*arguments, "--expected-version", "7", stdin="c\n1\n2\n", code=3)
+    assert json.loads(failed.stderr)
+    assert "warning: " in shoal(*arguments, stdin="c\n1\n2\n").stderr
+
+
+def test_policies_are_listed_although_a_stream_is_damaged() -> None:
+    async def damaged(_name: str) -> NoReturn:
+        raise DatabaseCorrupt("a page is damaged")
+
+    shoal = prepared()
+    shoal.store.retention.get = damaged
+    found = shoal.json("retention", "list")
+    assert (len(found["policies"]), found["notes"]) == (
+        1,
+        ["what holds up 's' is unknown: a page is damaged"],
+    )
 
 
 def refuse() -> NoReturn:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from shoal_host.commands.events import append_checks
 from tests.support.fixtures.cli import Shell
 
 TIMED = ("--time-column", "time", "--time-zone", "+00:00")
@@ -82,3 +83,40 @@ def test_rows_in_the_middle_of_a_long_stream_are_found_by_their_time(warns: Warn
     warns(range(2000), *TIMED)
     assert not warns(range(2000), *TIMED)
     assert warns(range(1000, 1010), *TIMED, *NUMBERS)
+
+
+@pytest.fixture
+def small_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes a stream of a few hundred events as hard to search as an old one."""
+    monkeypatch.setattr(append_checks, "SAMPLE_EVENTS", 30)
+    monkeypatch.setattr(append_checks, "SPREAD_PAGES", 4)
+    monkeypatch.setattr(append_checks, "LOOKUP_ROWS", 10)
+
+
+@pytest.mark.usefixtures("small_samples")
+@pytest.mark.parametrize(("before", "after"), [((), NUMBERS), ((), TIMED), (TIMED, ())])
+def test_an_import_between_other_events_is_found(warns: Warns, before, after) -> None:
+    for rows in (range(1000, 1100), range(100), range(2000, 2100)):
+        warns(rows, *before)
+    assert not warns(range(100), *before)
+    assert warns(range(100), *after)
+
+
+@pytest.mark.usefixtures("small_samples")
+def test_a_longer_export_finds_the_few_rows_that_are_stored(warns: Warns, monkeypatch) -> None:
+    monkeypatch.setattr(append_checks, "SPREAD_PAGES", 1)
+    for rows in (range(1000, 1100), range(45, 55), range(2000, 2100)):
+        warns(rows, *TIMED)
+    assert not warns(range(45, 55), *TIMED)
+    assert warns(range(100), *TIMED, *NUMBERS)
+
+
+def test_a_file_on_standard_input_is_compared_too() -> None:
+    shoal, options = Shell(), ("-", "--format", "csv", "--deduplicate")
+    shoal("append", "s", "t", *options, stdin="c\n1\n2\n")
+    assert "would store rows again" in shoal("append", "s", "other", *options, stdin="c\n1\n2\n").stderr
+
+
+def test_equal_rows_of_one_file_are_all_stored_and_then_recognised(warns: Warns) -> None:
+    for _ in range(2):
+        assert not warns([0, 0, 0, 1, 1], *TIMED)
