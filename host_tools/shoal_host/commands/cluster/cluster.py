@@ -69,8 +69,7 @@ def status(*, target: Target, as_json: bool) -> None:
     The command queries the nodes at --url and all members that they know. The exit code is 0 if the cluster accepts
     writes, and 5 if it does not or if there are two leaders.
 
-    Each member is shown with its version of shoal, and with the latest feature level that it supports. That level
-    tells the three releases apart that have the version 0.1.0.
+    Each member is shown with its version of shoal, and with the latest feature level that it supports.
 
     With --json it prints one document: {"ok", "cluster", "boards": [{"url", "view", "error", "version",
     "latest_level"}], "findings": [{"level", "what", "do"}]}; `cluster` is the leader's view.
@@ -130,7 +129,8 @@ def transfer_leader(node: str | None, *, target: Target, as_json: bool) -> None:
     type=click.Choice(("voter", "learner", "witness")),
     default="voter",
     show_default=True,
-    help="A learner never votes. A witness votes, but stores no events and never stays the leader.",
+    help="A learner never votes. A witness votes, keeps only the events that another member lacks, "
+    "and never stays the leader.",
 )
 @click.option(
     "--adopt",
@@ -151,7 +151,7 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
     added. It is safe to repeat an interrupted adoption.
 
     Adoption keeps streams, versions, events and snapshots, but not subscriptions. The cluster assigns new positions,
-    and keeps the snapshots that it has already. From feature level 2, each event's time is kept as its `occurred_at`.
+    and keeps the snapshots that it has already. Each event's time is kept as its `occurred_at`.
     If the cluster already has the first events of a stream, only the later events are appended. If the cluster has
     different events in a stream of the same name, nothing is written.
     """

@@ -152,7 +152,7 @@ def init(*, cluster_id: str | None, data_dir: Path | None, ca_dir: Path, as_json
 @click.option(
     "--browsers",
     is_flag=True,
-    help="Add an HTTPS certificate that browsers accept, if the authority or the node is from an earlier release. "
+    help="Add an HTTPS certificate that browsers accept, if the node has none. "
     "The node's clients then need the new ca.pem.",
 )
 @ca_dir_option
