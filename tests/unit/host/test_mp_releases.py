@@ -96,8 +96,10 @@ def test_deep_sleep_stops_only_a_person_who_declines(command, on_terminal, tmp_p
     monkeypatch.setattr("shoal_host.commands.mp.deploy.load_settings", lambda *_: None)
     for module in ("deploy", "release"):
         monkeypatch.setattr(f"shoal_host.commands.mp.{module}.steps", go_on)
-    monkeypatch.setattr(risks, "can_ask", lambda: on_terminal)
+    for module in ("terminal.risks", "mp.releases"):
+        monkeypatch.setattr(f"shoal_host.{module}.can_ask", lambda: on_terminal)
     monkeypatch.setattr(risks, "ask_yes_no", lambda _: False)
     printed = run("mp", *command.split()).stderr
     assert "machine.deepsleep (app.py, line 2)" in printed
     assert ("nothing was changed" if on_terminal else "went on") in printed
+    assert on_terminal or run("mp", *command.split(), "--json").stderr.startswith('{"error"')

@@ -27,6 +27,7 @@ from shoal_host.terminal.atomic_file import new_file
 from shoal_host.terminal.exits import USAGE, Failure, one_line
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import steps
+from shoal_host.terminal.risks import warning_of
 
 _APP_DIR: Final = click.Path(exists=True, file_okay=False, path_type=Path)
 
@@ -70,9 +71,9 @@ def deploy(
     """
     settings = load_settings(mp_dir, name)
     program = read_program(app_dir, compiled=False)  # validate before interrupting the device
-    confirm_application(app_dir)
+    warnings = confirm_application(app_dir)
     compiled, retries = False, 0
-    with steps(quiet=as_json or port is None) as step:
+    with warning_of(warnings, as_json=as_json), steps(quiet=as_json or port is None) as step:
         if port and not folder:
             step("connecting")
             with serial_device(port) as device:
@@ -131,8 +132,8 @@ def image(
     the device's event log.
     """
     settings, geometry, is_uf2 = load_settings(mp_dir, name), BOARDS[board], file.suffix.lower() == ".uf2"
-    confirm_application(app_dir)
-    with steps(quiet=as_json) as step:
+    warnings = confirm_application(app_dir)
+    with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:
         step("building the file system")
         content = build_image(initial_files(settings, read_program(app_dir, compiled=not source)), geometry)
         with new_file(file) as output:

@@ -12,6 +12,7 @@ from shoal_host.mp.offers import publish_release, withdraw_release
 from shoal_host.mp.releases import application_files, confirm_application
 from shoal_host.terminal.output import print_json
 from shoal_host.terminal.progress import steps
+from shoal_host.terminal.risks import warning_of
 
 
 @click.command(
@@ -65,8 +66,8 @@ def release(
         return
     if app_dir is None:
         raise click.UsageError("pass the directory that contains app.py, or use --withdraw")
-    confirm_application(app_dir)
-    with steps(quiet=as_json) as step:
+    warnings = confirm_application(app_dir)
+    with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:
         step("compiling")
         files = application_files(app_dir, compiled=not source)
         step(f"signing and uploading {sum(map(len, files.values())):,} bytes")
