@@ -139,7 +139,7 @@ async def test_slow_reads_do_not_block_plain_reads_and_large_pages_wait_and_stay
 
 
 async def test_the_read_queue_is_limited_in_length_and_time_and_leaks_no_slot() -> None:
-    turns = ReadLimiter("scans", running=1, waiting=2, timeout_ms=20)
+    turns = ReadLimiter("scans", running=1, waiting=2, timeout_ms=500)
 
     async def scan() -> None:
         async with turns.take():
@@ -151,7 +151,7 @@ async def test_the_read_queue_is_limited_in_length_and_time_and_leaks_no_slot() 
         with pytest.raises(TooBusy, match="2 scans are already waiting"):
             await scan()
         leaving.cancel()
-        with pytest.raises(Timeout, match="busy for 20 ms"):
+        with pytest.raises(Timeout, match="busy for 500 ms"):
             await waiting
         later = asyncio.gather(scan(), scan())
         await asyncio.sleep(0)

@@ -109,7 +109,9 @@ async def test_a_tail_misses_nothing_wherever_its_waits_are_cancelled(store):
 
 async def test_a_dropped_tail_stops_reading(store):
     def readers():
-        return [task for task in asyncio.all_tasks() if task.get_coro().cr_code is tails._serve.__code__]
+        # The task that closes an asynchronous generator has no code.
+        codes = (getattr(task.get_coro(), "cr_code", None) for task in asyncio.all_tasks())
+        return [code for code in codes if code is tails._serve.__code__]
 
     tail = store.streams.tail(EventFilter())
     await anext(tail)

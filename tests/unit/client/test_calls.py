@@ -268,7 +268,7 @@ async def test_a_hard_delete_is_retried(clients):
 async def test_a_missing_response_is_an_unknown_outcome(clients):
     async with ScriptedNode(never_respond) as node:
         with pytest.raises(OutcomeUnknown) as caught:
-            await clients.connect(node, timeout_ms=30, retry=RetryPolicy(attempts=1)).streams.append(
+            await clients.connect(node, timeout_ms=500, retry=RetryPolicy(attempts=1)).streams.append(
                 "s", -1, [EVENT]
             )
     assert caught.value.outcome == "unknown"

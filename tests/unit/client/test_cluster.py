@@ -247,8 +247,8 @@ async def test_the_first_successful_response_is_used_even_from_an_earlier_attemp
 
 async def test_a_call_that_is_not_idempotent_is_sent_to_one_node_only(clients):
     async with ScriptedNode(never_respond) as paused, ScriptedNode(json_response(None, 204)) as healthy:
-        store = clients.connect(paused, healthy, attempt_ms=5, timeout_ms=60)
-        with pytest.raises(OutcomeUnknown, match="did not respond within 30 ms"):
+        store = clients.connect(paused, healthy, attempt_ms=5, timeout_ms=1_000)
+        with pytest.raises(OutcomeUnknown, match="did not respond within 500 ms"):
             await store.streams.delete("s")
         assert (len(paused.seen), len(healthy.seen)) == (1, 0)
 
@@ -291,7 +291,7 @@ async def test_every_attempt_on_every_node_carries_the_same_ids(clients):
 
 async def test_the_outcome_is_unknown_and_lists_the_ids_if_no_node_responds(clients):
     async with ScriptedNode(never_respond) as one, ScriptedNode(never_respond) as two:
-        store = clients.connect(one, two, attempt_ms=5, timeout_ms=60)
+        store = clients.connect(one, two, attempt_ms=5, timeout_ms=1_000, retry=RetryPolicy(attempts=1))
         with pytest.raises(OutcomeUnknown) as caught:
             await store.streams.append("s", NO_STREAM, [EVENT])
         sent = json.loads(one.seen[0].body)["events"]

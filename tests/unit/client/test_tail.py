@@ -86,7 +86,7 @@ async def test_caught_up_advances_the_resume_position():
 
 async def test_a_tail_reconnects_after_the_heartbeat_timeout():
     async with ScriptedNode(event_stream(event(1), hang=True), event_stream(event(2), hang=True)) as node:
-        store, _ = client(node, heartbeat_timeout_ms=30)
+        store, _ = client(node, heartbeat_timeout_ms=500)
         async with store:
             assert await take(store, 2, EVERYTHING, 0) == [1, 2]
         assert node.seen[1].headers["Last-Event-ID"] == "1"

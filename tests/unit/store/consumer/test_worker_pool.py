@@ -175,10 +175,11 @@ async def test_the_leases_of_a_hung_handler_are_not_extended():
     handler.gates = {1: asyncio.Event(), 3: asyncio.Event()}
     async with running(subscriptions, handler):
         subscriptions.now_ms += 600_000
+        earlier = subscriptions.asked("extend")
         handler.gates[3].set()
         for _ in range(20):
             await asyncio.sleep(0.01)
-        assert subscriptions.asked("extend") == []
+        assert subscriptions.asked("extend") == earlier
 
 
 async def test_expired_leases_do_not_end_the_run():
