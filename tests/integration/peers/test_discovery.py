@@ -34,10 +34,6 @@ def loopback() -> list[tuple[int, str]]:
     return [(index, name) for index, name in socket.if_nameindex() if name == "lo"]
 
 
-def networks() -> list[tuple[int, str]]:
-    return [(index, name) for index, name in socket.if_nameindex() if name != "lo"]
-
-
 def free_port() -> int:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.bind(("127.0.0.1", 0))
@@ -149,18 +145,6 @@ async def test_two_nodes_on_one_host_find_each_other() -> None:
         assert (await one.found.get()).node_id == "two"
         assert (await two.found.get()).addresses == ("one:4590",)
         assert [peer.node_id for peer in one.discovery.peers()] == ["two"]
-
-
-async def test_two_nodes_on_one_host_find_each_other_through_the_network_too() -> None:
-    """Multicast on a real network interface also reaches other nodes on the sender's own host."""
-    config = cluster_config(free_port())
-    one, two = DiscoveryNode(config, "one"), DiscoveryNode(config, "two")
-    one.discovery.multicast.interfaces = two.discovery.multicast.interfaces = networks
-    async with running(one, two):
-        if one.discovery._problems["multicast"]:
-            pytest.skip(f"no multicast on a network here: {one.discovery._problems}")
-        await one.next_round()
-        assert (await two.found.get()).node_id == "one"
 
 
 async def test_a_silent_node_is_forgotten() -> None:
@@ -302,6 +286,7 @@ async def test_discovery_without_a_beacon_only_listens(tmp_path: Path) -> None:
         for node in (listener, one, two):
             await node.next_round()
         assert {(await listener.found.get()).node_id, (await listener.found.get()).node_id} == {"one", "two"}
+        assert (await one.found.get()).node_id == "two"
         assert {peer.node_id for peer in one.discovery.peers()} == {"two"}
     assert not (tmp_path / PEERS_FILE).exists()
 
@@ -481,6 +466,7 @@ def _why_no_interfaces() -> str:
 
 @pytest.mark.skipif(bool(_why_no_interfaces()), reason=_why_no_interfaces())
 def test_beacons_are_received_on_more_interfaces_than_one_socket_may_join() -> None:
+    """On each interface, the beacon must also reach the sender's own host, where another node may run."""
     make = "ip link set lo up multicast on;" + "".join(
         f"ip link add d{each} type bridge; ip address add 10.9.{each}.1/24 dev d{each};"
         f"ip link set d{each} up multicast on;"
