@@ -168,13 +168,13 @@ class HttpExchange:
             else:
                 reply = await self._request(url, outgoing, timeout_ms, connect_ms, sending)
         except aiohttp.ConnectionTimeoutError as error:
-            raise _unreachable(url, error, sending) from error
+            raise _unreachable(url, error, outgoing, sending) from error
         except TimeoutError as error:
             raise Timeout(
-                f"{url} did not respond within {timeout_ms} ms", outcome=_outcome(sending)
+                f"{url} did not respond within {timeout_ms} ms", outcome=_outcome(outgoing, sending), url=url
             ) from error
         except (aiohttp.ClientError, OSError) as error:
-            raise _unreachable(url, error, sending) from error
+            raise _unreachable(url, error, outgoing, sending) from error
         if reply.status >= 300:
             raise _with_headers(error_of(reply.status, reply.body), reply.headers)
         return reply
@@ -259,9 +259,9 @@ class HttpExchange:
                     raise error_of(response.status, await response.read())
                 yield response
         except TimeoutError as error:
-            raise Timeout(f"{url} sent nothing for too long") from error
+            raise Timeout(f"{url} sent nothing for too long", url=url) from error
         except (aiohttp.ClientError, OSError) as error:
-            raise _unreachable(url, error, sending) from error
+            raise _unreachable(url, error, outgoing, sending) from error
 
     def _make_socket(self, address: AddrInfoType) -> socket.socket:
         family, kind, protocol, _, _ = address
@@ -315,9 +315,9 @@ def _connection_trace() -> aiohttp.TraceConfig:
     return trace
 
 
-def _outcome(sending: SendState) -> Outcome:
-    """Return the outcome of a request that got no response: "unknown" if it had connected, else "not-applied"."""
-    return "unknown" if sending.connected else "not-applied"
+def _outcome(outgoing: HttpRequest, sending: SendState) -> Outcome:
+    """Return the outcome of a request that got no response. Only a change that had connected may have been applied."""
+    return "unknown" if sending.connected and outgoing.method != "GET" else "not-applied"
 
 
 def _history_header(history: str) -> dict[str, str]:
@@ -350,7 +350,7 @@ def _payload(body: bytes | None) -> bytes | BytesIO | None:
     return BytesIO(body) if body is not None and len(body) > _LARGE_BYTES else body
 
 
-def _unreachable(url: str, error: Exception, sending: SendState) -> Unreachable:
+def _unreachable(url: str, error: Exception, outgoing: HttpRequest, sending: SendState) -> Unreachable:
     import ssl
 
     import aiohttp
@@ -368,7 +368,7 @@ def _unreachable(url: str, error: Exception, sending: SendState) -> Unreachable:
     unconnected = "refused" if number == errno.ECONNREFUSED else "failed"
     return Unreachable(
         f"no response from {url} ({why or type(error).__name__}); is shoald running there{other}?",
-        outcome=_outcome(sending),
+        outcome=_outcome(outgoing, sending),
         url=url,
         connection="lost" if sending.connected else unconnected,
     )

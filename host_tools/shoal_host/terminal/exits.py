@@ -113,6 +113,10 @@ def advice(error: errors.ShoalError) -> str:
     hint = next((text for kind, text in _ADVICE if isinstance(error, kind)), "")
     if isinstance(error, errors.Unreachable) and "connection" in error.facts:
         hint = _advice_on_connecting(error.facts["url"], error.facts["connection"])
+    if isinstance(error, errors.Timeout) and "url" in error.facts:
+        hint = (
+            "try again, and restart the node if it stays silent; in a cluster, pass another member with --url"
+        )
     if isinstance(error, errors.NotFound) and "subscription" in error.facts:
         hint = "`shoal subscription list` lists the subscriptions"
     return "; ".join(filter(None, (*notes, hint)))

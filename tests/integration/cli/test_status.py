@@ -225,6 +225,17 @@ async def test_a_node_that_cannot_be_reached_is_told_apart(node):
     assert dead in problem["what"]
 
 
+@pytest.mark.parametrize("command", [("status",), ("cluster", "status")])
+async def test_a_frozen_node_is_not_said_to_have_applied_a_question(command, monkeypatch):
+    monkeypatch.setattr(cluster_client, "RESPONSE_TIMEOUT_MS", 500)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        url = f"http://127.0.0.1:{frozen.getsockname()[1]}"
+        result = await shoal(*command, "--url", url, code=5)
+        assert "did not respond" in result.stderr
+        assert "applied" not in result.stderr
+        assert "pass another member with --url" in result.stderr
+
+
 async def test_a_request_that_hangs_is_a_problem(node, monkeypatch):
     async def hang(_self):
         await asyncio.sleep(1)
