@@ -16,7 +16,6 @@ from shoal.errors import StorageError
 from shoal.http import Connections, Service
 from shoal.security.tokens import TokenFile
 from shoal.testing.clock import FakeClock
-from shoal_host.local.cluster_layout import free_ports, issue_identities
 from tests.support.fakes.memory_node import MemoryNode
 from tests.support.fixtures.http_node import HttpNode, configured, running_node
 from tests.support.fixtures.tokens import add, bearer
@@ -107,29 +106,6 @@ async def test_stores_are_created_used_and_dropped(tmp_path: Path) -> None:
             assert (await node.call("GET", path)).code == "not-found"
         assert (await node.call("PUT", "/v1/stores/two")).status == 201
         assert (await node.call("GET", "/v1/stores/two/streams/s")).code == "stream-not-found"
-
-
-async def test_cluster_nodes_list_the_peers_that_they_discovered(tmp_path: Path) -> None:
-    values = {
-        "mode": "cluster",
-        "discovery.secret": "a secret of the test",
-        "discovery.multicast_addr": "239.255.77.9",
-        "discovery.port": 45_977,
-        "discovery.interval_ms": 100,
-    }
-    keys = await asyncio.to_thread(issue_identities, tmp_path / "tls", ["a", "b"])
-    (port,) = free_ports(1)
-    first = running_node(
-        tmp_path / "a",
-        values | {"tls_dir": keys["a"], "peer_listen": f"127.0.0.1:{port}", "bootstrap_expect": 0},
-    )
-    other_values = values | {"tls_dir": keys["b"], "peer_listen": "127.0.0.1:0", "bootstrap_expect": 0}
-    async with first as one, running_node(tmp_path / "b", other_values) as other:
-        async with asyncio.timeout(20):
-            while not (peers := (await other.call("GET", "/v1/info")).json["peers"]):
-                pass
-        assert (peers[0]["node_id"], peers[0]["addresses"]) == ("a", [f"127.0.0.1:{port}"])
-        assert (await one.call("GET", "/v1/info")).json["node"]["mode"] == "cluster"
 
 
 @pytest.mark.parametrize("name", ["", ".", "-a", "a%20b", "a%2Fb", "%C3%BC", "x" * 65, "%00"])

@@ -25,6 +25,8 @@ from shoal.discovery.multicast import Multicast
 from shoal.errors import ConfigError
 from shoal.peers.known_peers import PEERS_FILE, KnownPeer, load_peers
 from shoal.testing.clock import FakeClock
+from shoal_host.local.cluster_layout import free_ports, issue_identities
+from tests.support.fixtures.http_node import running_node
 
 SECRET = b"correct horse battery"
 GROUP = "239.255.77.1"
@@ -145,6 +147,30 @@ async def test_two_nodes_on_one_host_find_each_other() -> None:
         assert (await one.found.get()).node_id == "two"
         assert (await two.found.get()).addresses == ("one:4590",)
         assert [peer.node_id for peer in one.discovery.peers()] == ["two"]
+
+
+async def test_cluster_nodes_list_the_peers_that_they_discovered(tmp_path, monkeypatch):
+    monkeypatch.setitem(Discovery.__init__.__kwdefaults__, "interfaces", loopback)
+    values = {
+        "mode": "cluster",
+        "discovery.secret": "a secret of the test",
+        "discovery.multicast_addr": GROUP,
+        "discovery.port": free_port(),
+        "discovery.interval_ms": 100,
+    }
+    keys = await asyncio.to_thread(issue_identities, tmp_path / "tls", ["a", "b"])
+    (port,) = free_ports(1)
+    first = running_node(
+        tmp_path / "a",
+        values | {"tls_dir": keys["a"], "peer_listen": f"127.0.0.1:{port}", "bootstrap_expect": 0},
+    )
+    other_values = values | {"tls_dir": keys["b"], "peer_listen": "127.0.0.1:0", "bootstrap_expect": 0}
+    async with first as one, running_node(tmp_path / "b", other_values) as other:
+        async with asyncio.timeout(20):
+            while not (peers := (await other.call("GET", "/v1/info")).json["peers"]):
+                pass
+        assert (peers[0]["node_id"], peers[0]["addresses"]) == ("a", [f"127.0.0.1:{port}"])
+        assert (await one.call("GET", "/v1/info")).json["node"]["mode"] == "cluster"
 
 
 async def test_a_silent_node_is_forgotten() -> None:
