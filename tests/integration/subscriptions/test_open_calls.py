@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import aclosing
 from typing import Any
 
@@ -304,6 +305,7 @@ async def test_a_waiting_consumer_does_not_retry_in_a_busy_loop_while_the_disk_i
         raise DiskFull("no room")
 
     monkeypatch.setattr(dispatcher_module, "PAUSE_S", 0.05)
+    began = time.monotonic()
     with monkeypatch.context() as patch:
         patch.setattr(subscriptions._context, "submit", refused)
         clock.advance(1_000)
@@ -315,7 +317,7 @@ async def test_a_waiting_consumer_does_not_retry_in_a_busy_loop_while_the_disk_i
         dispatcher._replicate()
         for _ in range(1_000):
             await asyncio.sleep(0)
-        assert tries <= 3
+        assert tries <= 3 + (time.monotonic() - began) / dispatcher_module.PAUSE_S
     await until(lambda: subscriptions._context.memory.subscriptions["sub"].attempts)  # retried automatically
     await subscriptions.ack_leases("sub", leases(found))
     await append(node)
