@@ -61,6 +61,32 @@ async def test_real_readings_arrive_and_ctrl_c_leaves_nothing_behind(tmp_path: P
         await gone(processes)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("log_format", ["text", "json"])
+async def test_a_terminal_shows_the_warnings_of_the_node_and_no_other_log_lines(
+    tmp_path, monkeypatch, log_format
+):
+    environ = clean_environ() | {"SHOAL_LOG_FORMAT": log_format}
+    monkeypatch.setattr("tests.support.processes.shoald.clean_environ", lambda: environ)
+    ours, terminal = os.openpty()
+    with os.fdopen(ours, "rb", 0) as screen, os.fdopen(terminal, "wb", 0) as last:
+        async with up(tmp_path / "data", stderr=terminal) as process:
+            url = (await process.stdout.readline()).decode().split()[-1]
+            async with (
+                aiohttp.ClientSession() as session,
+                session.post(f"{url}/api/v2/write?bucket=mian", data="air celsius=19.5") as response,
+            ):
+                assert response.status == 204
+            os.killpg(process.pid, signal.SIGINT)
+            assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
+        last.write(b"the end")
+        shown = b""
+        while not shown.endswith(b"the end"):
+            shown += screen.read(4096)
+    assert b"there is no store 'mian'" in shown
+    assert b"shutting down" not in shown
+
+
 @pytest.mark.soak
 async def test_a_node_survives_unwritable_output_and_sighup_under_nohup(tmp_path: Path) -> None:
     """SIGHUP simulates closing the terminal, and writing to /dev/full simulates a full disk."""

@@ -178,12 +178,14 @@ def running(directory: Path, *names: str) -> Iterator[list[BlockingNode]]:
 
 
 @asynccontextmanager
-async def up(data_dir: Path, *options: str, listen: str | None = None) -> AsyncIterator[Process]:
+async def up(
+    data_dir: Path, *options: str, listen: str | None = None, stderr: int = PIPE
+) -> AsyncIterator[Process]:
     """Run `shoal up` in its own session, and kill it and its children at the end of the block."""
     address = listen or f"127.0.0.1:{free_port()}"
     command = ("-m", "shoal_host.cli", "up", "--data-dir", str(data_dir), "--listen", address, *options)
     process = await asyncio.create_subprocess_exec(
-        sys.executable, *command, stdout=PIPE, stderr=PIPE, env=clean_environ(), start_new_session=True
+        sys.executable, *command, stdout=PIPE, stderr=stderr, env=clean_environ(), start_new_session=True
     )
     try:
         yield process

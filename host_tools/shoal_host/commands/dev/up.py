@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import sys
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -24,6 +26,9 @@ from shoal_host.local.own_token import OwnToken
 from shoal_host.terminal.browser import open_in_browser
 from shoal_host.terminal.exits import json_document, one_line
 from shoal_host.terminal.output import note, own_name, print_status
+
+_WARNING: Final = re.compile(r'(\S+ \S+ |\{"time":[\d.]+,"level":")(warning|error|critical)\b', re.IGNORECASE)
+"""Matches the start of a log line that needs attention, in the text format and in the JSON format."""
 
 
 @click.command(
@@ -66,7 +71,11 @@ from shoal_host.terminal.output import note, own_name, print_status
     help="A directory to which the nodes can archive events; repeat it for several.",
 )
 @click.option("--open", "open_page", is_flag=True, help="Open the node's page in the browser.")
-@click.option("--logs", is_flag=True, help="Show what shoald logs.")
+@click.option(
+    "--logs",
+    is_flag=True,
+    help="Show what shoald logs. A single node shows its warnings on a terminal anyway.",
+)
 @click.option("--from-make", is_flag=True, hidden=True, help="Print hints that refer to `make run`.")
 @json_option
 def up(
@@ -97,8 +106,11 @@ def up(
         # Validate now, so that a bad option does not show up as a crashed node.
         load({"archives": archives}, {}, None)
         os.environ["SHOAL_ARCHIVES"] = ",".join(archives)
-    options = UpOptions(interval if agent else None, _log if logs else discard, open_page, as_json)
-    if nodes > 1 or jetstream:
+    is_cluster = nodes > 1 or jetstream
+    # A cluster reports its failures in its own words, and a script might never read stderr.
+    without_logs = _log_warning if sys.stderr.isatty() and not is_cluster else discard
+    options = UpOptions(interval if agent else None, _log if logs else without_logs, open_page, as_json)
+    if is_cluster:
         up_cluster(data_dir.absolute(), listen, nodes, options, jetstream=jetstream)
         return
     require_free(listen, "make run ARGS='--listen {}'" if from_make else "--listen {}")
@@ -161,3 +173,8 @@ def _announce(node: LocalNode, options: UpOptions) -> None:
 
 def _log(line: str) -> None:
     note(one_line(line))
+
+
+def _log_warning(line: str) -> None:
+    if _WARNING.match(line):
+        _log(line)
