@@ -6,6 +6,7 @@ import gc
 import os
 import shutil
 import signal
+import socket
 from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Iterator
 from functools import wraps
@@ -15,6 +16,7 @@ import pytest
 from blockbuster import BlockBuster, BlockBusterFunction, blockbuster_ctx
 from hypothesis import settings
 
+from shoal.discovery.discovery import Discovery
 from tests.support.shortcut import disable_shortcut
 
 # The tests in these folders need other event stores, an emulator or a browser. Each folder has its own make target.
@@ -85,6 +87,15 @@ def shortcut_unless_disabled() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if os.environ.get("SHOAL_NO_SHORTCUT") == "1":
             disable_shortcut(patch)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def beacons_stay_on_loopback() -> Iterator[None]:
+    """Keep the nodes of this process from announcing themselves to the machine's real networks."""
+    loopback = [(index, name) for index, name in socket.if_nameindex() if name.startswith("lo")]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(Discovery.__init__.__kwdefaults__, "interfaces", lambda: loopback)
         yield
 
 

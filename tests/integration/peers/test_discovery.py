@@ -149,8 +149,7 @@ async def test_two_nodes_on_one_host_find_each_other() -> None:
         assert [peer.node_id for peer in one.discovery.peers()] == ["two"]
 
 
-async def test_cluster_nodes_list_the_peers_that_they_discovered(tmp_path, monkeypatch):
-    monkeypatch.setitem(Discovery.__init__.__kwdefaults__, "interfaces", loopback)
+async def test_cluster_nodes_list_the_peers_that_they_discovered(tmp_path):
     values = {
         "mode": "cluster",
         "discovery.secret": "a secret of the test",
