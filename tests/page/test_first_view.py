@@ -35,7 +35,7 @@ def test_a_week_of_six_sensors_appears_by_itself(page, visit) -> None:
     expect(greenhouse.get_by_role("img", name="highest 48.5 °C")).to_be_visible()
     expect(greenhouse).to_contain_text("minutes ago")
     expect(card(page, "pump").get_by_role("img", name="States: OFF, ON")).to_be_visible()
-    expect(card(page, "door").get_by_role("img", name="States: false, true")).to_be_visible()
+    expect(card(page, "door").get_by_role("img", name="States: closed, open")).to_be_visible()
     expect(page.locator(".sensors section", has_text="silent").locator("h3")).to_have_text(["tank"])
     check_view(page, "first-view")
     cellar = card(page, "air-cellar").locator(".line").first

@@ -88,9 +88,9 @@ def test_held_values_and_states_are_read_by_keyboard_and_touch(page, visit, stor
     finger = {"x": box["x"] + box["width"] - 1, "y": box["y"] + 20}
     touch.send("Input.dispatchTouchEvent", {"type": "touchStart", "touchPoints": [finger]})
     touch.send("Input.dispatchTouchEvent", {"type": "touchEnd", "touchPoints": []})
-    expect(page.locator(".tip b")).to_have_text("false")
+    expect(page.locator(".tip b")).to_have_text("closed")
     record(store, "door", "door_moved", [(0, {"open": True})])
-    expect(page.locator(".values strong")).to_have_text("true")
+    expect(page.locator(".values strong")).to_have_text("open")
     press(page, "Make an alarm")
     fill(page, {"Name": "draught"})
     press(page, "Save")

@@ -47,6 +47,7 @@ STATES: Final = _table(
         "water_leak leak flood moisture": Known(20, words=("wet", "dry")),
         "contact": Known(30, words=_OPEN, inverted=True),
         "door window opening garage_door": Known(30, words=_OPEN),
+        "open": Known(30, "State", words=_OPEN),
         "occupancy motion presence": Known(40, words=_DETECTED),
         "vibration sound": Known(50, words=_DETECTED),
         "lock lock_state": Known(60),

@@ -83,6 +83,7 @@ def test_names_decide_the_order_labels_and_units(stream: str, data: Any, wanted:
     ("data", "words"),
     [
         ({"contact": True}, {"true": "closed", "false": "open"}),
+        ({"open": True}, {"true": "open", "false": "closed"}),
         ({"water_leak": 1}, {"1": "wet", "0": "dry"}),
         ({"contact": "ON"}, None),
         ({"no_motion": True}, None),
