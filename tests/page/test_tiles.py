@@ -87,6 +87,23 @@ def test_a_tile_leads_with_what_the_sensor_is_for(page, visit, store) -> None:
     check_view(page, "tiles")
 
 
+def test_indexing_is_mentioned_once_until_it_ends(page, visit, node, store_name) -> None:
+    def as_indexing(route) -> None:
+        document = route.fetch().json()
+        for stream in document["streams"]:
+            stream["incomplete"] = "indexing"
+        route.fulfill(json=document)
+
+    record_rooms(node, store_name, 3)
+    page.route("**/latest?*", as_indexing)
+    visit("now")
+    expect(page.locator(".tile")).to_have_count(3)
+    expect(page.get_by_text("still being read")).to_have_count(1)
+    page.unroute_all(behavior="wait")
+    record_rooms(node, store_name, 1)
+    expect(page.get_by_text("still being read")).to_have_count(0)
+
+
 def test_a_counter_has_bars_and_says_what_was_consumed(page, visit, store) -> None:
     readings = [(3 * DAY, 100), (2 * DAY, 104), (DAY, 1), (1, 3.5)]
     record(store, "meter", "read", [(ago, {"energy_kwh": kwh}) for ago, kwh in readings])

@@ -16,9 +16,11 @@ export const lateWarning = (stream) =>
 	stream?.sampled && warning("Too many late events to search, so newer values may exist. Check the sensor's clock.");
 
 const INCOMPLETE = {
-	indexing: "Older events are still being read, so rarely sent fields may be missing. Look again in a moment.",
+	indexing: "Older events are still being read, so rarely sent fields may be missing for now.",
 	too_many_fields: "This stream has too many fields to list them all. Its events have the others.",
 };
+
+export const isIndexing = (stream) => stream.incomplete === "indexing";
 
 export const incompleteWarning = (stream) => stream?.incomplete && warning(INCOMPLETE[stream.incomplete]);
 

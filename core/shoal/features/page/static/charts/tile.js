@@ -11,6 +11,7 @@ import {
 	ago,
 	fieldCharts,
 	incompleteWarning,
+	isIndexing,
 	isSilent,
 	latestValue,
 	lateWarning,
@@ -148,7 +149,9 @@ export class Tile {
 		);
 		patch(this.#summary, folded.some((each) => measured.includes(each)) ? "More values" : "Diagnostics");
 		this.#fold.hidden = !folded.length;
-		patch(this.#notes, lateWarning(stream), incompleteWarning(stream), this.#failure && problem(this.#failure));
+		// Indexing concerns most streams at once, so the view mentions it and not each tile.
+		const incomplete = !isIndexing(stream) && incompleteWarning(stream);
+		patch(this.#notes, lateWarning(stream), incomplete, this.#failure && problem(this.#failure));
 		const edit = { type: "button", "aria-label": `Edit ${visible(stream.title, 80)}`, onclick: () => this.#edit() };
 		patch(
 			this.#actions,

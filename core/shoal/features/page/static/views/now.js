@@ -5,7 +5,7 @@ import { BOARD_PREFIX, boardCharts, findBoard, isAgentStream, isReading } from "
 import { Chart, keepLive } from "../charts/chart.js";
 import { dashboard } from "../charts/dashboard.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
-import { fittingRange } from "../charts/sensors.js";
+import { fittingRange, incompleteWarning, isIndexing } from "../charts/sensors.js";
 import { PHONE } from "../charts/tile.js";
 import { isProminent, sensorTiles } from "../charts/tiles.js";
 import { h, patch } from "../dom.js";
@@ -37,7 +37,7 @@ export async function nowView(parameters, signal) {
 	const range = chosen ?? fittingRange(prominent.length ? prominent : (await findBoard()).boards);
 	const fitsLater = !chosen && !page.streams.length && !parameters.search && !parameters.after;
 	const { shared, sensors, board } = sections(RANGES.get(range), parameters, () => update(), signal);
-	const [ranges, errors, paging] = [row(), stack(), stack()];
+	const [ranges, notes, paging] = [row(), stack(), stack()];
 	const welcome = welcomeSection(signal);
 	const label = "Search sensors";
 	const attributes = { type: "search", "aria-label": label, placeholder: label, value: parameters.search, oninput };
@@ -46,6 +46,7 @@ export async function nowView(parameters, signal) {
 	function show(page) {
 		patch(ranges, rangeLinks("now", { ...parameters, range }));
 		sensors.show(page.streams, parameters.search);
+		patch(notes, incompleteWarning(page.streams.find(isIndexing)));
 		patch(paging, describePage(page, parameters));
 		search.hidden = !page.streams.length && !page.next && !parameters.search && !parameters.after;
 		return welcome.show(search.hidden);
@@ -59,9 +60,8 @@ export async function nowView(parameters, signal) {
 			const page = await readSensors(parameters);
 			if (fitsLater && page.streams.length) return dispatchEvent(new Event("hashchange"));
 			await show(page);
-			patch(errors);
 		} catch (error) {
-			patch(errors, problem(error));
+			patch(notes, problem(error));
 			if (error.retryable) refresh();
 		}
 	});
@@ -87,7 +87,7 @@ export async function nowView(parameters, signal) {
 	// The dashboard is on top, so what is on the screen is known only after it has been read.
 	await Promise.all([show(page), shared.ready]);
 	refresh(); // for the events between the first read and the start of the live ones
-	const parts = [shared.element, errors, welcome.element, sensors.element, paging, board.element];
+	const parts = [shared.element, notes, welcome.element, sensors.element, paging, board.element];
 	return h("div", { class: "stack now" }, heading("Now", search, ranges), parts);
 }
 
