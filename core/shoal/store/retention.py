@@ -25,7 +25,7 @@ from shoal.model.machine.retention_policies import (
 )
 from shoal.model.machine.roll_ups import RollUpsOutdated, roll_up_ms_of
 from shoal.model.time.steady_time import waiting_reason
-from shoal.model.time.timestamps import EARLIEST_US, Exact
+from shoal.model.time.timestamps import EARLIEST_US, Exact, duration
 from shoal.store.api import Retention
 from shoal.store.common.archives import ArchiveUnavailable
 from shoal.store.common.arguments import plain_arguments
@@ -105,7 +105,7 @@ class _RollUpNotes:
         if roll_up_ms != self._policies[0].roll_up_ms and self._other_interval is None:
             self._other_interval = (
                 f"because of another policy, streams such as {stream_id!r} are rolled up in intervals of "
-                f"{roll_up_ms // 1_000:,} seconds"
+                f"{duration(roll_up_ms)}"
             )
         notes = [*self._reports.notes(stream_id, await live_head(self._context, stream_id))]
         if not notes and self._sampled < SAMPLED_MAX:

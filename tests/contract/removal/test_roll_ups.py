@@ -72,7 +72,7 @@ async def test_several_policies_give_the_greatest_common_divisor(store):
     await hourly(store, "a", 13)
     await store.retention.set("a", max_count=MANY, roll_up_ms=6 * HOUR_MS)
     plan = await store.retention.set("*", max_count=MANY, roll_up_ms=4 * HOUR_MS)
-    assert "7,200 seconds" in plan.notes[0]
+    assert "intervals of 2 hours" in plan.notes[0]
     await cut(store, "a")
     assert await intervals(store, "a") == 6
 

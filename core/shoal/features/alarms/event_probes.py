@@ -25,11 +25,11 @@ from shoal.features.alarms.evaluation import (
 )
 from shoal.features.alarms.fields import Blank, Value
 from shoal.features.alarms.probes import C, Probe, Sources
-from shoal.features.alarms.rules import SilentCondition, ValueCondition, duration
+from shoal.features.alarms.rules import SilentCondition, ValueCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import UNDELAYED_US, Reading, Timeline, age_ms, time_of
 from shoal.model.encoding.names import SYSTEM_PREFIX
-from shoal.model.time.timestamps import EARLIEST_US
+from shoal.model.time.timestamps import EARLIEST_US, duration
 from shoal.store.common.pages import following
 from shoal.types import NO_STREAM, Event, EventFilter, StreamsPage, timestamp
 

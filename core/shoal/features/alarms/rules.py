@@ -14,6 +14,7 @@ from shoal.features.alarms.notify.targets import parse_target
 from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
 from shoal.model.reads.series import field_path, number_in
+from shoal.model.time.timestamps import duration
 from shoal.outbound.urls import hide_secrets, lacks_secrets
 from shoal.types import MAX_VERSION, Limits
 
@@ -21,7 +22,6 @@ MAX_TYPES: Final = 16
 MAX_TARGETS: Final = 8
 TEXT_CHARACTERS: Final = 256
 URL_CHARACTERS: Final = 2048
-_UNITS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1_000, "millisecond": 1}
 
 
 class _Condition(
@@ -222,9 +222,3 @@ def describe(rule: AlarmRule) -> str:
         case AwayCondition():
             what = "a member of the cluster does not respond"
     return f"Fires when {what} for {duration(rule.for_ms)}." if rule.for_ms else f"Fires when {what}."
-
-
-def duration(ms: int) -> str:
-    """Format a duration in the largest unit that gives a whole number, such as `10 minutes`."""
-    unit, count = next((unit, ms // size) for unit, size in _UNITS.items() if ms % size == 0)
-    return f"{count} {unit}" if count == 1 else f"{count} {unit}s"
