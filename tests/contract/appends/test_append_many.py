@@ -85,6 +85,12 @@ async def test_no_writes_and_the_same_stream_twice_are_invalid(store):
         await store.streams.append_many([StreamWrite("a", -2, [event()]), StreamWrite("a", -2, [event()])])
 
 
+async def test_a_list_as_one_of_the_stream_ids_is_invalid(store):
+    with pytest.raises(InvalidRequest) as raised:
+        await store.streams.append_many([StreamWrite("a", -2, [event()]), StreamWrite(["b"], -2, [event()])])
+    assert raised.value.facts["pointer"] == "/writes/1/stream_id"
+
+
 @pytest.mark.parametrize("expected", [-3, -5, 2**53])
 async def test_invalid_expected_versions_are_refused_as_in_a_single_append(store, expected):
     with pytest.raises(InvalidRequest):

@@ -46,6 +46,8 @@ def check_writes(stream_ids: Sequence[str], event_count: int, limits: Limits) ->
     check_event_count(event_count, limits, "/writes")
     seen: set[str] = set()
     for index, stream_id in enumerate(stream_ids):
+        if type(stream_id) is not str:  # it may not even be hashable
+            check_stream_id(stream_id, limits, f"/writes/{index}/stream_id")
         if stream_id in seen:
             raise InvalidRequest(
                 f"stream {stream_id!r} appears in two writes: merge them",
