@@ -132,6 +132,9 @@ class Simulation:
             lambda: self._subscriptions.pull(NAME, count, 0, consumer), repeatable=False
         )
         self.trace.append(f"pull {consumer} {[(e.position, e.attempt) for e in got or []]}")
+        # Only deliveries respect the limit. A late consumer may take back expired leases beyond it.
+        if got and (delivery := self._current_delivery()) is not None:
+            assert delivery.in_flight <= delivery.options.max_in_flight
         done = self.settled | self.parked
         for event in got or []:
             assert event.position in self.expected, f"{event.position} does not match"
@@ -230,7 +233,7 @@ class Simulation:
                 assert position in self.settled or position in self.parked, f"{position} was skipped"
         delivery = self._current_delivery()
         if delivery is not None:
-            assert 0 <= delivery.in_flight <= 50
+            assert delivery.in_flight >= 0
             assert delivery.capacity() >= 0
             assert delivery.waiting >= 0
 
