@@ -113,6 +113,9 @@ _VARYING = frozenset(
     {"created_us", "epoch_us", "lease", "leases", "actual_history", "age_counts", "waiting", "notes"}
 )
 """The fields that depend on the clock, on chance, or on how far a store has read ahead."""
+_RETURN_CHECKPOINTS = frozenset(
+    f"subscriptions.{each}" for each in ("ack", "ack_leases", "ack_through", "ack_events", "nack", "extend")
+)
 
 
 class Lease(NamedTuple):
@@ -297,6 +300,7 @@ class Caller:
     def __init__(self, store: Any) -> None:
         self._store = store
         self._leases: list[str] = []
+        self._delivered = {0}
 
     async def outcome(self, call: Call) -> Any:
         """Return the comparable form of the call's result or error. Any error but a ShoalError is raised."""
@@ -316,9 +320,22 @@ class Caller:
                 more = await self._store.subscriptions.pull(**named | {"count": count - len(result)})
                 result = result + more
             self._leases[:0] = [event.lease for event in result]
+            self._delivered.update(event.position for event in result)
+        if call.method in _RETURN_CHECKPOINTS:
+            result = self._last_covered(result)
+        result = self._without_read_ahead(result)
         if isinstance(result, EventsPage) and not call.args:
             result = await self._filled(result, call)
         return comparable(result)
+
+    def _last_covered(self, checkpoint: int) -> int:
+        """Return the last delivered position up to `checkpoint`, which may also pass events that do not match."""
+        return max(each for each in self._delivered if each <= checkpoint)
+
+    def _without_read_ahead(self, result: Any) -> Any:
+        if isinstance(result, msgspec.Struct) and "checkpoint" in result.__struct_fields__:
+            return msgspec.structs.replace(result, checkpoint=self._last_covered(result.checkpoint))
+        return [self._without_read_ahead(each) for each in result] if isinstance(result, list) else result
 
     async def _filled(self, page: EventsPage, call: Call) -> EventsPage:
         """Follow `next`, because a page ends early at deleted events until the database has their delete."""
