@@ -104,6 +104,11 @@ async def test_gateway_options_that_are_not_a_mapping_are_refused(shoald):
             await gateway.read_until("main", "a", "2100-01-01T00:00:00Z", 10)
 
 
+async def test_an_overlong_history_is_invalid_in_every_store(store):
+    with pytest.raises(InvalidRequest, match="history"):
+        await store.streams.read_events(EventFilter(), history="n" * 20_000)
+
+
 @pytest.mark.parametrize("history", ["saved\n", " ", "saved "])
 async def test_a_history_that_no_header_can_carry_is_refused_before_the_first_response(shoald, history):
     async with shoal.connect(*shoald.urls) as store:

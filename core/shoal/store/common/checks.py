@@ -13,6 +13,7 @@ from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, Appe
 V = TypeVar("V")
 
 _CONSISTENCIES: tuple[str, ...] = get_args(Consistency)
+_HISTORY_CHARACTERS = 1_024
 
 
 def check_expected_version(value: Any) -> None:
@@ -95,7 +96,12 @@ def check_consistency(value: object) -> None:
 
 def check_history(value: object) -> None:
     """Raise InvalidRequest unless `value` could be a store's history id, and passes through a header unchanged."""
-    if not (isinstance(value, str) and value.isprintable() and value == value.strip()):
+    if not (
+        isinstance(value, str)
+        and len(value) <= _HISTORY_CHARACTERS
+        and value.isprintable()
+        and value == value.strip()
+    ):
         raise InvalidRequest(
             f"history must be a value of `store.history`, not {value!r:.60}", pointer="history"
         )
