@@ -378,6 +378,10 @@ def comparable(value: Any) -> Any:
         names += ["data", "metadata"] if isinstance(value, (Event, Snapshot)) else []
         names += ["event_id", "tags", "clock_time"] if isinstance(value, Event) else []
         fields = {name: getattr(value, name) for name in names}
+        # The last bits of a sum depend on the order in which a store adds the values.
+        for name in ("mean", "increase"):
+            if isinstance(fields.get(name), float):
+                fields[name] = float(f"{fields[name]:.12g}")
     elif isinstance(value, Appended):
         fields = {"version": int(value), **vars(value)}
     elif isinstance(value, dict):
