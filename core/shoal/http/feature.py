@@ -10,6 +10,7 @@ from typing import ClassVar, Literal, Protocol
 
 from aiohttp import web
 
+from shoal.base.findings import Finding
 from shoal.errors import ShoalError
 from shoal.http.openapi import Operations
 from shoal.http.protocol.auth import Access
@@ -93,4 +94,8 @@ class Feature:
 
     def problems(self, _access: Access, /) -> Sequence[str]:
         """Describe the feature's own problems that a token may see, and what to do about them."""
+        return ()
+
+    async def findings(self, _access: Access, /) -> Sequence[Finding]:
+        """Return the feature's problems that a token may see. Every scrape asks, so this must be cheap."""
         return ()
