@@ -43,7 +43,7 @@ INSTALL = $(BIN)/python -m pip install --quiet --editable
 QUICK_TESTS := \
 	$(addprefix tests/contract/,appends/test_appending.py appends/test_payloads.py subscriptions/test_definitions.py) \
 	$(addprefix tests/contract/clients/test_,gateway.py erl_esdb_calls.py) \
-	$(addprefix tests/unit/,accel base cluster config consensus device discovery enrolment http node observe peers) \
+	$(addprefix tests/unit/,accel base cluster config consensus device http node observe peers sensors) \
 	$(addprefix tests/unit/,security server system test_telemetry.py host/test_cli.py host/commands/test_db.py) \
 	$(addprefix tests/integration/,http/test_connections.py peers/test_mdns.py)
 

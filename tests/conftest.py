@@ -16,7 +16,7 @@ import pytest
 from blockbuster import BlockBuster, BlockBusterFunction, blockbuster_ctx
 from hypothesis import settings
 
-from shoal.discovery.discovery import Discovery
+from shoal.cluster.discovery.discovery import Discovery
 from tests.support.shortcut import disable_shortcut
 
 # The tests in these folders need other event stores, an emulator or a browser. Each folder has its own make target.

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from shoal.config import Config
 from shoal.model.machine.deleted_ids import KNOWN_IDS
 from shoal.node.node import Dependencies, Node
-from shoal.storage.tables.summaries_db import FILE_BYTES
+from shoal.storage.series.summaries_db import FILE_BYTES
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent, StreamWrite
 from shoal_host.bench.scenarios.roll_ups import selected, table_bytes

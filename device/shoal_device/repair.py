@@ -14,7 +14,6 @@ from typing import Final
 from aiohttp import web
 
 from shoal import config
-from shoal.aiohttp_private import Handler
 from shoal.base.address import join_address, split_address
 from shoal.errors import ConfigError, Forbidden, Unauthorized
 from shoal.firmware.status import REPAIR_PORT, SystemStatus
@@ -24,6 +23,7 @@ from shoal.http.protocol.connections import Connections
 from shoal.http.tls import load_certificate
 from shoal.security.served_files import ServedFiles
 from shoal.security.tokens import TokenFile
+from shoal.system.aiohttp_private import Handler
 from shoal.system.listening import bind_address, close_listeners
 from shoal_device.paths import BoardPaths
 

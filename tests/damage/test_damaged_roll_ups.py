@@ -12,7 +12,7 @@ import pytest
 
 from shoal.errors import DatabaseCorrupt
 from shoal.model.machine.roll_ups import RollUpsChanged
-from shoal.storage.queries.roll_ups import roll_up_page
+from shoal.storage.series.roll_ups import roll_up_page
 from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.database import open_connection
 from shoal.storage.tables.verify_store import Findings, StoreVerifier

@@ -21,13 +21,13 @@ from click.testing import CliRunner
 
 import shoal
 from shoal.errors import DatabaseCorrupt, DiskFull, JournalCorrupt, StreamNotFound
-from shoal.export_file import DamagedFile, Reader
-from shoal.model.reads.series import Fields, SeriesQuery
+from shoal.model.series.series import Fields, SeriesQuery
 from shoal.node.node import Node
 from shoal.storage.engine import engine
 from shoal.storage.engine.damage import DAMAGE, KEPT, Damage, with_damage
 from shoal.store import retention
 from shoal.store.common.ports import Scope
+from shoal.store.transfer.export_file import DamagedFile, Reader
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
 from shoal_host.group import main
 from tests.support.fixtures.alarms import hurry, set_alarm, shown

@@ -16,11 +16,11 @@ import pytest
 
 from shoal.config import Config
 from shoal.model.machine.commands import RollUpAndCut, RollUpRow
-from shoal.model.reads.roll_ups import Reader, RollUp, intervals
-from shoal.model.reads.roll_ups_merge import merge
+from shoal.model.series.roll_ups import Reader, RollUp, intervals
+from shoal.model.series.roll_ups_merge import merge
 from shoal.node.node import Node
 from shoal.storage.queries import queries
-from shoal.store.streams.stream_reads import live_head
+from shoal.store.reads.stream_reads import live_head
 from shoal.types import ANY_VERSION, NewEvent
 from tests.damage.test_salvage_cases import age, change, file_of, main_of, put_root, salvaged
 from tests.damage.test_salvage_of_removals import hide_in_log, wipe

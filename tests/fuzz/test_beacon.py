@@ -7,7 +7,7 @@ import hmac
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.discovery.beacon import ADDRESSES_MAX, MAGIC, Beacon, DiscoveredPeers, decode, encode
+from shoal.cluster.discovery.beacon import ADDRESSES_MAX, MAGIC, Beacon, DiscoveredPeers, decode, encode
 
 SECRET = b"correct horse battery"
 names = st.text(st.characters(exclude_categories=["C", "Z"]), min_size=1, max_size=20)

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.enrolment.applicant import _check_given, _check_offer, _Request
-from shoal.enrolment.join_tokens import TokenText, read_token, write_token
-from shoal.enrolment.messages import Denied, Enrolled, Join, Offer, receive
+from shoal.cluster.enrolment.applicant import _check_given, _check_offer, _Request
+from shoal.cluster.enrolment.join_tokens import TokenText, read_token, write_token
+from shoal.cluster.enrolment.messages import Denied, Enrolled, Join, Offer, receive
 from shoal.errors import ConfigError
 from shoal.peers.frames import ControlMessage, FrameError, encode, pack
 from shoal.security.certificates import (

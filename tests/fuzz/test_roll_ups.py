@@ -13,9 +13,9 @@ import pytest
 
 from shoal.errors import DatabaseCorrupt
 from shoal.model.lost import placeholder
-from shoal.model.reads.roll_ups import RollUp, check, column, field_names, intervals
-from shoal.model.reads.roll_ups_merge import drop_before, merge
-from shoal.model.reads.series import Fields
+from shoal.model.series.roll_ups import RollUp, check, column, field_names, intervals
+from shoal.model.series.roll_ups_merge import drop_before, merge
+from shoal.model.series.series import Fields
 from tests.support.roll_up_events import HOUR_US, event, rolled_up
 
 EVENTS = [

@@ -16,8 +16,8 @@ import cbor2
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from shoal.model.reads.latest import StreamSearch
-from shoal.model.reads.series import Fields, SeriesQuery, field_path, number_at
+from shoal.model.series.latest import StreamSearch
+from shoal.model.series.series import Fields, SeriesQuery, field_path, number_at
 from shoal.model.time.corrections import Correction
 from shoal.store.common.pages import following
 from shoal.store.common.ports import Relation, Scope

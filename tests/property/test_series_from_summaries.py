@@ -19,11 +19,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shoal.model.reads.series import Fields, SeriesQuery, summary_of
+from shoal.model.series.series import Fields, SeriesQuery, summary_of
 from shoal.model.time.corrections import Correction
-from shoal.storage.engine import summaries
-from shoal.storage.queries import series_chunks
-from shoal.storage.tables import summaries_db
+from shoal.storage.series import series_chunks, summaries, summaries_db
 from shoal.store.common.ports import Scope
 from shoal.testing.power_cut import scratch_root
 from shoal.types import ANY_VERSION, CBOR, Event, NewEvent, timestamp

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 import shoal
 from shoal.errors import InvalidRequest
-from shoal.export_file import SUFFIXES
 from shoal.model.machine.feature_levels import ARCHIVES
+from shoal.store.transfer.export_file import SUFFIXES
 from shoal.types import ANY_VERSION
 from shoal_host.group import main
 from tests.support.archives import archived, first_version, with_archives

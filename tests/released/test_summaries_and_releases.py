@@ -11,7 +11,7 @@ import shoal
 from shoal import ANY_VERSION, NewEvent
 from shoal.config import Config, StorageConfig
 from shoal.errors import InvalidRequest
-from shoal.model.reads.series import Fields, SeriesQuery
+from shoal.model.series.series import Fields, SeriesQuery
 from shoal.store.common.ports import Scope
 from tests.support.fixtures.nodes import opened
 from tests.support.processes.shoald import Shoald as Process

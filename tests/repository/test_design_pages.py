@@ -78,6 +78,12 @@ def test_what_a_page_names_exists(page: Path) -> None:
     assert list(unknown(page.read_text("utf-8"))) == []
 
 
+def test_the_architecture_has_one_line_for_each_entry_of_the_package() -> None:
+    text = (ROOT / "docs/design/architecture.md").read_text("utf-8").partition("## Packages")[2]
+    listed = re.findall(r"^\| `(\w+)` \|", text.partition("\n## ")[0], re.MULTILINE)
+    assert sorted(listed) == sorted(each.name for each in pkgutil.iter_modules([str(ROOT / "core/shoal")]))
+
+
 def test_unknown_names_are_reported() -> None:
     wrong = (
         "--no-such",

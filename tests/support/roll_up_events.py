@@ -8,9 +8,9 @@ from typing import Any
 
 import cbor2
 
-from shoal.model.reads.roll_ups import RollUp
-from shoal.model.reads.roll_ups_merge import merge
 from shoal.model.rows import Row
+from shoal.model.series.roll_ups import RollUp
+from shoal.model.series.roll_ups_merge import merge
 from shoal.types import CBOR
 
 HOUR_US = 3_600_000_000

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from shoal.model.machine.commands import RemoveRollUps, RollUpAndCut, RollUpKey, RollUpRow, retention_command
 from shoal.model.machine.roll_ups import rows_bytes
-from shoal.storage.queries import roll_ups
-from shoal.store.streams.stream_reads import live_head
+from shoal.storage.series import roll_ups
+from shoal.store.reads.stream_reads import live_head
 from shoal.types import ANY_VERSION, NewEvent, RetentionPolicy
 
 HOUR_MS: Final = 3_600_000

@@ -32,7 +32,7 @@ from shoal.client.subscriptions import RemoteSubscriptions
 from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Options, Request, ignore_tail_change
 from shoal.errors import ConfigError, InvalidRequest, NotFound, ShoalError
-from shoal.model.reads.series import SeriesQuery
+from shoal.model.series.series import SeriesQuery
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.security.tokens import check_sendable
 from shoal.store.api import (
@@ -47,8 +47,8 @@ from shoal.store.api import (
     documented_by,
 )
 from shoal.store.common.arguments import plain_arguments
+from shoal.store.series.field_series import SeriesRequest, in_turns, local_time, warned_if_sampled
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
-from shoal.store.streams.field_series import SeriesRequest, in_turns, local_time, warned_if_sampled
 from shoal.types import CBOR, AggregateResult, Consistency, Moment
 
 if TYPE_CHECKING:

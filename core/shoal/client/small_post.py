@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 import aiohttp
 from yarl import URL
 
-from shoal.aiohttp_private import HttpProcessingError, RawResponseMessage, ResponseProtocol
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
+from shoal.system.aiohttp_private import HttpProcessingError, RawResponseMessage, ResponseProtocol
 
 if TYPE_CHECKING:
     import ssl

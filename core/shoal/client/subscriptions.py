@@ -10,7 +10,6 @@ from itertools import chain, repeat
 from typing import Any
 from uuid import uuid4
 
-from shoal import response_json
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, path_segment, require_int
@@ -25,6 +24,7 @@ from shoal.errors import (
     Unavailable,
     not_processed,
 )
+from shoal.model import response_json
 from shoal.model.capabilities import PULL_ID
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.machine.commands import Definition

@@ -21,13 +21,13 @@ from shoal.base.futures import BackgroundTasks
 from shoal.cluster.bootstrap_driver import BootstrapDriver
 from shoal.cluster.catch_up import CatchUp, CopyMessage
 from shoal.cluster.codec import decode_message, encode_message
+from shoal.cluster.enrolment.signer import Enroller, can_enrol
 from shoal.cluster.identity_conflicts import DuplicateIdentities
 from shoal.cluster.members import Membership
 from shoal.cluster.monitor import ClusterMonitor
 from shoal.cluster.stale_members import StaleMemberDetector
 from shoal.cluster.token_sync import TokenMessage, TokenSync
 from shoal.config import Config
-from shoal.enrolment.signer import Enroller, can_enrol
 from shoal.errors import ConfigError, NoLeader, Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node.node import Dependencies, Node

@@ -17,8 +17,8 @@ from shoal.http.protocol.auth import Access
 from shoal.http.protocol.budget import Share
 from shoal.http.protocol.context import Call, Context
 from shoal.http.protocol.routing import Route
-from shoal.leader_work.runner import LeaderNode
 from shoal.observe.metrics import Metric
+from shoal.store.leader_work import LeaderNode
 
 Section = Literal["reading", "managing", "operating"]
 """The sections of the HTTP API that features add to: reading a store, managing a store, and operating a node."""

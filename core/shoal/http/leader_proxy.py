@@ -19,7 +19,6 @@ import aiohttp
 from aiohttp import web
 from yarl import URL
 
-from shoal.aiohttp_private import write_without_waiting
 from shoal.errors import NoLeader, OutcomeUnknown, ShuttingDown
 from shoal.http.protocol import cancellation
 from shoal.http.protocol.auth import ACCESS, EVERYTHING, encode_access
@@ -29,6 +28,7 @@ from shoal.http.protocol.negotiation import SSE
 from shoal.http.protocol.pacing import LARGE_BYTES, disconnect
 from shoal.http.protocol.routing import request_target
 from shoal.model.capabilities import PULL_ID, SUPPORTS
+from shoal.system.aiohttp_private import write_without_waiting
 
 CONNECT_S: Final = 3.0
 GRACE_S: Final = 0.5

@@ -8,10 +8,10 @@ from typing import Any
 
 from yarl import URL
 
-from shoal.aiohttp_private import CustomConnector
 from shoal.errors import NoLeader
 from shoal.http.leader_proxy import CONNECT_S, Responding, new_session
 from shoal.jetstream.peers import Peers
+from shoal.system.aiohttp_private import CustomConnector
 
 
 class _TunnelConnector(CustomConnector):

@@ -50,8 +50,8 @@ from shoal.storage.engine.writer import Writer
 from shoal.storage.eraser import Eraser
 from shoal.storage.journal.cache import JournalCache
 from shoal.storage.recovery import Lock, Opened, for_operator, mark_damaged, mark_diverged, recover
+from shoal.storage.series.summaries_db import SummariesDb
 from shoal.storage.tables.database import require_safe_sqlite
-from shoal.storage.tables.summaries_db import SummariesDb
 from shoal.storage.transfer.compaction import Compaction
 from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.importer import Importer, ManifestOnly

@@ -20,11 +20,11 @@ from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.damage import describe
 from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.readers import DamageReports, StoreReaders
-from shoal.storage.engine.summaries import StoreSummaries
 from shoal.storage.engine.writer import Writer
 from shoal.storage.queries import queries
+from shoal.storage.series.summaries import StoreSummaries
+from shoal.storage.series.summaries_db import SummariesDb
 from shoal.storage.tables.oversized import storable
-from shoal.storage.tables.summaries_db import SummariesDb
 from shoal.store.common.archives import Archives
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.context import Leadership, StoreContext

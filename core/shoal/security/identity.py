@@ -112,7 +112,7 @@ def require_own_data(identity: TlsIdentity, data_dir: str, *, cluster_id: str, n
 
 
 def joining_context() -> ssl.SSLContext:
-    """Return a TLS context for a joining node. It verifies nothing: shoal.enrolment authenticates the peer."""
+    """Return a TLS context for a joining node. It verifies nothing: shoal.cluster.enrolment authenticates the peer."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False

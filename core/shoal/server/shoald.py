@@ -307,8 +307,8 @@ class Shoald:
 
     async def _join_cluster(self, cluster: ClusterNode, clock: Clock) -> None:
         """Connect to the other members, and start discovery."""
-        from shoal.discovery.beacon import Beacon
-        from shoal.discovery.discovery import Discovery, read_secret
+        from shoal.cluster.discovery.beacon import Beacon
+        from shoal.cluster.discovery.discovery import Discovery, read_secret
 
         config, info = self._config, self._node.info()
         await cluster.start(self.urls[0])
@@ -396,7 +396,7 @@ async def serve(
     """Run a node until SIGTERM or SIGINT. A second signal ends the process immediately. Raises ShoalError."""
     with Daemon(ready, await asyncio.to_thread(LogFiles), current_service_manager()) as daemon:
         if config.join_token_file is not None and config.tls_dir is not None:
-            from shoal.enrolment.applicant import enrol_at_first_start
+            from shoal.cluster.enrolment.applicant import enrol_at_first_start
 
             token_file, seeds = config.join_token_file, config.seeds
             await enrol_at_first_start(config.tls_dir, token_file, seeds, config.node_id, stop=daemon.stop)

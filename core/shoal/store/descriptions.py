@@ -19,13 +19,10 @@ from shoal.model.descriptions import discovered, overrides
 from shoal.model.descriptions.discovered import Entry, shard_of
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.overrides import OverrideChange
-from shoal.model.descriptions.shown import ShownStream, needed_fields, shown
 from shoal.model.descriptions.types import Override, StreamDescription
 from shoal.model.machine.feature_levels import DESCRIPTIONS, require_level
-from shoal.store.common.ports import Scope
 from shoal.store.documents import RevisedDocuments, Revision
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.streams.scans import LocalScans
 from shoal.store.streams.streams import LocalStreams
 
 T = TypeVar("T")
@@ -37,10 +34,7 @@ _log: Final = logging.getLogger(__name__)
 class LocalDescriptions:
     """The descriptions and overrides of one store. Every method may raise Unavailable, and can then be repeated."""
 
-    def __init__(
-        self, context: StoreContext, documents: RevisedDocuments, streams: LocalStreams, scans: LocalScans
-    ) -> None:
-        self._scans = scans
+    def __init__(self, context: StoreContext, documents: RevisedDocuments, streams: LocalStreams) -> None:
         self._context = context
         self._documents = documents
         self._streams = streams
@@ -59,19 +53,6 @@ class LocalDescriptions:
             )
             self._indexed = numbers
         return self._index
-
-    async def latest(
-        self, stream_ids: Sequence[str], scope: Scope, *, overridden: bool = True
-    ) -> list[ShownStream]:
-        """Return the latest values of streams that `LocalScans.stream_ids` has found, and how to show them."""
-        if not stream_ids:
-            return []
-        index = await self.index()
-        chosen = index.overrides if overridden else {}
-        layers = {name: (index.described(name), chosen.get(name, Override())) for name in stream_ids}
-        needed = {name: needed_fields(*each) for name, each in layers.items()}
-        found = await self._scans.latest(stream_ids, scope, needed)
-        return await self._context.compute(lambda: [shown(each, *layers[each.stream_id]) for each in found])
 
     async def of_input(self, input_name: str) -> dict[str, list[StreamDescription]]:
         """Return the descriptions that an input has discovered, by source."""

@@ -19,13 +19,13 @@ from shoal.store.copies import LocalCopies
 from shoal.store.descriptions import LocalDescriptions
 from shoal.store.documents import PrivateDocument, RevisedDocuments
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.stream_reads import read_payloads
 from shoal.store.retention import LocalRetention
+from shoal.store.series.field_series import SeriesRequest, read_series, warned_if_sampled
+from shoal.store.series.scans import LocalScans, Summaries
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.store.streams.causation import LocalCausation
-from shoal.store.streams.field_series import SeriesRequest, read_series, warned_if_sampled
-from shoal.store.streams.scans import LocalScans, Summaries
 from shoal.store.streams.snapshots import LocalSnapshots
-from shoal.store.streams.stream_reads import read_payloads
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.streams.time_corrections import LocalCorrections
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
@@ -53,7 +53,7 @@ class LocalStore:
         self.retention = LocalRetention(context, self.streams)
         self.documents = RevisedDocuments(context)
         self.copies = LocalCopies(context, self.documents)
-        self.descriptions = LocalDescriptions(context, self.documents, self.streams, self.scans)
+        self.descriptions = LocalDescriptions(context, self.documents, self.streams)
         self.streams.on_hard_delete = self.descriptions.forget
 
     @property

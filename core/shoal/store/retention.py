@@ -32,12 +32,12 @@ from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.pages import first_survivor
 from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.retention_holds import backlogs
+from shoal.store.reads.stream_reads import live_head
+from shoal.store.series.roll_up_reports import RollUpReports, left_out_note
+from shoal.store.series.rolling_up import try_out
 from shoal.store.streams.retention_due import may_be_due
-from shoal.store.streams.retention_holds import backlogs
-from shoal.store.streams.roll_up_reports import RollUpReports, left_out_note
-from shoal.store.streams.rolling_up import try_out
 from shoal.store.streams.scavenging import Options, first_retained, remove_before, require_archive
-from shoal.store.streams.stream_reads import live_head
 from shoal.store.streams.streams import LocalStreams
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
 

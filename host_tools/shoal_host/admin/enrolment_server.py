@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from shoal.base.clock import SystemClock
-from shoal.enrolment.signer import Enroller
+from shoal.cluster.enrolment.signer import Enroller
 from shoal.errors import ConfigError
 from shoal.security.authority import load_authority
 from shoal.security.identity import ENROLMENT, TlsIdentity, issue, load_identity

@@ -14,8 +14,8 @@ import msgspec
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
+from shoal.cluster.enrolment.join_tokens import read_token
 from shoal.config import standard_form
-from shoal.enrolment.join_tokens import read_token
 from shoal.errors import ConfigError
 from shoal.firmware.provisioning import HostName, KeyFile, Provisioning, StaticAddress, Wifi
 from shoal.security.certificates import general_name, hosts_of

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from shoal.accel import archive
-from shoal.export_file import COMPRESSION_MAGIC, SUFFIXES
 from shoal.storage.transfer.backup_file import begins_like_backup
+from shoal.store.transfer.export_file import COMPRESSION_MAGIC, SUFFIXES
 
 BACKUP: Final = "a backup"
 EVENTS: Final = "an export or an archive file"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.store.streams import retention_holds, scavenging
+from shoal.store.reads import retention_holds
+from shoal.store.streams import scavenging
 from shoal.types import NO_STREAM, NewEvent
 
 TEN = [NewEvent("odd" if n % 2 else "even", {"n": n}, tags=[f"n{n}"]) for n in range(10)]

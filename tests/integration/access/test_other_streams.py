@@ -27,7 +27,8 @@ from shoal.model.descriptions.overrides import OverrideChange
 from shoal.security.tokens import TokenFile
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
-from shoal.storage.queries import queries, related, series_candidates
+from shoal.storage.queries import queries, related
+from shoal.storage.series import series_candidates
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.http_node import HttpNode, Reply, configured
 from tests.support.fixtures.nodes import commit

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from click.testing import Result
 
+from shoal.cluster.discovery.beacon import Beacon
+from shoal.cluster.discovery.discovery import Discovery
 from shoal.config import load
-from shoal.discovery.beacon import Beacon
-from shoal.discovery.discovery import Discovery
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.cli import run
 

@@ -23,13 +23,13 @@ from msgspec import Raw
 from shoal import ANY_VERSION, NewEvent, connect
 from shoal.base.tagged import Sum
 from shoal.errors import Unavailable
-from shoal.export_file import Header, Reader, Writer
 from shoal.http.routes.store import export as route
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.transfer.archive_files import MARKER, ArchiveDirectory
 from shoal.store.api import Store
 from shoal.store.common.archives import Archived
 from shoal.store.transfer import exporting, importing
+from shoal.store.transfer.export_file import Header, Reader, Writer
 from shoal.types import EventFilter
 from shoal_host.group import main
 from tests.support.fixtures.http_node import HttpNode

@@ -18,10 +18,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from shoal.cluster.discovery.beacon import Beacon, Peer, encode
+from shoal.cluster.discovery.discovery import Discovery, read_secret
+from shoal.cluster.discovery.multicast import Multicast
 from shoal.config import Config, DiscoveryConfig
-from shoal.discovery.beacon import Beacon, Peer, encode
-from shoal.discovery.discovery import Discovery, read_secret
-from shoal.discovery.multicast import Multicast
 from shoal.errors import ConfigError
 from shoal.peers.known_peers import PEERS_FILE, KnownPeer, load_peers
 from shoal.testing.clock import FakeClock
@@ -462,7 +462,7 @@ async def test_an_interface_that_cannot_join_the_group_is_logged_once(
 MANY = 61
 JOIN_MANY = """
 import asyncio, socket
-from shoal.discovery.multicast import Multicast
+from shoal.cluster.discovery.multicast import Multicast
 from shoal.config import DiscoveryConfig
 
 async def main():

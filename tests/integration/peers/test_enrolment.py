@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from shoal.enrolment import applicant
-from shoal.enrolment import signer as enroller_module
-from shoal.enrolment.applicant import enrol, enrol_at_first_start
-from shoal.enrolment.join_tokens import JoinTokens, TokenText, read_token, write_token
-from shoal.enrolment.messages import (
+from shoal.cluster.enrolment import applicant
+from shoal.cluster.enrolment import signer as enroller_module
+from shoal.cluster.enrolment.applicant import enrol, enrol_at_first_start
+from shoal.cluster.enrolment.join_tokens import JoinTokens, TokenText, read_token, write_token
+from shoal.cluster.enrolment.messages import (
     EXCHANGE_TIMEOUT_S,
     MESSAGE_BYTES_MAX,
     Denied,
@@ -25,7 +25,7 @@ from shoal.enrolment.messages import (
     receive,
     send,
 )
-from shoal.enrolment.signer import AGE_S
+from shoal.cluster.enrolment.signer import AGE_S
 from shoal.errors import ConfigError, EnrolmentRefused, Unreachable
 from shoal.peers.frames import ControlMessage, encode, pack
 from shoal.security.authority import add_https_authority, issue_node, load_authority

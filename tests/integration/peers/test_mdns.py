@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from zeroconf.asyncio import AsyncServiceInfo
 
-from shoal.discovery.beacon import NODES_MAX, Beacon, Peer
-from shoal.discovery.mdns import SERVICE, Mdns, peer_of, service_info
+from shoal.cluster.discovery.beacon import NODES_MAX, Beacon, Peer
+from shoal.cluster.discovery.mdns import SERVICE, Mdns, peer_of, service_info
 from shoal.testing.clock import FakeClock
 
 OWN = Beacon("reef", "one", ("127.0.0.1:4590",), 1, 0)
@@ -71,7 +71,7 @@ async def test_mdns_reopens_when_networks_change_and_reports_having_none() -> No
 
 
 def test_zeroconf_is_not_loaded_when_mdns_is_off() -> None:
-    code = "import sys, shoal.discovery.discovery; sys.exit('zeroconf' in sys.modules)"
+    code = "import sys, shoal.cluster.discovery.discovery; sys.exit('zeroconf' in sys.modules)"
     assert run([sys.executable, "-c", code], check=False).returncode == 0
 
 

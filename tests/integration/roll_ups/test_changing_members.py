@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 
 from shoal.errors import ShoalError
-from shoal.store.streams import rolling_up
+from shoal.store.series import rolling_up
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.cluster import PATIENCE_S, in_process_cluster, until
 from tests.support.roll_up_rows import HOUR_MS, HOUR_US

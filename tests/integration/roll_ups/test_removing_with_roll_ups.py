@@ -11,10 +11,10 @@ import pytest
 from shoal.errors import DatabaseCorrupt, DiskFull, NoLeader, Timeout
 from shoal.model.machine.commands import RollUpAndCut, RollUpRow
 from shoal.model.reads.query import scoped
-from shoal.model.reads.roll_ups import RollUp, column
-from shoal.model.reads.series import Fields
+from shoal.model.series.roll_ups import RollUp, column
+from shoal.model.series.series import Fields
 from shoal.node.node import Dependencies
-from shoal.store.streams import roll_up_reports, rolling_up
+from shoal.store.series import roll_up_reports, rolling_up
 from shoal.store.transfer.exporting import Export
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore

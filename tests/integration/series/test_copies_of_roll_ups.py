@@ -15,7 +15,7 @@ from shoal.model.machine.roll_ups import ROWS_BYTES
 from shoal.node import erasure
 from shoal.node.node import Dependencies
 from shoal.storage.tables import roll_ups_db
-from shoal.store.streams.stream_reads import live_head
+from shoal.store.reads.stream_reads import live_head
 from shoal.testing import PowerCutDisk, images
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION

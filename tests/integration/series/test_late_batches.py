@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from shoal.model.reads.latest import LatestStream
+from shoal.model.series.latest import LatestStream
 from shoal.node.node import Node
-from shoal.storage.queries import latest
+from shoal.storage.series import latest
 from shoal.store.common.ports import Scope
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.nodes import commit, opened, small

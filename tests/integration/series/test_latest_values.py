@@ -10,12 +10,12 @@ from typing import Any
 import aiohttp
 import pytest
 
-from shoal.model.reads.latest import LatestStream
+from shoal.model.series.latest import LatestStream
 from shoal.model.time.corrections import Correction
 from shoal.node import erasure
 from shoal.node.node import Node
 from shoal.server.shoald import Shoald
-from shoal.storage.queries import field_index
+from shoal.storage.series import field_index
 from shoal.store.common.ports import Scope
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore

@@ -9,17 +9,15 @@ from typing import Any
 import pytest
 
 from shoal.model.machine.commands import RollUpAndCut, RollUpRow, retention_command
-from shoal.model.reads.calendar import parse_every
-from shoal.model.reads.increase import Run
-from shoal.model.reads.roll_ups import RollUp
-from shoal.model.reads.roll_ups_merge import merge
-from shoal.model.reads.series import Fields, SeriesQuery
-from shoal.storage.engine import summaries
-from shoal.storage.queries import series_chunks, series_roll_ups
-from shoal.storage.tables import summaries_db
+from shoal.model.series.calendar import parse_every
+from shoal.model.series.increase import Run
+from shoal.model.series.roll_ups import RollUp
+from shoal.model.series.roll_ups_merge import merge
+from shoal.model.series.series import Fields, SeriesQuery
+from shoal.storage.series import series_chunks, series_roll_ups, summaries, summaries_db
 from shoal.store.common.ports import Bounds, Scope
-from shoal.store.streams.scans import scan_view
-from shoal.store.streams.stream_reads import live_head
+from shoal.store.reads.stream_reads import live_head
+from shoal.store.series.scans import scan_view
 from shoal.types import ANY_VERSION, EventFilter, NewEvent, RetentionPolicy
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import commit, opened, small

@@ -12,9 +12,8 @@ import shoal
 from shoal import ANY_VERSION, NewEvent
 from shoal.client import remote
 from shoal.errors import SampledSeriesWarning, ShuttingDown
-from shoal.storage.engine import summaries
-from shoal.storage.queries import series_candidates, series_chunks
-from shoal.storage.tables.summaries_db import SummariesDb
+from shoal.storage.series import series_candidates, series_chunks, summaries
+from shoal.storage.series.summaries_db import SummariesDb
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import commit, opened, small
 

@@ -10,11 +10,10 @@ from pathlib import Path
 import apsw
 import pytest
 
-from shoal.model.reads.series import Fields, SeriesQuery
+from shoal.model.series.series import Fields, SeriesQuery
 from shoal.node.node import Node
-from shoal.storage.engine import summaries
-from shoal.storage.queries import series_candidates, series_chunks
 from shoal.storage.recovery import DIVERGED
+from shoal.storage.series import series_candidates, series_chunks, summaries
 from shoal.store.common.ports import Scope
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.backups import back_up, restored

@@ -24,7 +24,7 @@ from shoal.errors import (
 )
 from shoal.model.machine.commands import CreateStore, DropStore
 from shoal.node.node import Node
-from shoal.store.streams import stream_reads
+from shoal.store.reads import stream_reads
 from shoal.types import ANY_VERSION, NO_STREAM, CaughtUp, EventFilter, NewEvent, StreamWrite
 from tests.support.fixtures.cluster import until
 from tests.support.fixtures.nodes import commit, events, everything, opened, segments, settle, small

@@ -16,7 +16,7 @@ from shoal.model.machine.roll_ups import ROWS_BYTES, RollUpsOutdated
 from shoal.model.time.corrections import Correction
 from shoal.node import erasure
 from shoal.node.node import Node
-from shoal.storage.queries import roll_ups
+from shoal.storage.series import roll_ups
 from shoal.storage.tables import roll_ups_db
 from shoal.store.pipeline.state_digest import digest_of
 from shoal.store.state.memory import StoreMemory

@@ -13,7 +13,8 @@ import shoal
 from shoal.errors import BeginningRemoved
 from shoal.storage.queries import queries
 from shoal.storage.queries.queries import PAYLOAD_BYTES, joined_payloads
-from shoal.store.streams import aggregation, stream_reads
+from shoal.store.reads import stream_reads
+from shoal.store.streams import aggregation
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.types import ANY_VERSION, CBOR, NewEvent
 

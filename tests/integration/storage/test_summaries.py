@@ -10,12 +10,10 @@ from typing import Any
 
 import pytest
 
-from shoal.model.reads.series import Fields, Series, SeriesQuery
+from shoal.model.series.series import Fields, Series, SeriesQuery
 from shoal.node.node import Dependencies
 from shoal.storage.disk.workers import run_job
-from shoal.storage.engine import summaries
-from shoal.storage.queries import series_candidates, series_chunks
-from shoal.storage.tables import summaries_db
+from shoal.storage.series import series_candidates, series_chunks, summaries, summaries_db
 from shoal.store.common.ports import Scope
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent

@@ -17,7 +17,6 @@ from typing import Any, Final
 import pytest
 
 from shoal.config import Config
-from shoal.export_file import Reader, Writer
 from shoal.features.alarms.rules import AlarmRule, ValueCondition
 from shoal.features.alarms.store_alarms import StoreAlarms
 from shoal.model.machine.commands import ChangeTokens
@@ -28,6 +27,7 @@ from shoal.security.token_record import TokenRecord, save_record
 from shoal.security.tokens import Token, TokenFile, make_token
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.store.local import LocalStore
+from shoal.store.transfer.export_file import Reader, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.store.transfer.importing import Import
 from shoal.testing.clock import FakeClock

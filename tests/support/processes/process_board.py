@@ -29,11 +29,11 @@ from shoal_device.paths import BoardPaths
 from shoal_device.slots.u_boot import UBootSelector
 from shoal_device.updates import updater
 from shoal_device.updates.engine import SignedBundle
-from shoal_device.updates.fake_engine import FakeEngine
 from shoal_device.updates.service import UpdateService
 from shoal_host.image.sources import SOURCES
 from shoal_host.local.cluster_layout import Place, cluster_options, shoald_arguments
 from tests.support import ROOT
+from tests.support.fakes.fake_engine import FakeEngine
 from tests.support.fixtures.board_files import board_paths, publish
 from tests.support.fixtures.firmware import LAYOUT, RELEASE
 from tests.support.processes.shoald import clean_environ, free_port

@@ -16,7 +16,7 @@ from typing import Any
 
 import aiohttp
 
-from shoal.export_file import SUFFIXES
+from shoal.store.transfer.export_file import SUFFIXES
 from tests.support import ROOT
 from tests.support.archives import disk
 from tests.support.processes.shoald import Shoald

@@ -71,7 +71,7 @@ def test_undocumented_functions_take_the_arguments_that_shoal_expects(function: 
 
 @pytest.mark.slow
 def test_one_module_uses_exactly_these_private_names() -> None:
-    assert private_names_used("aiohttp") == {"shoal.aiohttp_private": set().union(*PRIVATE.values())}
+    assert private_names_used("aiohttp") == {"shoal.system.aiohttp_private": set().union(*PRIVATE.values())}
 
 
 def test_one_module_imports_the_undocumented_modules() -> None:

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from shoal.discovery.beacon import Beacon, DiscoveredPeers
-from shoal.discovery.kubernetes import ADDRESSES_MAX as PODS_MAX
-from shoal.discovery.kubernetes import K8s
+from shoal.cluster.discovery.beacon import Beacon, DiscoveredPeers
+from shoal.cluster.discovery.kubernetes import ADDRESSES_MAX as PODS_MAX
+from shoal.cluster.discovery.kubernetes import K8s
 from shoal.peers.known_peers import (
     BOOTS_FILE,
     PEERS_FILE,

@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Any, Final
 
 from shoal.features.alarms.rules import TEXT_CHARACTERS
-from shoal.model.reads.series import FieldPath, field_path, is_null_at, value_at
+from shoal.model.series.series import FieldPath, field_path, is_null_at, value_at
 from shoal.types import Event, decode_payload
 
 CACHE_BYTES: Final = 2_000_000

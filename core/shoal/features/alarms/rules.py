@@ -13,7 +13,7 @@ from shoal.errors import InvalidRequest
 from shoal.features.alarms.notify.targets import parse_target
 from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
-from shoal.model.reads.series import field_path, number_in
+from shoal.model.series.series import field_path, number_in
 from shoal.model.time.timestamps import duration
 from shoal.outbound.urls import hide_secrets, lacks_secrets
 from shoal.types import MAX_VERSION, Limits

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from shoal.features.alarms.store_alarms import StoreAlarms
-from shoal.leader_work.runner import LeaderNode, LeaderRunner
+from shoal.store.leader_work import LeaderNode, LeaderRunner
 
 if TYPE_CHECKING:
     from shoal.features.alarms.probes import Members

@@ -29,11 +29,11 @@ from shoal.features.connectors.definitions import (
     with_secrets,
 )
 from shoal.features.connectors.views import Input, Output
-from shoal.leader_work.runner import LeaderNode, LeaderRunner
 from shoal.model.encoding.names import CONNECTOR_COLLECTION
 from shoal.model.machine.feature_levels import CONNECTORS
 from shoal.outbound.urls import hide_secrets
 from shoal.store.documents import CollectionWriter, Item, PrivateCollection
+from shoal.store.leader_work import LeaderNode, LeaderRunner
 from shoal.store.local import LocalStore
 
 if TYPE_CHECKING:

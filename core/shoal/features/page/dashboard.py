@@ -12,7 +12,7 @@ from msgspec import Meta
 from shoal.errors import AlreadyExists, InvalidRequest, StorageError, TooBusy
 from shoal.model.encoding.names import check_event_type, check_stream_id
 from shoal.model.machine.feature_levels import DASHBOARDS, require_level
-from shoal.model.reads.series import field_path
+from shoal.model.series.series import field_path
 from shoal.store.local import LocalStore
 from shoal.types import Limits
 

@@ -14,9 +14,9 @@ from typing import Final
 
 from aiohttp import web
 
-from shoal.aiohttp_private import RawRequestMessage
 from shoal.base.address import is_loopback
 from shoal.errors import Forbidden
+from shoal.system.aiohttp_private import RawRequestMessage
 
 _HOST: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(:[0-9]*)?")
 _OWN: Final = frozenset({"same-origin", "none"})

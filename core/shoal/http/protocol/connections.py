@@ -22,8 +22,8 @@ from typing import Any, Final, cast
 from aiohttp import StreamReader, web
 
 from shoal import errors
-from shoal.aiohttp_private import Handler, RawRequestMessage, RequestLoop
 from shoal.http.protocol import problems
+from shoal.system.aiohttp_private import Handler, RawRequestMessage, RequestLoop
 
 _LINGER_S: Final = 1.0
 _STALL_S: Final = 30.0

@@ -14,10 +14,10 @@ from typing import Final, cast
 
 from aiohttp import web
 
-from shoal.aiohttp_private import write_without_waiting
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import LARGE_BYTES
+from shoal.system.aiohttp_private import write_without_waiting
 
 HOLD_S: Final = 1.0
 """How long unsent events stay in memory while the socket is full. This also limits how often they are reread."""

@@ -1,1 +1,1 @@
-"""How streams are shown: their titles, and the labels, units and order of their fields."""
+"""What sensors and admins have said about streams, and the rules for storing it. `shoal.sensors` interprets it."""

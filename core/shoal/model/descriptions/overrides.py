@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 from shoal.base.text import without_controls
 from shoal.errors import InvalidRequest
 from shoal.model.descriptions.types import MAX_RANK, MAX_TITLE, MAX_UNIT, FieldOverride, Override
-from shoal.model.reads.series import field_name, field_path
+from shoal.model.series.series import field_name, field_path
 
 SHARDS: Final = 16
 """The number of documents. It is part of the stored format."""

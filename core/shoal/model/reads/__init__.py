@@ -1,1 +1,1 @@
-"""The semantics of filters, queries, series and aggregates. The SQL in `shoal.storage.queries` must agree with them."""
+"""The semantics of filters, queries and aggregates. The SQL in `shoal.storage.queries` must agree with them."""

@@ -16,7 +16,7 @@ from shoal.errors import DatabaseCorrupt
 from shoal.model.machine.commands import RollUpRow
 from shoal.model.machine.deleted_ids import Deletion
 from shoal.model.machine.head import Head
-from shoal.model.reads.roll_ups_codec import Reader, RollUp
+from shoal.model.series.roll_ups_codec import Reader, RollUp
 from shoal.salvage.evidence import Evidence, Source
 from shoal.salvage.losses import listed
 from shoal.storage.tables import roll_ups_db

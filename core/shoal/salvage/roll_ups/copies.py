@@ -11,7 +11,7 @@ from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import Evidence, Source
 from shoal.salvage.logged import commands_of
 from shoal.salvage.names import Names
-from shoal.storage.transfer.roll_up_rows import KEPT, ROWS, Run
+from shoal.storage.series.roll_up_rows import KEPT, ROWS, Run
 
 _HAS_KEY: Final = "(stream, life, start_us, interval_us) = (?,?,?,?)"
 

@@ -15,7 +15,7 @@ import apsw
 from shoal.base.ids import pack
 from shoal.model.reads.related_ids import related_ids
 from shoal.model.rows import EVENT_ID, METADATA, METADATA_TYPE, POSITION, STREAM_ID, Row
-from shoal.storage.queries.filters import JOINS, READABLE, VISIBLE, fields, visible_arguments
+from shoal.storage.filters import JOINS, READABLE, VISIBLE, fields, visible_arguments
 from shoal.storage.queries.placeholders import placeholders_in
 from shoal.storage.tables.related_index import index_key, unindexed_through
 from shoal.store.common.ports import Bounds, ScanView

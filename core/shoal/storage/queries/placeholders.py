@@ -20,7 +20,7 @@ import apsw
 from shoal.model.lost import LOST_STREAM, LOST_TYPE
 from shoal.model.reads.query import scope_of, scoped
 from shoal.model.rows import POSITION, Row
-from shoal.storage.queries.filters import JOINS, READABLE, VISIBLE, fields, glob, globs, in_order
+from shoal.storage.filters import JOINS, READABLE, VISIBLE, fields, glob, globs, in_order
 from shoal.store.common.ports import Bounds, ScanView
 from shoal.types import LOST_MARK, MAX_VERSION, EventFilter
 

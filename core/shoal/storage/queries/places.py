@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from shoal.model.reads.query import scope_of
-from shoal.storage.queries.filters import glob
+from shoal.storage.filters import glob
 from shoal.storage.queries.placeholders import has_placeholders
 from shoal.store.common.ports import Bounds
 from shoal.types import EventFilter

@@ -24,9 +24,7 @@ from shoal.model.machine.stored_ids import StoredId, stored_id_of
 from shoal.model.reads.query import items_of, scope_of
 from shoal.model.rows import EVENT_ID, POSITION, STREAM_ID, VERSION, Row
 from shoal.model.time.timestamps import Span, span_of
-from shoal.storage.queries.causation import causation_lookups as causation_lookups  # noqa: PLC0414 - a part of Queries
-from shoal.storage.queries.counts import count_readable as count_readable  # noqa: PLC0414 - a part of Queries
-from shoal.storage.queries.filters import (
+from shoal.storage.filters import (
     JOINS,
     READABLE,
     Branch,
@@ -41,20 +39,22 @@ from shoal.storage.queries.filters import (
     page_of,
     select,
 )
-from shoal.storage.queries.filters import version_after as version_after  # noqa: PLC0414 - re-exported for Queries
+from shoal.storage.filters import version_after as version_after  # noqa: PLC0414 - re-exported for Queries
+from shoal.storage.queries.causation import causation_lookups as causation_lookups  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.counts import count_readable as count_readable  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.id_ranges import ids_beginning as ids_beginning  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.id_ranges import last_ids as last_ids  # noqa: PLC0414 - a part of Queries
-from shoal.storage.queries.latest import latest as latest  # noqa: PLC0414 - re-exported for Queries
-from shoal.storage.queries.latest import stream_ids as stream_ids  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.placeholders import count_placeholders as count_placeholders  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.placeholders import has_placeholders, merged, placeholders
 from shoal.storage.queries.placeholders import is_placeholder as is_placeholder  # noqa: PLC0414 - for replays
 from shoal.storage.queries.places import Places, places_of
 from shoal.storage.queries.places import first_possible as first_possible  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - re-exported for Queries
-from shoal.storage.queries.roll_ups import roll_up_page as roll_up_page  # noqa: PLC0414 - a part of Queries
-from shoal.storage.queries.roll_ups import with_roll_ups as with_roll_ups  # noqa: PLC0414 - likewise
-from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries
+from shoal.storage.series.latest import latest as latest  # noqa: PLC0414 - re-exported for Queries
+from shoal.storage.series.latest import stream_ids as stream_ids  # noqa: PLC0414 - a part of Queries
+from shoal.storage.series.roll_ups import roll_up_page as roll_up_page  # noqa: PLC0414 - a part of Queries
+from shoal.storage.series.roll_ups import with_roll_ups as with_roll_ups  # noqa: PLC0414 - likewise
+from shoal.storage.series.series import series as series  # noqa: PLC0414 - a part of Queries
 from shoal.storage.tables.deletions_db import deletion_of, has_deletions, last_removed, removed_event
 from shoal.storage.tables.sizes_db import surplus as surplus  # noqa: PLC0414 - re-exported for the Queries protocol
 from shoal.storage.tables.time_index import CLOCK_US, read_within

@@ -14,7 +14,7 @@ import apsw
 
 from shoal.model.reads.related_ids import KEYS
 from shoal.model.rows import METADATA, METADATA_TYPE, POSITION, Row
-from shoal.storage.queries.filters import (
+from shoal.storage.filters import (
     COST,
     JOINS,
     VISIBLE,

@@ -16,9 +16,9 @@ from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from shoal.export_file import DamagedFile, Header, Reader, Writer
 from shoal.storage.disk.files import Files, sync_file
 from shoal.store.common.archives import Archived
+from shoal.store.transfer.export_file import DamagedFile, Header, Reader, Writer
 from shoal.system.ownership import if_supported
 from shoal.types import Event
 

@@ -21,6 +21,7 @@ from shoal.raft.log import Configuration
 from shoal.storage.engine.damage import Damage, is_corrupt
 from shoal.storage.engine.damaged_reads import unreadable_positions
 from shoal.storage.engine.engine import Engine
+from shoal.storage.series.roll_up_rows import KEPT, ROWS, OutgoingRollUps, living_lives
 from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.database import file_bytes, open_connection, read_meta, wal_bytes
 from shoal.storage.tables.hash_chain import row_digest
@@ -46,7 +47,6 @@ from shoal.storage.transfer.chunk_format import (
     rows_of,
     whole_digest,
 )
-from shoal.storage.transfer.roll_up_rows import KEPT, ROWS, OutgoingRollUps, living_lives
 from shoal.types import MAX_VERSION
 
 CACHE_BYTES = 512 * 1024

@@ -19,6 +19,7 @@ from shoal.storage.disk.generation import DataLayout, current_generation
 from shoal.storage.journal.journal import Journal
 from shoal.storage.journal.segment import Identity
 from shoal.storage.journal.segment_files import DISK_FULL
+from shoal.storage.series.roll_up_rows import KEPT, ROWS
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, STORE_MIGRATIONS
 from shoal.storage.tables.verify_store import Verification
 from shoal.storage.transfer.chunk_format import (
@@ -39,7 +40,6 @@ from shoal.storage.transfer.chunk_format import (
 from shoal.storage.transfer.incoming_database import IncomingStore
 from shoal.storage.transfer.incoming_generation import COMMIT_BYTES, IncomingGeneration, StoreKey
 from shoal.storage.transfer.install import Install, complete, write_intent
-from shoal.storage.transfer.roll_up_rows import KEPT, ROWS
 
 
 class Importer:

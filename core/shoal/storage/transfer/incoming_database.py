@@ -12,13 +12,13 @@ from shoal.model.machine.machine import StoreState
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.storage.engine.engine import CHECKPOINT_BYTES
 from shoal.storage.engine.reclaim import Reclaimer
+from shoal.storage.series.roll_up_rows import KEPT, ROWS, IncomingRollUps, Run
 from shoal.storage.tables.database import meta_digest, open_connection, read_meta, wal_bytes
 from shoal.storage.tables.deletions_db import has_deletions
 from shoal.storage.tables.related_index import begin_backlog, has_backlog, has_related, index_older
 from shoal.storage.tables.schema import migrate, schema_of
 from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta
 from shoal.storage.transfer.chunk_format import columns, digest_of, mark_of, other_tables, refused, rows_of
-from shoal.storage.transfer.roll_up_rows import KEPT, ROWS, IncomingRollUps, Run
 
 CACHE_BYTES = 8 * 1024 * 1024
 SLICE_ROWS = 10_000

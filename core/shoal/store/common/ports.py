@@ -15,10 +15,10 @@ from shoal.model.machine.machine import Change, StoreState
 from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed
 from shoal.model.machine.roll_ups import PendingRollUps
 from shoal.model.machine.stored_ids import StoredId
-from shoal.model.reads.field_index import Indexed
-from shoal.model.reads.latest import LatestStream, StreamSearch
-from shoal.model.reads.series import Series, SeriesQuery
 from shoal.model.rows import Row
+from shoal.model.series.field_index import Indexed
+from shoal.model.series.latest import LatestStream, StreamSearch
+from shoal.model.series.series import Series, SeriesQuery
 from shoal.model.time.timestamps import Span
 from shoal.raft.log import Configuration
 from shoal.raft.messages import Entry

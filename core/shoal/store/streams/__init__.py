@@ -1,4 +1,4 @@
-"""The streams of a local store: appends, deletes, reads, series, aggregates, snapshots and scavenging.
+"""The streams of a local store: appends, deletes, reads, aggregates, snapshots and scavenging.
 
 Writes become commands for `shoal.store.pipeline`. The SQL of the reads belongs in `shoal.storage.queries`.
 """

@@ -37,7 +37,7 @@ FindSnapshot = Callable[[str, int], Awaitable[Snapshot | None]]
 
 
 class ReadPayloads(Protocol):
-    """`shoal.store.streams.stream_reads.read_payloads` for one store."""
+    """`shoal.store.reads.stream_reads.read_payloads` for one store."""
 
     async def __call__(
         self, stream_id: str, start: int | None, last: int, when: Span | None, *, backward: bool

@@ -35,7 +35,7 @@ from shoal.store.common.pages import follow, take
 from shoal.store.common.ports import Relation, Scope
 from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.streams.scans import scan_view
+from shoal.store.series.scans import scan_view
 from shoal.types import MAX_VERSION, Consistency, Event, EventFilter
 
 T = TypeVar("T")

@@ -15,15 +15,13 @@ from shoal.model.machine.head import Head
 from shoal.model.machine.removed_positions import merge_removed
 from shoal.model.machine.retention_policies import archives_of
 from shoal.model.machine.roll_ups import RollUpsOutdated, roll_up_ms_of, rows_bytes
-from shoal.model.reads.roll_ups_merge import Merged
 from shoal.model.rows import VERSION
+from shoal.model.series.roll_ups_merge import Merged
 from shoal.model.time.timestamps import Span
 from shoal.store.common.archives import Archived
 from shoal.store.common.ports import Bounds, Removable
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.streams import rolling_up
-from shoal.store.streams.removals import first_recent, require_cover
-from shoal.store.streams.retention_holds import (
+from shoal.store.reads.retention_holds import (
     SCAN_LIMIT,
     Backlog,
     backlogs,
@@ -31,9 +29,11 @@ from shoal.store.streams.retention_holds import (
     warn_of_parked,
     with_parked,
 )
-from shoal.store.streams.roll_up_reports import LEFT_OUT, SKIPPED, RollUpReports, left_out_note
-from shoal.store.streams.rolling_up import NAMES_BYTES
-from shoal.store.streams.stream_reads import live_head, read_page
+from shoal.store.reads.stream_reads import live_head, read_page
+from shoal.store.series import rolling_up
+from shoal.store.series.roll_up_reports import LEFT_OUT, SKIPPED, RollUpReports, left_out_note
+from shoal.store.series.rolling_up import NAMES_BYTES
+from shoal.store.streams.removals import first_recent, require_cover
 from shoal.types import RetentionPolicy, Scavenged
 
 ARCHIVED_EVENTS: Final = 10_000

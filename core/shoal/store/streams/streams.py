@@ -80,11 +80,12 @@ from shoal.store.common.pages import events_of
 from shoal.store.common.ports import IdRow
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.streams import removals, scavenging, store_reads, stream_reads
+from shoal.store.reads import store_reads, stream_reads
+from shoal.store.reads.retention_holds import backlogs, output_subscriptions, record_losses, with_parked
+from shoal.store.series.roll_up_reports import RollUpReports
+from shoal.store.series.rolling_up import remove_roll_ups
+from shoal.store.streams import removals, scavenging
 from shoal.store.streams.removals import check_removal, check_roll_up_removal, end_of_removal
-from shoal.store.streams.retention_holds import backlogs, output_subscriptions, record_losses, with_parked
-from shoal.store.streams.roll_up_reports import RollUpReports
-from shoal.store.streams.rolling_up import remove_roll_ups
 from shoal.types import (
     ANY_VERSION,
     MAX_VERSION,

@@ -55,7 +55,7 @@ from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_each, check_events, check_range, page_size
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.streams.retention_holds import hold_expired_us, selects_stream
+from shoal.store.reads.retention_holds import hold_expired_us, selects_stream
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.subscriptions.ack_writer import POSITION_BYTES
 from shoal.store.subscriptions.dispatcher import REPLAY_ROWS, Dispatcher, blocked_streams

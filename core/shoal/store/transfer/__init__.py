@@ -1,4 +1,4 @@
 """Exports and imports events, using only calls that every kind of store offers.
 
-The file format belongs in `shoal.export_file`, and the command line's other formats in `shoal_host.event_files`.
+`export_file` is the file format. The command line's other formats belong in `shoal_host.event_files`.
 """

@@ -7,11 +7,11 @@ from typing import Final
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, StreamNotFound, StreamTombstoned, Unavailable
-from shoal.export_file import Beginning, Header
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.reads.query import scope_of
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store
+from shoal.store.transfer.export_file import Beginning, Header
 from shoal.types import Consistency, Event, EventFilter, Snapshot, timestamp
 
 PAGE: Final = 1_000

@@ -23,13 +23,13 @@ from shoal.errors import (
     StreamTombstoned,
     WrongExpectedVersion,
 )
-from shoal.export_file import Beginning, Reader
 from shoal.model.encoding.content_digest import content_digest
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.reads import aggregates
 from shoal.model.time.timestamps import Exact
 from shoal.store.api import Store
 from shoal.store.transfer.duplicates import Duplicates
+from shoal.store.transfer.export_file import Beginning, Reader
 from shoal.types import ANY_VERSION, MAX_VERSION, Event, Limits, NewEvent, Snapshot, StreamWrite
 
 BATCH_EVENTS: Final = 1_000

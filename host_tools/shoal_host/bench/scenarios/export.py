@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 import shoal
-from shoal.export_file import Reader, Writer
 from shoal.store.api import Store
+from shoal.store.transfer.export_file import Reader, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.store.transfer.importing import Import
 from shoal.types import EventFilter

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from shoal.config import Config
-from shoal.model.reads.series import Fields, SeriesQuery
+from shoal.model.series.series import Fields, SeriesQuery
 from shoal.node.node import Node
 from shoal.store.common.ports import Scope
 from shoal.types import ANY_VERSION, NewEvent

@@ -17,8 +17,8 @@ from shoal_host.terminal.output import note, print_json, print_table
 from shoal_host.terminal.progress import ProgressBar
 
 if TYPE_CHECKING:
+    from shoal.cluster.discovery.beacon import Peer
     from shoal.config import Config
-    from shoal.discovery.beacon import Peer
 
 _POLL_S: Final = 0.2
 _WITHOUT_SECRET: Final = {"discovery.methods": "mdns"}
@@ -59,7 +59,7 @@ def discover(
     "addresses"}. The top-level `addresses` lists addresses that were found without a node name.
     """
     from shoal.__main__ import read_config
-    from shoal.discovery.discovery import read_secret
+    from shoal.cluster.discovery.discovery import read_secret
 
     given = {"discovery.methods": discovery, "discovery.secret_file": secret_file}
     try:
@@ -98,7 +98,7 @@ async def listen(config: Config, secret: bytes, duration_s: float) -> tuple[list
     Raises OSError.
     """
     from shoal.base.clock import SystemClock
-    from shoal.discovery.discovery import Discovery
+    from shoal.cluster.discovery.discovery import Discovery
 
     discovery = Discovery(config, None, secret, SystemClock())
     listening = asyncio.create_task(discovery.run())

@@ -107,7 +107,7 @@ def _settings(path: str | None, rows: list[Check]) -> tuple[Config | None, TlsId
     Return (None, None) if no cluster node is configured on this machine.
     """
     from shoal.__main__ import read_config
-    from shoal.discovery.discovery import read_secret
+    from shoal.cluster.discovery.discovery import read_secret
     from shoal.security.identity import load_identity
 
     if path is None and os.environ.get("SHOAL_MODE") not in {"cluster", "jetstream"}:
@@ -319,7 +319,7 @@ async def check_clock(client: ClusterClient, url: str, date: str, here_s: float)
 
 async def _discovery(settings: Config, found: Sequence[View]) -> list[Check]:
     """Check whether the node's configured discovery methods find any peers."""
-    from shoal.discovery.discovery import read_secret
+    from shoal.cluster.discovery.discovery import read_secret
     from shoal_host.commands.cluster.discover import listen
 
     methods = ", ".join(settings.discovery.methods) or "no method"

@@ -11,7 +11,7 @@ from typing import BinaryIO, Final
 
 import click
 
-from shoal.export_file import SUFFIXES, Beginning, Compression, Writer
+from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import Event, EventFilter
 from shoal_host.arguments.csv_format import bom_option

@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from shoal.errors import ShoalError
-from shoal.export_file import FILE_BYTES, DamagedFile, Reader
+from shoal.store.transfer.export_file import FILE_BYTES, DamagedFile, Reader
 from shoal.store.transfer.importing import Import
 from shoal_host.arguments.amounts import SIZES_BYTES, Amount
 from shoal_host.arguments.options import Target, environment, examples, target_options

@@ -109,7 +109,7 @@ def _verify_files(paths: tuple[Path, ...], key: str | None, *, as_json: bool) ->
 
 
 def _verify_events(path: Path, *, as_json: bool) -> None:
-    from shoal.export_file import Reader
+    from shoal.store.transfer.export_file import Reader
 
     with path.open("rb") as file, ProgressBar("verifying events") as work:
         reader = Reader(file, sys.maxsize)

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from shoal.errors import NotFound
-from shoal.export_file import DamagedFile
 from shoal.storage.transfer.archive_files import (
     ArchiveFile,
     events_in,
@@ -15,6 +14,7 @@ from shoal.storage.transfer.archive_files import (
     readable_name,
     stream_folder,
 )
+from shoal.store.transfer.export_file import DamagedFile
 from shoal.types import Event
 from shoal_host.terminal.exits import Failure
 

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, Final, get_args
 import click
 
 from shoal.base.address import join_address
-from shoal.enrolment.join_tokens import (
+from shoal.cluster.enrolment.join_tokens import (
     LIFETIME_S,
     LIFETIME_S_MAX,
     TEXT_CHARS_MAX,
@@ -22,7 +22,7 @@ from shoal.enrolment.join_tokens import (
     TokenText,
     write_token,
 )
-from shoal.enrolment.signer import can_enrol
+from shoal.cluster.enrolment.signer import can_enrol
 from shoal.errors import ConfigError, Unreachable
 from shoal.security.authority import (
     HTTPS_CA_FILE,
@@ -397,7 +397,7 @@ def enrol(
     The private key never leaves the node. shoald also enrols in this way at its first start, if it is given
     --join-token-file.
     """
-    from shoal.enrolment.applicant import enrol as request_certificate
+    from shoal.cluster.enrolment.applicant import enrol as request_certificate
 
     with _as_config_error("NODE_ID"):
         try:

@@ -13,9 +13,9 @@ from shoal.firmware.environment import decode_environment, encode_environment
 from shoal.firmware.status import CrashNote, SystemStatus
 from shoal.firmware.update import Firmware
 from shoal_device.slots.u_boot import UBootSelector
-from shoal_device.updates.fake_engine import FakeEngine
 from shoal_device.updates.record import Connectivity, FailedCheck, UpdateRecord
 from shoal_device.updates.steps import UpdateSteps
+from tests.support.fakes.fake_engine import FakeEngine
 from tests.support.fixtures.firmware import LAYOUT, RELEASE, MemoryCard, PowerCut
 
 COPIES = [LAYOUT.blocks["environment"], LAYOUT.blocks["environment-copy"]]

@@ -26,9 +26,9 @@ from shoal_device.logs import append_log
 from shoal_device.slots.u_boot import UBootSelector
 from shoal_device.updates.app_check import FIRST_RUN_S, LATER_RUN_S
 from shoal_device.updates.engine import SignedBundle
-from shoal_device.updates.fake_engine import FakeEngine
 from shoal_device.updates.gate import Gate
 from shoal_device.updates.updater import GIVE_UP_S, STEADY_S, Updater, open_steps
+from tests.support.fakes.fake_engine import FakeEngine
 from tests.support.fixtures.firmware import LAYOUT, RELEASE, MemoryCard, board_paths
 
 BUNDLES = {

@@ -2,10 +2,10 @@
 
 import pytest
 
-from shoal.model.descriptions.shown import heading
 from shoal.model.descriptions.types import Override
+from shoal.sensors.shown import heading
 from tests.unit.features.connectors.test_discovery import LIST, Home, expose, zigbee
-from tests.unit.model.descriptions.test_shown import show, summary
+from tests.unit.sensors.test_shown import show, summary
 
 BATTERY = expose("battery", unit="%", category="diagnostic")
 ACTION = expose("action", "enum", category="diagnostic")

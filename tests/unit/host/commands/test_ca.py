@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import shoal.sync
-from shoal.enrolment.join_tokens import JoinTokens, read_token
+from shoal.cluster.enrolment.join_tokens import JoinTokens, read_token
 from shoal.security.authority import load_authority
 from shoal.security.identity import NEXT_KEY_FILE, load_identity
 from shoal.storage.journal.segment_files import SUFFIX

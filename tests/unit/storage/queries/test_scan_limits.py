@@ -15,14 +15,15 @@ import pytest
 
 from shoal import ANY_VERSION, NewEvent
 from shoal.errors import Timeout
-from shoal.model.reads.series import Fields, Series, SeriesQuery, spread
+from shoal.model.series.series import Fields, Series, SeriesQuery, spread
 from shoal.model.time.event_time import FIRST_US
-from shoal.storage.queries import queries, related, series_candidates
-from shoal.storage.queries import series as series_db
+from shoal.storage.queries import queries, related
+from shoal.storage.series import series as series_db
+from shoal.storage.series import series_candidates
 from shoal.storage.tables.schema import SCHEMAS, STORE_MIGRATIONS, migrate
 from shoal.storage.tables.time_index import add_blocks, has_times
 from shoal.store.common.ports import Bounds, Relation, ScanView, Scope
-from shoal.store.streams.scans import CONCURRENT_SCANS
+from shoal.store.series.scans import CONCURRENT_SCANS
 from tests.support.fixtures.nodes import commit, opened, small
 
 EVENTS = 12_000

@@ -16,7 +16,7 @@ from shoal.features.connectors.mqtt.payloads import data_of, fallback_of, time_o
 from shoal.features.connectors.mqtt.topics import PLACEHOLDER, check_filter, check_template, pattern_of
 from shoal.model.encoding.names import check_event_type, check_writable_stream_id
 from shoal.model.machine.commands import TimedEvent
-from shoal.model.reads.series import field_path, value_at
+from shoal.model.series.series import field_path, value_at
 from shoal.outbound.marked_ids import marked_id
 from shoal.store.common.zones import parse_zone
 from shoal.types import Limits

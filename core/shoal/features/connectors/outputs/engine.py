@@ -30,7 +30,7 @@ from shoal.model.machine.sizes import row_bytes
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.model.rows import POSITION, Row
 from shoal.outbound.attempt import reason_for
-from shoal.store.streams.retention_holds import LOSSES, lost_events
+from shoal.store.reads.retention_holds import LOSSES, lost_events
 from shoal.store.subscriptions.output_progress import OutputFeed
 from shoal.types import Event
 

@@ -1,4 +1,4 @@
-"""The route that exports events in the format of `shoal.export_file`."""
+"""The route that exports events in the format of `shoal.store.transfer.export_file`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Final, Literal
 from aiohttp import web
 
 from shoal.errors import ShuttingDown, TooBusy
-from shoal.export_file import Writer, compression_of
 from shoal.http.formats.ndjson import telling_of_damage
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.context import Call
@@ -18,6 +17,7 @@ from shoal.http.protocol.params import Pattern, ReadQuery, Since, Texts, Until
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.http.routes.store.events import confined
 from shoal.store.common.read_memory import charged_to
+from shoal.store.transfer.export_file import Writer, compression_of
 from shoal.store.transfer.exporting import Export
 from shoal.types import Event, EventFilter
 

@@ -12,10 +12,11 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import ReadQuery, Text
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.descriptions.overrides import RESET, OverrideChange
-from shoal.model.descriptions.shown import heading
 from shoal.model.descriptions.types import Override
 from shoal.model.encoding.names import check_stream_id
-from shoal.model.reads.latest import StreamSearch
+from shoal.model.series.latest import StreamSearch
+from shoal.sensors.latest import read_latest
+from shoal.sensors.shown import heading
 from shoal.store.common.ports import Scope
 
 
@@ -118,7 +119,7 @@ async def _override_of(call: Call, stream_id: str) -> StreamOverride:
     scope = Scope(call.access.patterns, call.access.names_system(stream_id))
     names = await call.store.scans.stream_ids(StreamSearch(stream_id), scope, 1)
     fields: dict[str, FieldDefaults] = {}
-    for stream in await call.store.descriptions.latest(names, scope, overridden=False):
+    for stream in await read_latest(call.store, names, scope, overridden=False):
         for each in stream.fields:
             fields.setdefault(
                 each.field, FieldDefaults(each.label, each.unit, each.rank, each.diagnostic, each.counter)

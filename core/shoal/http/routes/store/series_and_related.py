@@ -28,14 +28,15 @@ from shoal.http.protocol.params import (
     Until,
 )
 from shoal.http.protocol.routing import Response, RouteTable
-from shoal.model.descriptions.search import matches, with_candidates
-from shoal.model.descriptions.shown import ShownStream, shortened
 from shoal.model.encoding.names import check_event_type, check_text
-from shoal.model.reads.latest import StreamSearch
-from shoal.model.reads.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
+from shoal.model.series.latest import StreamSearch
+from shoal.model.series.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
 from shoal.model.time.timestamps import Span, parse_timestamp
+from shoal.sensors.latest import read_latest
+from shoal.sensors.search import matches, with_candidates
+from shoal.sensors.shown import ShownStream, shortened
 from shoal.store.common.ports import Relation, Scope
-from shoal.store.streams.scans import calendar, check_series
+from shoal.store.series.scans import calendar, check_series
 from shoal.types import MAX_VERSION, Direction, Limits, timestamp
 
 DEFAULT_POINTS: Final = 200
@@ -461,7 +462,7 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
         wanted = [name for name in some if not query.search or matches(index, name, query.search)]
         found += (
             shortened(each) if query.stream is None else each
-            for each in await call.store.descriptions.latest(wanted, scope)
+            for each in await read_latest(call.store, wanted, scope)
             if each.fields or each.incomplete or not query.with_values
         )
     following = (

@@ -32,7 +32,7 @@ from shoal.http.protocol.pacing import LARGE_BYTES, LargeResponse
 from shoal.http.protocol.params import NoQuery, ReadQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.capabilities import PULL_ID
-from shoal.response_json import AllStats, Attended, Checkpoint, Processed, Replayed, Skipped
+from shoal.model.response_json import AllStats, Attended, Checkpoint, Processed, Replayed, Skipped
 from shoal.store.api import SubscriptionCheck
 from shoal.store.common.read_memory import charged_to
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions

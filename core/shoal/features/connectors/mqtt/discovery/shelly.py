@@ -17,7 +17,7 @@ from shoal.features.connectors.mqtt.discovery.values import (
     object_in,
 )
 from shoal.model.descriptions.types import FieldDescription, StreamDescription
-from shoal.model.reads.series import FieldPath, field_name, leaves
+from shoal.model.series.series import FieldPath, field_name, leaves
 
 _POWER: Final = FieldDescription("Power", "W", "power")
 _VOLTAGE: Final = FieldDescription("Voltage", "V", "voltage")

@@ -21,7 +21,7 @@ from shoal.features.connectors.mqtt.discovery.values import (
     object_in,
 )
 from shoal.model.descriptions.types import FieldDescription, StreamDescription
-from shoal.model.reads.series import FieldPath, field_name, is_index, leaves
+from shoal.model.series.series import FieldPath, field_name, is_index, leaves
 
 _USUAL_TOPIC: Final = re.compile(r"tele/([^/]+)/(?:SENSOR|STATE)")
 _RELAY: Final = re.compile(r"POWER(\d{0,2})")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from shoal.model.reads.series import field_name, is_index
+from shoal.model.series.series import field_name, is_index
 
 _CHARACTERS: Final = 1_000
 _QUOTED: Final = r"""(?:'[^'\\]*+'|"[^"\\]*+")"""

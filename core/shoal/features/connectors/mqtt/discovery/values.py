@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from shoal.base.text import without_controls
 from shoal.features.connectors.mqtt.payloads import data_of, fallback_of
 from shoal.model.descriptions.types import MAX_TITLE, FieldDescription, StreamDescription
-from shoal.model.reads.series import state_in
+from shoal.model.series.series import state_in
 from shoal.types import Limits
 
 MAX_FIELDS: Final = 200

@@ -22,7 +22,7 @@ from shoal.features.connectors.mqtt.discovery.values import (
     most_important,
 )
 from shoal.model.descriptions.types import FieldDescription, StreamDescription
-from shoal.model.reads.series import FieldPath, field_name
+from shoal.model.series.series import FieldPath, field_name
 
 MAX_DEVICES: Final = 1_000
 

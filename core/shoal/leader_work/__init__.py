@@ -1,1 +1,0 @@
-"""Background work that runs on the leader only, and moves when the leader changes."""

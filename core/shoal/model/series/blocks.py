@@ -1,0 +1,137 @@
+"""Precomputed summaries of blocks of consecutive values, for building time series without reading events.
+
+A series has one point for each time interval. A block that lies within one interval contributes just its summary. A
+block that spans several intervals contributes its individual values. The result is exact in both cases.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress
+from typing import Any, NamedTuple
+
+from shoal.model.series.increase import Run
+from shoal.model.series.series import Intervals, Summary, Value, number_in, state_in
+
+
+class Values(NamedTuple):
+    """The values of one event field, stored column by column and sorted by time, then by position.
+
+    `minima` and `maxima` are empty unless the events have separate minimum and maximum fields.
+    """
+
+    times_us: Sequence[int]
+    positions: Sequence[int]
+    values: Sequence[Any]
+    minima: Sequence[Any]
+    maxima: Sequence[Any]
+
+    @classmethod
+    def of(cls, events: Iterable[Summary]) -> Values:
+        """Collect the summaries of single events."""
+        rows = sorted((*each.last, each.minimum, each.maximum) for each in events)
+        return cls(*zip(*rows, strict=True)) if rows else cls((), (), (), (), ())
+
+    def from_position(self, position: int) -> Values:
+        """Return the values of the events at `position` and after it."""
+        kept = [each >= position for each in self.positions]
+        return Values(*([*compress(column, kept)] for column in self))
+
+    def split(self, size: int) -> list[Values]:
+        """Split the values into blocks of at most `size` values."""
+        starts = range(0, len(self.values), size)
+        return [Values(*(column[start : start + size] for column in self)) for start in starts]
+
+    def summary(self, start: int, stop: int) -> Summary:
+        """Summarise the values from index `start` up to, but not including, `stop`."""
+        values = self.values[start:stop]
+        return Summary(
+            min(self.minima[start:stop] or values),
+            max(self.maxima[start:stop] or values),
+            Value(self.times_us[stop - 1], self.positions[stop - 1], values[-1]),
+            stop - start,
+            0.0 if isinstance(values[0], str) else sum(values),
+        )
+
+    def summaries(self, intervals: Intervals) -> Iterator[Summary]:
+        """Yield one summary for each interval that has values."""
+        times_us, (since_us, until_us) = self.times_us, intervals.span
+        start = bisect_left(times_us, since_us)
+        while start < len(times_us) and times_us[start] <= until_us:
+            stop = bisect_right(times_us, intervals.around(times_us[start]).until_us, start)
+            yield self.summary(start, stop)
+            start = stop
+
+
+class Blocks(NamedTuple):
+    """Summaries of blocks of values, stored by column: item i of each field describes block i.
+
+    The blocks are sorted by time and do not overlap. `runs` has the fields of a `Run`, and none for states.
+    """
+
+    first_us: Sequence[int] = ()
+    minima: Sequence[Any] = ()
+    maxima: Sequence[Any] = ()
+    last_us: Sequence[int] = ()
+    last_positions: Sequence[int] = ()
+    last_values: Sequence[Any] = ()
+    events: Sequence[int] = ()
+    totals: Sequence[float] = ()
+    runs: Sequence[Sequence[Any]] = ()
+
+    @classmethod
+    def of(cls, blocks: Sequence[Values]) -> Blocks:
+        """Summarise each of `blocks`."""
+        summaries = ((block.times_us[0], block.summary(0, len(block.values))) for block in blocks)
+        rows = [(first_us, s.minimum, s.maximum, *s.last, s.events, s.total) for first_us, s in summaries]
+        runs = [() if isinstance(block.values[0], str) else Run.of(block.values) for block in blocks]
+        return cls(*zip(*rows, strict=True))._replace(runs=runs)
+
+    def summaries(self, intervals: Intervals, load: Callable[[int], Values]) -> Iterator[Summary]:
+        """Yield summaries of the series' values, such that each summary lies within one of `intervals`.
+
+        `load(index)` returns the individual values of a block. It is called for blocks that cross an interval boundary.
+        """
+        since_us, until_us = intervals.span
+        start = bisect_left(self.last_us, since_us)
+        while start < len(self.first_us) and (first_us := self.first_us[start]) <= until_us:
+            stop = bisect_right(self.last_us, intervals.around(max(first_us, since_us)).until_us, start)
+            if first_us < since_us or stop == start:
+                yield from load(start).summaries(intervals)
+                start += 1
+                continue
+            yield Summary(
+                min(self.minima[start:stop]),
+                max(self.maxima[start:stop]),
+                Value(self.last_us[stop - 1], self.last_positions[stop - 1], self.last_values[stop - 1]),
+                sum(self.events[start:stop]),
+                sum(self.totals[start:stop]),
+            )
+            start = stop
+
+
+def sorted_values(found: Values, *, states: bool) -> Values:
+    """Convert raw field values to numbers, or to discrete states if `states` is true, and sort them by time.
+
+    Events without a value are left out.
+    """
+    values = _converted(found.values, states=states)
+    minima, maxima = (
+        [value if bound is None else bound for bound, value in zip(_converted(each), values, strict=False)]
+        for each in (((), ()) if states else (found.minima, found.maxima))
+    )
+    order = [*compress(range(len(values)), [value is not None for value in values])]
+    order.sort(key=found.positions.__getitem__)
+    order.sort(key=found.times_us.__getitem__)
+    columns = (found.times_us, found.positions, values, minima, maxima)
+    return Values(*([*map(column.__getitem__, order)] if column else [] for column in columns))
+
+
+def _converted(found: Sequence[Any], *, states: bool = False) -> Sequence[Any]:
+    """Convert each item to a number, or with `states` to a state such as "on". Invalid items become None."""
+    if not states and {*map(type, found)} == {float} and math.isfinite(sum(found)):
+        return found  # fast path: all items are already finite floats
+    convert = state_in if states else number_in
+    return [*map(convert, found)]

@@ -1,0 +1,159 @@
+"""Keeps the newest few values of each field of a stream, so that a rare field is found without a search."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Iterator
+from heapq import nlargest
+from itertools import islice
+from math import isfinite
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from shoal.model.series.series import FieldPath, leaves, number_in, state_in
+
+LEAVES: Final = 256
+"""The maximum number of fields that are examined in each event."""
+KEPT_VALUES: Final = 4
+"""How many values of a field are kept. Several are needed to tell a state from a label, and to find the interval."""
+KEPT_FIELDS: Final = 512
+_PATH_CHARACTERS: Final = 1_024
+_DEPTH: Final = 32
+
+FieldKey = tuple[str, FieldPath]
+"""An event type, and a path in the data of such events."""
+
+
+class Sample(NamedTuple):
+    """An event's data, or one value in it. Samples sort by `time_us`, and the later event wins a tie.
+
+    `own_us` is the event's time. `time_us` is the same, except that it is never later than the event's arrival.
+    """
+
+    time_us: int
+    position: int
+    version: int
+    own_us: int
+    value: Any
+
+
+class _Field(msgspec.Struct, array_like=True):
+    """A field's newest values of one kind. `dropped` is the highest version with a value that was not kept."""
+
+    samples: list[Sample] = []
+    dropped: int = -1
+
+
+class FieldIndex(msgspec.Struct, array_like=True):
+    """The newest values of each field in the versions `low` to `high` of a stream.
+
+    - `first` is the stream's first readable version.
+    - `chain` is the hash of the event at `high`, and `corrections` holds the time corrections that were in force.
+    - `overflow` is the highest version with a field that exceeded a limit.
+    """
+
+    first: int = 0
+    low: int = 0
+    high: int = -1
+    chain: str | None = None
+    corrections: str | None = None
+    overflow: int = -1
+    fields: dict[tuple[str, FieldPath, str], _Field] = {}
+
+    def copy(self) -> FieldIndex:
+        """Return an index that can be changed without changing this one."""
+        fields = {key: _Field([*each.samples], each.dropped) for key, each in self.fields.items()}
+        return msgspec.structs.replace(self, fields=fields)
+
+    def add(self, events: Iterable[tuple[str, Sample]]) -> None:
+        """Add events, given as pairs of type and data, in any order."""
+        # Most events of a stream have the same fields, so only the newest of each shape need to be taken apart.
+        shapes: dict[tuple[str, Hashable], list[Sample]] = defaultdict(list)
+        for event_type, event in events:
+            shapes[event_type, _shape(event.value, _DEPTH)].append(event)
+        for (event_type, _), alike in shapes.items():
+            alike.sort(reverse=True)
+            dropped = max((each.version for each in alike[KEPT_VALUES:]), default=-1)
+            for event in alike[:KEPT_VALUES]:
+                self._add(event_type, event, dropped)
+        if len(self.fields) > KEPT_FIELDS:
+            kept = {*nlargest(KEPT_FIELDS, self.fields, key=lambda key: self.fields[key].samples[0][:2])}
+            for key in self.fields.keys() - kept:
+                field = self.fields.pop(key)
+                self.overflow = max(self.overflow, field.dropped, *(each.version for each in field.samples))
+
+    def _add(self, event_type: str, event: Sample, dropped: int) -> None:
+        found = leaves(event.value)
+        for steps, value in islice(found, LEAVES):
+            if (kind := _kind(value)) is None or not _is_storable(steps):
+                continue
+            field = self.fields.setdefault((event_type, steps, kind), _Field())
+            field.samples.append(Sample(*event[:4], number_in(value) if kind == "number" else value))
+            field.samples.sort(key=lambda each: each[:2], reverse=True)
+            field.dropped = max(field.dropped, dropped)
+            if len(field.samples) > KEPT_VALUES:
+                field.dropped = max(field.dropped, field.samples.pop().version)
+        if next(found, None) is not None:
+            self.overflow = max(self.overflow, event.version, dropped)
+
+    def remove_before(self, first: int) -> bool:
+        """Forget the versions below `first`. Return False if the index must be built again.
+
+        That is the case if a value that was dropped has to replace a removed one, which takes events out of order.
+        """
+        if first == self.first:
+            return True
+        if not self.first < first <= self.high:
+            return False
+        self.first, self.low = first, max(first, self.low)
+        for key, field in [*self.fields.items()]:
+            remaining = [each for each in field.samples if each.version >= first]
+            if len(remaining) < len(field.samples) and field.dropped >= first:
+                return False
+            field.samples = remaining
+            if not remaining:
+                del self.fields[key]
+        return True
+
+    def samples(self) -> Iterator[tuple[FieldKey, list[Sample]]]:
+        """Yield the kept values, beginning with the field that was sent last. A field may occur once for each kind."""
+        for (event_type, steps, _), field in sorted(
+            self.fields.items(), key=lambda each: (-each[1].samples[0].time_us, each[0])
+        ):
+            yield (event_type, steps), field.samples
+
+
+class Indexed(NamedTuple):
+    """A stream's indexed `fields`, and whether they cover all its stored events.
+
+    `cost` says how much had to be read to update them: one for each event, and one for each KiB of data.
+    """
+
+    fields: FieldIndex
+    cost: int
+    is_complete: bool
+
+
+def _kind(value: Any) -> str | None:
+    if isinstance(value, bool):
+        return "boolean"
+    if number_in(value) is not None:
+        return "number"
+    return "text" if state_in(value) else None
+
+
+def _is_storable(steps: FieldPath) -> bool:
+    """Whether a path is short enough to keep. A series cannot name a longer one."""
+    return sum(map(len, steps)) <= _PATH_CHARACTERS
+
+
+def _shape(data: Any, depth: int) -> Hashable:
+    """Return a key that is equal for data with the same fields and the same kinds of values."""
+    if type(data) is float and isfinite(data):
+        return "number"
+    if depth and isinstance(data, dict):
+        return (*map(str, data),), *[_shape(each, depth - 1) for each in data.values()]
+    if depth and isinstance(data, list):
+        return None, *[_shape(each, depth - 1) for each in data[: LEAVES + 1]]
+    return "number" if type(data) is int and data.bit_length() <= 64 else _kind(data)

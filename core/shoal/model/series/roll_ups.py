@@ -1,0 +1,142 @@
+"""Reads roll-ups, which are the condensed history of a stream's removed events.
+
+A stream has one row for each interval length and start. After a policy's interval was changed, rows of both lengths
+may cover the same time. They hold different events, so a reader merges all of them.
+
+Every function raises DatabaseCorrupt if a row is damaged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from shoal.model.encoding.values import escape_key
+from shoal.model.series.increase import Run
+from shoal.model.series.roll_ups_codec import MAX_ROW_BYTES, RUN, Cell, Extremes, Key, Reader, RollUp, runs_of
+from shoal.model.series.series import DottedPath, FieldPath, Fields, Summary, Value, field_name
+
+__all__ = [
+    "MAX_ROW_BYTES",
+    "RUN",
+    "Column",
+    "Reader",
+    "RollUp",
+    "check",
+    "column",
+    "column_in",
+    "field_names",
+    "intervals",
+    "plain_name",
+    "pointer",
+    "run_start",
+]
+
+
+class Column(NamedTuple):
+    """One field of one row, as parallel sequences with an item for each interval that has a value, in time order."""
+
+    starts_us: Sequence[int]
+    counts: Sequence[int]
+    first_times_us: Sequence[int]
+    last_times_us: Sequence[int]
+    last_positions: Sequence[int]
+    minima: Sequence[Any]
+    maxima: Sequence[Any]
+    totals: Sequence[float]
+    lasts: Sequence[Any]
+    run_arrays: Sequence[Sequence[Any]]
+
+    def summaries(self) -> Iterator[Summary]:
+        """Yield the summary of each interval."""
+        lasts = map(Value, self.last_times_us, self.last_positions, self.lasts)
+        return map(Summary, self.minima, self.maxima, lasts, self.counts, self.totals)
+
+    def runs(self) -> list[Run]:
+        """Return what `increase` needs of each interval. The list is empty for states."""
+        return runs_of(self.counts, self.lasts, self.run_arrays) if self.run_arrays else []
+
+
+def run_start(time_us: int, interval_us: int) -> int:
+    """Return the start of the row that covers `time_us`."""
+    return time_us - time_us % (RUN * interval_us)
+
+
+def column(row: RollUp, fields: Fields, event_type: str | None, *, opening: bool = False) -> Column | None:
+    """Return what a series finds in `row`, or None if it finds nothing. An `event_type` of None means all types.
+
+    With `opening`, only the readings count that are dated exactly at the start of their interval.
+    """
+    return column_in(Reader(row), fields, event_type, opening=opening)
+
+
+def column_in(reader: Reader, fields: Fields, event_type: str | None, *, opening: bool) -> Column | None:
+    """Like `column`, for a row whose index is already decoded."""
+    key = _key(reader, fields.value, Key(fields.states, event_type, "", opening))
+    if key not in reader:
+        return None
+    timing = reader.timing(key)
+    minima, maxima, totals, lasts, *run_arrays = reader.values(key, timing.starts_us)
+    if fields.minimum is not None and not fields.states:
+        minima = _extremes(reader, key, fields.minimum, min, lambda cell: cell.lows)
+    if fields.maximum is not None and not fields.states:
+        maxima = _extremes(reader, key, fields.maximum, max, lambda cell: cell.highs)
+    return Column(*timing, minima, maxima, totals, lasts, run_arrays)
+
+
+def _key(reader: Reader, path: FieldPath, like: Key) -> Key:
+    """Return `like` with the name for `path`.
+
+    A dotted path has a column of its own only if an event had it as a single key. Otherwise it means nested keys.
+    """
+    dotted = ".".join(path)
+    has_own = isinstance(path, DottedPath) and Key(like.states, None, dotted) in reader
+    return Key(like.states, like.event_type, dotted if has_own else pointer(path), like.opening)
+
+
+def _extremes(
+    reader: Reader, key: Key, path: FieldPath, best: Callable[..., Any], side: Callable[[Cell], Extremes]
+) -> list[float]:
+    """Return each interval's extreme among the events that have the field `key`.
+
+    An event counts with its number at `path`, or else with that of `key`.
+    """
+    other = _key(reader, path, key)
+    others = reader.cells(other) if other in reader else {}
+    found = []
+    for start_us, cell in reader.cells(key).items():
+        values = [value for value, shape in side(cell) if other.name not in shape]
+        if start_us in others:
+            values += (value for value, shape in side(others[start_us]) if key.name in shape)
+        found.append(best(values, default=side(cell)[0][0]))
+    return found
+
+
+def intervals(row: RollUp) -> list[int]:
+    """Return the starts of the intervals that hold anything, in time order."""
+    reader = Reader(row)
+    columns = (reader.timing(key).starts_us for key in reader.column_keys() if key.event_type is None)
+    return sorted(set(reader.lost()).union(*columns))
+
+
+def field_names(row: RollUp, event_type: str | None) -> list[str]:
+    """Return the names of the numeric fields, in the syntax of a series' `field`."""
+    keys = (key for key in Reader(row).column_keys() if not key.states and key.event_type == event_type)
+    return [plain_name(key.name) for key in keys if key.name.startswith("/") and not key.opening]
+
+
+def check(row: RollUp) -> None:
+    """Decode all of `row`, to find any damage."""
+    Reader(row).content()
+
+
+def pointer(path: FieldPath) -> str:
+    """Return the name of the column for exactly these keys and indexes."""
+    return "".join(f"/{escape_key(step)}" for step in path)
+
+
+def plain_name(name: str) -> str:
+    """Return a column's name as users would write it."""
+    if not name.startswith("/"):
+        return name
+    return field_name(tuple(step.replace("~1", "/").replace("~0", "~") for step in name[1:].split("/")))

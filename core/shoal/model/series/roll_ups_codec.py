@@ -1,0 +1,374 @@
+"""The stored form of a roll-up: what `RUN` consecutive intervals keep of one stream's removed events.
+
+Releases must keep reading this format. Any change to it needs a new `VERSION`.
+
+    data  = version (u8), CRC-32 (u32), length of the index (u32), index, parts
+    index = MessagePack of `_Index`
+
+Numbers are little-endian. The CRC covers the row's start and interval (i64 each), and all that follows the CRC. The
+index and each part are compressed separately as raw deflate, so reading one field does not unpack the others. Equal
+parts are stored once. Part 0 lists the shapes, each as the ascending numbers of the columns that name its fields.
+A column refers to three parts, which have an item for each interval in which the field had a value:
+
+- Timing is five arrays of i64: the interval's number, the count, the time from the interval's start to the first
+  value, the time from the last value to its end, and the last value's position minus that of the item before.
+- Values of numbers are a byte for each `second` and then each `before_last` of the `Run`s, which is 0 for None, and
+  arrays of doubles: minimum, maximum, sum, last, `first`, `extra`, and those of the former two that are not None.
+  Values of states are MessagePack arrays of minimum, maximum and last.
+  The part is empty if the column is an opening, and each of its items is the single number `first` of the whole.
+- Extremes are MessagePack. For the minimum and for the maximum, an item has the shapes of the `Extremes`, and their
+  values after the first.
+
+Arrays are stored with the first bytes of all numbers, then the second bytes, and so on, which compresses better.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Sequence
+from itertools import accumulate, chain, pairwise
+from typing import Annotated, Any, Final, NamedTuple
+
+import msgspec
+
+from shoal.errors import DatabaseCorrupt
+from shoal.model.series.increase import Run
+from shoal.model.series.series import Value
+
+VERSION: Final = 1
+RUN: Final = 24
+"""The number of intervals in a row. Longer rows would save little, and each step of a removal rewrites a row."""
+MAX_ROW_BYTES: Final = 512 * 1024
+_MAX_PART_BYTES: Final = 8 * 1024 * 1024
+_HEAD: Final = struct.Struct("<BII")
+_CHECKED_FROM: Final = 5
+_RAW_DEFLATE: Final = -15
+
+Shape = frozenset[str]
+"""The names of the fields that had a number in one event."""
+Extremes = tuple[tuple[Any, Shape], ...]
+"""The lowest or highest values of a field with the shapes of their events, the most extreme first.
+
+For every other field, they include the extreme among the events that have it, and among those that lack it. That is
+all that `min_field` and `max_field` need. If all events have the same shape, there is one item.
+"""
+
+
+class RollUp(NamedTuple):
+    """A row of roll-ups, which covers the times from `start_us` to just before `end_us`."""
+
+    start_us: int
+    interval_us: int
+    end_us: int
+    data: bytes
+
+
+class Key(NamedTuple):
+    """Identifies a column. `name` is a JSON pointer or a dotted path, and an `event_type` of None means all types.
+
+    An `opening` column repeats the readings that are dated exactly at the start of their interval. A series whose
+    range ends there includes them, and nothing else of that interval.
+    """
+
+    states: bool
+    event_type: str | None
+    name: str
+    opening: bool = False
+
+
+class Cell(NamedTuple):
+    """What one interval keeps of one column. States have no `run`."""
+
+    events: int
+    first_us: int
+    last: Value
+    lows: Extremes
+    highs: Extremes
+    total: float
+    run: Run | None
+
+
+class Content(NamedTuple):
+    """A decoded row. The cells of each column, and the numbers of lost events, are keyed by their interval's start."""
+
+    columns: dict[Key, dict[int, Cell]]
+    lost: dict[int, int]
+
+
+class Timing(NamedTuple):
+    """The intervals in which a column has values, as parallel sequences in time order."""
+
+    starts_us: Sequence[int]
+    counts: Sequence[int]
+    first_times_us: Sequence[int]
+    last_times_us: Sequence[int]
+    last_positions: Sequence[int]
+
+
+_Natural = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class _Index(NamedTuple):
+    part_bytes: list[_Natural]
+    lost: dict[Annotated[int, msgspec.Meta(ge=0, lt=RUN)], _Natural]
+    columns: list[tuple[bool, str | None, str, bool, _Natural, _Natural, _Natural]]
+
+
+_INDEX: Final = msgspec.msgpack.Decoder(_Index)
+_SHAPES: Final = msgspec.msgpack.Decoder(list[list[_Natural]])
+_STATES: Final = msgspec.msgpack.Decoder(tuple[list[str], list[str], list[str]])
+_EXTREMES: Final = msgspec.msgpack.Decoder(
+    list[tuple[list[_Natural], list[float], list[_Natural], list[float]]]
+)
+
+
+def encode(start_us: int, interval_us: int, content: Content) -> RollUp:
+    """Return the row that holds `content`. Every column must have a cell."""
+    parts: dict[bytes, int] = {}
+    shapes: dict[Shape, int] = {}
+    columns = []
+    for key, by_start in content.columns.items():
+        starts_us = sorted(by_start)
+        cells = [by_start[each] for each in starts_us]
+        own = (
+            _timing([(each - start_us) // interval_us for each in starts_us], cells, interval_us),
+            b"" if _is_implied(key, content) else _states(cells) if key.states else _numbers(cells),
+            _extremes(cells, shapes),
+        )
+        columns.append((*key, *(parts.setdefault(part, len(parts) + 1) for part in own)))
+    numbers = {key.name: number for number, key in enumerate(content.columns) if not key.states}
+    listed = [sorted(numbers[name] for name in shape if name in numbers) for shape in shapes]
+    packed = [_deflated(part) for part in (msgspec.msgpack.encode(listed), *parts)]
+    lost = {(each - start_us) // interval_us: count for each, count in sorted(content.lost.items())}
+    index = _deflated(msgspec.msgpack.encode(([*map(len, packed)], lost, columns)))
+    checked = b"".join((len(index).to_bytes(4, "little"), index, *packed))
+    data = struct.pack("<BI", VERSION, _checksum(start_us, interval_us, checked)) + checked
+    return RollUp(start_us, interval_us, start_us + RUN * interval_us, data)
+
+
+def _is_implied(key: Key, content: Content) -> bool:
+    """Whether each cell of an opening column has one number, which the whole column has as its first."""
+    if key.states or not key.opening:
+        return False
+    whole = content.columns[key._replace(opening=False)]
+    return all(
+        cell.events == 1 and (run := whole[start_us].run) is not None and run.first == cell.last.number
+        for start_us, cell in content.columns[key].items()
+    )
+
+
+def _timing(numbers: Sequence[int], cells: Sequence[Cell], interval_us: int) -> bytes:
+    return _planes(
+        "q",
+        numbers,
+        [cell.events for cell in cells],
+        [cell.first_us % interval_us for cell in cells],
+        [interval_us - cell.last.clock_us % interval_us for cell in cells],
+        [after - before for before, after in pairwise([0, *(cell.last.position for cell in cells)])],
+    )
+
+
+def _numbers(cells: Sequence[Cell]) -> bytes:
+    runs = [cell.run for cell in cells if cell.run is not None]
+    items = (
+        (cell.lows[0][0], cell.highs[0][0], cell.total, run.last, run.first, run.extra)
+        for cell, run in zip(cells, runs, strict=True)
+    )
+    optional = [run.second for run in runs] + [run.before_last for run in runs]
+    present = bytes(each is not None for each in optional)
+    return present + _planes("d", *zip(*items, strict=True), [each for each in optional if each is not None])
+
+
+def _states(cells: Sequence[Cell]) -> bytes:
+    items = ((cell.lows[0][0], cell.highs[0][0], cell.last.number) for cell in cells)
+    return msgspec.msgpack.encode([*zip(*items, strict=True)])
+
+
+def _extremes(cells: Sequence[Cell], shapes: dict[Shape, int]) -> bytes:
+    def stored(extremes: Extremes) -> tuple[list[int], list[float]]:
+        numbers = [shapes.setdefault(shape, len(shapes)) for _, shape in extremes]
+        return numbers, [value for value, _ in extremes[1:]]
+
+    return msgspec.msgpack.encode([stored(cell.lows) + stored(cell.highs) for cell in cells])
+
+
+def _planes(code: str, *arrays: Sequence[float]) -> bytes:
+    plain = struct.pack(f"<{sum(map(len, arrays))}{code}", *chain(*arrays))
+    return b"".join(plain[byte::8] for byte in range(8))
+
+
+def _unpacked(code: str, planes: bytes) -> tuple[Any, ...]:
+    count, plain = len(planes) // 8, bytearray(len(planes))
+    for byte in range(8):
+        plain[byte::8] = planes[byte * count : (byte + 1) * count]
+    return struct.unpack(f"<{count}{code}", plain)
+
+
+def _deflated(plain: bytes) -> bytes:
+    """Compress a part. The last quarter of an array has the exponents, which often gain from a block of their own."""
+    deflater, cut = zlib.compressobj(wbits=_RAW_DEFLATE), len(plain) * 3 // 4
+    head = deflater.compress(plain[:cut]) + deflater.flush(zlib.Z_BLOCK)
+    in_two = head + deflater.compress(plain[cut:]) + deflater.flush()
+    return min(zlib.compress(plain, wbits=_RAW_DEFLATE), in_two, key=len)
+
+
+def _checksum(start_us: int, interval_us: int, checked: bytes) -> int:
+    return zlib.crc32(checked, zlib.crc32(struct.pack("<qq", start_us, interval_us)))
+
+
+def runs_of(counts: Sequence[int], lasts: Sequence[float], rest: Sequence[Sequence[Any]]) -> list[Run]:
+    """Return the `Run` of each interval. `rest` has the arrays that follow the last values."""
+    firsts, extras, seconds, before_lasts = rest
+    return [*map(Run, firsts, lasts, extras, seconds, before_lasts, [count == 1 for count in counts])]
+
+
+class Reader:
+    """Decodes the parts of one row on demand. Raises DatabaseCorrupt if the row is damaged or of a newer format."""
+
+    def __init__(self, row: RollUp) -> None:
+        self.row = row
+        self._require(len(row.data) >= _HEAD.size, "it is cut off")
+        version, checksum, index_bytes = _HEAD.unpack_from(row.data)
+        self._require(version == VERSION, f"its format is {version}, and this release reads only {VERSION}")
+        intact = checksum == _checksum(row.start_us, row.interval_us, row.data[_CHECKED_FROM:])
+        self._require(intact, "its checksum is wrong")
+        self._require(
+            row.interval_us > 0 and row.end_us == row.start_us + RUN * row.interval_us, "its end is wrong"
+        )
+        index_end = _HEAD.size + index_bytes
+        self._index: _Index = self._decoded(_INDEX, self._inflated(_HEAD.size, index_end))
+        self._offsets = [*accumulate(self._index.part_bytes, initial=index_end)]
+        self._parts = {each[:4]: each[4:] for each in self._index.columns}
+        self._shapes: list[Shape] | None = None
+
+    def __contains__(self, key: Key) -> bool:
+        return key in self._parts
+
+    def column_keys(self) -> list[Key]:
+        """Return the keys of the columns."""
+        return [Key(*key) for key in self._parts]
+
+    def lost(self) -> dict[int, int]:
+        """Return the number of placeholders for lost events in each interval that had some, keyed by its start."""
+        row = self.row
+        return {row.start_us + number * row.interval_us: count for number, count in self._index.lost.items()}
+
+    def timing(self, key: Key) -> Timing:
+        """Return when the column had values."""
+        part = self._part(self._parts[key][0])
+        count, left = divmod(len(part), 5 * 8)
+        self._require(0 < count <= RUN and not left, "a field has the wrong length")
+        plain = _unpacked("q", part)
+        numbers, counts, heads_us, tails_us, steps = (
+            plain[at : at + count] for at in range(0, 5 * count, count)
+        )
+        start_us, interval_us = self.row[:2]
+        self._require(
+            0 <= numbers[0] <= numbers[-1] < RUN and [*numbers] == sorted({*numbers}) and min(counts) > 0,
+            "a field's intervals are impossible",
+        )
+        starts_us = [start_us + number * interval_us for number in numbers]
+        return Timing(
+            starts_us,
+            counts,
+            [each + head_us for each, head_us in zip(starts_us, heads_us, strict=True)],
+            [each + interval_us - tail_us for each, tail_us in zip(starts_us, tails_us, strict=True)],
+            [*accumulate(steps)],
+        )
+
+    def values(self, key: Key, starts_us: Sequence[int]) -> list[Sequence[Any]]:
+        """Return the minima, maxima, sums and last values of the column's intervals, and what `runs_of` needs."""
+        part, count = self._part(self._parts[key][1]), len(starts_us)
+        if key.states:
+            minima, maxima, lasts = self._decoded(_STATES, part)
+            arrays = [minima, maxima, [0.0] * count, lasts]
+        elif key.opening and not part and (whole := key._replace(opening=False)) in self:
+            all_starts_us = self.timing(whole).starts_us
+            firsts = dict(zip(all_starts_us, self.values(whole, all_starts_us)[4], strict=True))
+            numbers = [firsts[each] for each in starts_us if each in firsts]
+            arrays = [*[numbers] * 5, [0.0] * count, *[[None] * count] * 2]
+        else:
+            arrays = self._numbers(part, count)
+        self._require({*map(len, arrays)} == {count}, "a field has the wrong number of values")
+        return arrays
+
+    def cells(self, key: Key) -> dict[int, Cell]:
+        """Decode a whole column."""
+        timing = self.timing(key)
+        count = len(timing.counts)
+        minima, maxima, totals, lasts, *rest = self.values(key, timing.starts_us)
+        runs = [None] * count if key.states else runs_of(timing.counts, lasts, rest)
+        extremes = self._decoded(_EXTREMES, self._part(self._parts[key][2]))
+        self._require(len(extremes) == count, "a field has the wrong number of extremes")
+        cells = {}
+        for at, (start_us, events, first_us, last_us, position) in enumerate(zip(*timing, strict=True)):
+            inside = start_us <= first_us <= last_us < start_us + self.row.interval_us
+            self._require(inside and 0 <= position < 2**63, "a value's time or position is impossible")
+            low_shapes, lows, high_shapes, highs = extremes[at]
+            self._require(not (key.states and (lows or highs)), "a state has numbers")
+            cells[start_us] = Cell(
+                events,
+                first_us,
+                Value(last_us, position, lasts[at]),
+                self._shaped([minima[at], *lows], low_shapes),
+                self._shaped([maxima[at], *highs], high_shapes),
+                totals[at],
+                runs[at],
+            )
+        return cells
+
+    def content(self) -> Content:
+        """Decode the whole row."""
+        columns = {key: self.cells(key) for key in self.column_keys()}
+        for key, cells in columns.items():
+            whole = columns.get(key._replace(opening=False), {})
+            self._require(cells.keys() <= whole.keys(), "a field has only its opening")
+        return Content(columns, self.lost())
+
+    def _shaped(self, values: Sequence[Any], numbers: Sequence[int]) -> Extremes:
+        if self._shapes is None:
+            listed, columns = self._decoded(_SHAPES, self._part(0)), self._index.columns
+            self._require(max(chain(*listed), default=-1) < len(columns), "a shape has an unknown field")
+            self._shapes = [frozenset(columns[number][2] for number in shape) for shape in listed]
+        self._require(len(values) == len(numbers) and max(numbers) < len(self._shapes), "a shape is missing")
+        return tuple(zip(values, map(self._shapes.__getitem__, numbers), strict=True))
+
+    def _numbers(self, part: bytes, count: int) -> list[Sequence[Any]]:
+        present = part[: 2 * count]
+        length = 6 * count + len(present) - present.count(0)
+        self._require(len(part) == 2 * count + 8 * length, "a field has the wrong length")
+        numbers = _unpacked("d", part[2 * count :])
+        further = iter(numbers[6 * count :])
+        optional = [next(further) if each else None for each in present]
+        arrays = [numbers[start : start + count] for start in range(0, 6 * count, count)]
+        return [*arrays, optional[:count], optional[count:]]
+
+    def _part(self, number: int) -> bytes:
+        self._require(number + 1 < len(self._offsets), "a part is missing")
+        return self._inflated(self._offsets[number], self._offsets[number + 1])
+
+    def _inflated(self, start: int, stop: int) -> bytes:
+        inflater = zlib.decompressobj(_RAW_DEFLATE)
+        try:
+            plain = inflater.decompress(self.row.data[start:stop], _MAX_PART_BYTES)
+        except zlib.error as error:
+            raise self._damaged(str(error)) from error
+        self._require(inflater.eof, "a part is cut off or too large")
+        return plain
+
+    def _decoded(self, decoder: msgspec.msgpack.Decoder[Any], plain: bytes) -> Any:
+        try:
+            return decoder.decode(plain)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise self._damaged(str(error)) from error
+
+    def _require(self, holds: bool, otherwise: str) -> None:  # noqa: FBT001 - reads like an assertion
+        if not holds:
+            raise self._damaged(otherwise)
+
+    def _damaged(self, reason: str) -> DatabaseCorrupt:
+        return DatabaseCorrupt(
+            f"The roll-ups that begin at {self.row.start_us} (microseconds since 1970) cannot be read: {reason}. "
+            "Run `shoal verify`, and restore a backup if it finds damage."
+        )

@@ -1,0 +1,233 @@
+"""Merges events into roll-ups. Any division of the events into steps gives the same series, apart from rounding.
+
+The exception is a reading whose time lies between two that an earlier step has merged: it does not change `increase`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
+
+from shoal.model.lost import is_lost
+from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, Row
+from shoal.model.series.increase import Run
+from shoal.model.series.roll_ups import run_start
+from shoal.model.series.roll_ups_codec import (
+    MAX_ROW_BYTES,
+    Cell,
+    Content,
+    Extremes,
+    Key,
+    Reader,
+    RollUp,
+    Shape,
+    encode,
+)
+from shoal.model.series.roll_ups_fields import Reading, admit, describe, dotted_keys, fill, nested_name
+from shoal.model.series.series import Value
+from shoal.model.time.timestamps import happened
+from shoal.types import decode_payload
+
+REPORTED_FIELDS: Final = 100
+EXTREMES: Final = 32
+"""The length limit of `Extremes`. Only an interval with more fields and more shapes than this can exceed it."""
+_NO_SHAPE: Final[Shape] = frozenset()
+
+_Sample = tuple[int, int, Any, Shape]
+"""The time, position and value of a field in one event, and the event's shape."""
+
+
+class Merged(NamedTuple):
+    """The rows to store, and the fields for which they had no room. `left_out` names the first of these."""
+
+    rows: list[RollUp]
+    left_out: tuple[str, ...]
+    left_out_count: int
+
+
+def touched(events: Iterable[Row], interval_us: int) -> list[int]:
+    """Return the starts of the rows that `events` belong to, in time order."""
+    return sorted({run_start(happened(event), interval_us) for event in events})
+
+
+def merge(existing: Iterable[RollUp], events: Iterable[Row], interval_us: int) -> Merged:
+    """Add events of one stream to its rows, and return one new row for each start in `touched`.
+
+    `existing` must include the stored rows with these starts and this interval. Others are ignored. Raises
+    DatabaseCorrupt if one that is needed is damaged.
+    """
+    stored = {row.start_us: row for row in existing if row.interval_us == interval_us}
+    by_row = defaultdict(list)
+    for event in sorted(events, key=lambda event: (happened(event), event[POSITION])):
+        by_row[run_start(happened(event), interval_us)].append(event)
+    rows = []
+    left_out: set[str] = set()
+    for start_us, own in by_row.items():
+        content = Reader(stored[start_us]).content() if start_us in stored else Content({}, {})
+        _add(content, own, interval_us, left_out)
+        rows.append(_fitted(start_us, interval_us, content, left_out))
+    return Merged(rows, tuple(sorted(left_out)[:REPORTED_FIELDS]), len(left_out))
+
+
+def drop_before(row: RollUp, before_us: int) -> RollUp | None:
+    """Return `row` without the intervals that end at or before `before_us`, or None if nothing remains."""
+    if row.end_us <= before_us:
+        return None
+    content, first_us = Reader(row).content(), before_us - before_us % row.interval_us
+    columns = {
+        key: kept
+        for key, cells in content.columns.items()
+        if (kept := {start_us: cell for start_us, cell in cells.items() if start_us >= first_us})
+    }
+    lost = {start_us: count for start_us, count in content.lost.items() if start_us >= first_us}
+    return encode(row.start_us, row.interval_us, Content(columns, lost)) if columns or lost else None
+
+
+def _add(content: Content, events: Sequence[Row], interval_us: int, left_out: set[str]) -> None:
+    """Add `events`, which are in time order, to the content of their row."""
+    decoded = []
+    for event in events:
+        if is_lost(event):
+            start_us = happened(event) // interval_us * interval_us
+            content.lost[start_us] = content.lost.get(start_us, 0) + 1
+        else:
+            decoded.append((event, decode_payload(event[DATA], event[CONTENT_TYPE])))
+    readings = _readings(content, decoded, left_out)
+    admitted = admit(content.columns, readings, left_out)
+    _continue_nested(content, admitted)
+    by_interval = defaultdict(list)
+    for reading in readings:
+        by_interval[reading.clock_us // interval_us * interval_us].append(reading)
+    for start_us, own in by_interval.items():
+        found = _samples(own, admitted)
+        opening = _samples([each for each in own if each.clock_us == start_us], admitted)
+        found.update((key._replace(opening=True), samples) for key, samples in opening.items())
+        for key, samples in found.items():
+            cells = content.columns.setdefault(key, {})
+            cell = _cell(cells.get(start_us), samples, states=key.states)
+            cells[start_us] = _shortened(key, cell, EXTREMES, left_out)
+
+
+def _readings(content: Content, decoded: Sequence[tuple[Row, Any]], left_out: set[str]) -> list[Reading]:
+    dotted = {key.name for key in content.columns if not key.name.startswith("/")}
+    dotted.update(key for _, data in decoded for key in dotted_keys(data))
+    # A dotted path can lead to a value only in the events that have its first step, or all of it, as a key.
+    by_first_step = defaultdict(list)
+    for name in sorted(dotted):
+        by_first_step[name.partition(".")[0]].append(name)
+        by_first_step[name].append(name)
+    readings = []
+    for event, data in decoded:
+        reading = Reading(happened(event), event[POSITION], event[EVENT_TYPE], {}, {})
+        steps = (
+            map(str, range(len(data))) if isinstance(data, list) else data if isinstance(data, dict) else ()
+        )
+        fill(reading, data, [name for step in steps for name in by_first_step.get(step, ())], left_out)
+        readings.append(reading)
+    return readings
+
+
+def _continue_nested(content: Content, admitted: Collection[Key]) -> None:
+    """Begin the column of a new dotted path with what the path has meant so far, which is the nested field."""
+    columns = content.columns
+    for states, _, name, _ in sorted(key for key in admitted if key.event_type is None):
+        if name.startswith("/") or Key(states, None, name) in columns:
+            continue
+        nested = nested_name(name)
+        copies = {
+            key._replace(name=name): dict(cells)
+            for key, cells in columns.items()
+            if (key.states, key.name) == (states, nested)
+        }
+        columns.update(copies)
+        for cells in columns.values() if copies and not states else ():
+            for start_us, cell in cells.items():
+                lows, highs = (
+                    tuple((value, shape | {name} if nested in shape else shape) for value, shape in side)
+                    for side in (cell.lows, cell.highs)
+                )
+                cells[start_us] = cell._replace(lows=lows, highs=highs)
+
+
+def _samples(readings: Sequence[Reading], admitted: Collection[Key]) -> dict[Key, list[_Sample]]:
+    """Sort the values of one interval into their columns."""
+    found: dict[Key, list[_Sample]] = {}
+    plans: dict[tuple[Any, ...], tuple[Shape, list[tuple[str, list[_Sample]]]]] = {}
+    for reading in readings:
+        for states, values in ((False, reading.numbers), (True, reading.states)):
+            if (layout := (states, reading.event_type, *values)) not in plans:
+                keys = (Key(states, each, name) for each in (None, reading.event_type) for name in values)
+                targets = [(key.name, found.setdefault(key, [])) for key in keys if key in admitted]
+                plans[layout] = (_NO_SHAPE if states else frozenset(name for name, _ in targets), targets)
+            shape, targets = plans[layout]
+            for name, samples in targets:
+                samples.append((reading.clock_us, reading.position, values[name], shape))
+    return found
+
+
+def _cell(old: Cell | None, samples: Sequence[_Sample], *, states: bool) -> Cell:
+    """Return the cell of `samples`, which are in time order, together with what `old` holds."""
+    by_shape = defaultdict(list)
+    for _, _, value, shape in samples:
+        by_shape[shape].append(value)
+    lows = [(min(values), shape) for shape, values in by_shape.items()]
+    highs = [(max(values), shape) for shape, values in by_shape.items()]
+    values = [sample[2] for sample in samples]
+    events, first_us, last = len(samples), samples[0][0], Value(*samples[-1][:3])
+    total = 0.0 if states else sum(values)
+    if old is None:
+        run = None if states else Run.of(values)
+    else:
+        run = None if old.run is None else _extended(old, old.run, samples)
+        events, first_us, last = events + old.events, min(first_us, old.first_us), max(last, old.last)
+        total += old.total
+        lows += old.lows
+        highs += old.highs
+    lows.sort(key=itemgetter(0))
+    highs.sort(key=itemgetter(0), reverse=True)
+    return Cell(events, first_us, last, _needed(lows), _needed(highs), total, run)
+
+
+def _extended(old: Cell, run: Run, samples: Sequence[_Sample]) -> Run:
+    """Extend the run of `old` at both ends. It cannot take readings in between."""
+    if before := [sample[2] for sample in samples if sample[0] < old.first_us]:
+        run = Run.of(before).then(run)
+    if after := [sample[2] for sample in samples if sample[:2] > old.last[:2]]:
+        run = run.then(Run.of(after))
+    return run
+
+
+def _needed(ranked: Sequence[tuple[Any, Shape]]) -> Extremes:
+    """Keep each value whose event is the first in `ranked` to have some field, or the first to lack one."""
+    kept = [ranked[0]]
+    in_any = in_all = ranked[0][1]
+    for value, shape in ranked[1:]:
+        if not in_all <= shape <= in_any:
+            kept.append((value, shape))
+            in_any, in_all = in_any | shape, in_all & shape
+    return tuple(kept)
+
+
+def _shortened(key: Key, cell: Cell, most: int, left_out: set[str]) -> Cell:
+    if len(cell.lows) <= most and len(cell.highs) <= most:
+        return cell
+    left_out.add(f"{describe(key._replace(event_type=None))} (together with min_field or max_field)")
+    return cell._replace(lows=cell.lows[:most], highs=cell.highs[:most])
+
+
+def _fitted(start_us: int, interval_us: int, content: Content, left_out: set[str]) -> RollUp:
+    """Encode a row. If it is too large, first give up the further extremes, and then whole columns, states first."""
+    row = encode(start_us, interval_us, content)
+    if len(row.data) <= MAX_ROW_BYTES:
+        return row
+    columns = {
+        key: {at_us: _shortened(key, cell, 1, left_out) for at_us, cell in content.columns[key].items()}
+        for key in sorted(
+            content.columns, key=lambda key: (key.states, key.event_type is not None, key.opening)
+        )
+    }
+    while len((row := encode(start_us, interval_us, Content(columns, content.lost))).data) > MAX_ROW_BYTES:
+        left_out.update(describe(columns.popitem()[0]) for _ in range(1 + len(columns) // 16))
+    return row

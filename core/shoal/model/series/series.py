@@ -1,0 +1,376 @@
+"""Time series of an event field: field paths, reading the values, and grouping them into intervals."""
+
+from __future__ import annotations
+
+import math
+import re
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+
+from shoal.base.tagged import Sum, is_number, read_tag
+from shoal.errors import InvalidRequest
+from shoal.model.encoding.names import check_text
+from shoal.model.encoding.values import escape_key
+from shoal.model.series.calendar import Every
+from shoal.model.series.increase import Run
+from shoal.model.time.timestamps import Span
+
+FIELD_BYTES: Final = 1_024
+INDEX_STEPS: Final = 4
+"""The maximum number of numeric components in a field path.
+
+Each one doubles the work, because SQLite must try the number both as an object key and as an array index.
+"""
+NUMBER_CHARACTERS: Final = 64
+"""A string longer than this is not parsed as a number. The limit bounds the work for each event."""
+STATE_CHARACTERS: Final = 32
+"""The maximum length of a text value (a state, such as `ON`) in a time series."""
+
+_INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
+_BAD_ESCAPE: Final = re.compile(r"~(?![01])")
+_DECIMAL: Final = re.compile(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?")
+
+FieldPath = tuple[str, ...]
+
+
+class DottedPath(FieldPath):
+    """A field path parsed from dotted text. The dots may separate keys, or be part of one key, as in `Temp. C`."""
+
+    __slots__ = ()
+
+
+class Fields(NamedTuple):
+    """The paths at which a series finds its values in each event's data.
+
+    `minimum` and `maximum` are for events that already aggregate several readings. If `states` is true, the values are
+    discrete states (see `state_in`) instead of numbers.
+    """
+
+    value: FieldPath
+    minimum: FieldPath | None = None
+    maximum: FieldPath | None = None
+    states: bool = False
+
+
+class SeriesQuery(NamedTuple):
+    """A request for a series of at most `points` intervals. At least one of `event_type` and `stream_id` is given.
+
+    `every` replaces `points` by intervals of the calendar. `looks_back` marks a search for the last values before
+    another range, in which a roll-up also counts if it began before `since_us`. `whole` is the span that the intervals
+    divide, if the query reads only the rest of it.
+    """
+
+    event_type: str | None
+    stream_id: str | None
+    fields: Fields
+    since_us: int | None
+    until_us: int | None
+    points: int
+    only_sample: bool = False
+    every: Every | None = None
+    increase: bool = False
+    looks_back: bool = False
+    whole: Span | None = None
+
+    def span(self, default: Span) -> Span:
+        """Return the requested time span, taking any missing bound from `default`."""
+        return Span(
+            default.since_us if self.since_us is None else self.since_us,
+            default.until_us if self.until_us is None else self.until_us,
+        )
+
+
+class Value(NamedTuple):
+    """One event's value in a time series. Instances sort by time, then by position.
+
+    `number` is normally a float. In a series of text values, such as "ON" and "OFF", it is a string.
+    """
+
+    clock_us: int
+    position: int
+    number: Any
+
+
+class Summary(NamedTuple):
+    """The minimum, maximum, last value, count and sum of a field over one or more events.
+
+    A field may hold states, such as "on" and "off", instead of numbers. States are compared as text, so `minimum`
+    differs from `maximum` if the state changed. For states, `total` is 0.
+    """
+
+    minimum: Any
+    maximum: Any
+    last: Value
+    events: int
+    total: float
+
+    @property
+    def mean(self) -> float | None:
+        """The mean of the values. None if the values are strings, or if their sum overflows a float."""
+        if isinstance(self.minimum, str) or not math.isfinite(self.total):
+            return None
+        # If all values are equal, return that value, to avoid the rounding error of the sum. Equal extremes alone do
+        # not show that, because they may come from other fields.
+        mean, last = self.total / self.events, self.last.number
+        return last if self.minimum == self.maximum and math.isclose(mean, last) else mean
+
+    def merged(self, other: Summary) -> Summary:
+        """Return a summary that covers the events of `self` and `other`."""
+        return Summary(
+            min(self.minimum, other.minimum),
+            max(self.maximum, other.maximum),
+            max(self.last, other.last),
+            self.events + other.events,
+            self.total + other.total,
+        )
+
+
+class Series(NamedTuple):
+    """A time series, summarised in intervals.
+
+    `points` maps the start of each non-empty interval to the statistics of its values, in time order. `sampled` means
+    that only some of the events were read.
+
+    Two fields help to explain an empty series: `events_without_value` counts the events read, and `numeric_fields`
+    lists the numeric fields of the last event, or without one those of a roll-up.
+
+    If an increase was requested and the series is exact, `runs` has the readings of each interval, and `increases` has
+    what they add. `rolled_up_until_us` and `roll_up_us` are set if roll-ups did not fit into the intervals. `lost`
+    counts the lost events whose placeholders were rolled up within the range.
+
+    Many roll-ups are read in steps. `rest_us` is then the time at which the next step begins.
+    """
+
+    points: dict[int, Summary]
+    interval_us: int
+    sampled: bool
+    events_without_value: int = 0
+    numeric_fields: tuple[str, ...] = ()
+    span: Span | None = None
+    runs: Mapping[int, Run] = MappingProxyType({})
+    increases: Mapping[int, float] = MappingProxyType({})
+    rolled_up_until_us: int | None = None
+    roll_up_us: int | None = None
+    lost: int = 0
+    rest_us: int | None = None
+
+    def then(self, later: Series) -> Series:
+        """Return this step of a series together with the following one."""
+        points, runs = {**self.points, **later.points}, {**self.runs, **later.runs}
+        for start_us in self.points.keys() & later.points.keys():
+            points[start_us] = self.points[start_us].merged(later.points[start_us])
+        for start_us in self.runs.keys() & later.runs.keys():
+            runs[start_us] = self.runs[start_us].then(later.runs[start_us])
+        coarse = max(self, later, key=lambda each: each.roll_up_us or 0)
+        return later._replace(
+            points=points,
+            runs=runs,
+            sampled=self.sampled or later.sampled,
+            events_without_value=0 if points else self.events_without_value + later.events_without_value,
+            numeric_fields=() if points else later.numeric_fields or self.numeric_fields,
+            rolled_up_until_us=coarse.rolled_up_until_us,
+            roll_up_us=coarse.roll_up_us,
+            lost=self.lost + later.lost,
+        )
+
+
+class Intervals(NamedTuple):
+    """Divides the time span `whole` into `points` equal intervals, or by the calendar. The span includes its end."""
+
+    whole: Span
+    points: int
+    every: Every | None = None
+    step: Span | None = None
+
+    @property
+    def span(self) -> Span:
+        """The time that is being read, which is less than `whole` if a series takes several steps."""
+        return self.step or self.whole
+
+    @property
+    def length_us(self) -> int:
+        """The length of each interval, or with `every` the usual length."""
+        if self.every is not None:
+            return self.every.length_us
+        return max(1, -((self.whole.since_us - self.whole.until_us) // self.points))
+
+    def around(self, time_us: int) -> Span:
+        """Return the interval that contains `time_us`. The last one ends with `span`."""
+        since_us, until_us = self.whole.since_us, self.span.until_us
+        if self.every is not None:
+            start_us, last_us = self.every.around(time_us)
+        else:
+            length_us = self.length_us
+            index = min((time_us - since_us) // length_us, self.points - 1)
+            start_us = since_us + index * length_us
+            last_us = until_us if index == self.points - 1 else start_us + length_us - 1
+        return Span(start_us, min(last_us, until_us))
+
+
+def field_path(text: str, name: str) -> FieldPath:
+    """Split a dotted path or a JSON pointer (RFC 6901) into steps.
+
+    Raises InvalidRequest, with `name` as the name of the invalid parameter.
+    """
+    check_text(text, FIELD_BYTES, name)
+    if not text.startswith("/"):
+        steps = text.split(".")
+    elif _BAD_ESCAPE.search(text):
+        raise InvalidRequest(f"{name}: in a JSON pointer, write ~ as ~0 and a key's / as ~1", pointer=name)
+    else:
+        steps = [step.replace("~1", "/").replace("~0", "~") for step in text[1:].split("/")]
+    if sum(map(is_index, steps)) > INDEX_STEPS:
+        raise InvalidRequest(
+            f"{name}: at most {INDEX_STEPS} parts of a field's path may be numbers", pointer=name
+        )
+    return tuple(steps) if text.startswith("/") else DottedPath(steps)
+
+
+def interpretations(path: FieldPath) -> tuple[FieldPath, ...]:
+    """Return the ways to read `path`: as nested fields and, if it is dotted, as one key that contains dots.
+
+    Callers use the first that leads to a non-null value.
+    """
+    return (path, (".".join(path),)) if isinstance(path, DottedPath) and len(path) > 1 else (path,)
+
+
+def is_index(step: str) -> bool:
+    """Whether one component of a field path is a valid array index."""
+    return _INDEX.fullmatch(step) is not None
+
+
+def summary_of(data: Any, fields: Fields, clock_us: int, position: int) -> Summary | None:
+    """The summary of one event, or None if its data has no value in the field."""
+    if fields.states:
+        state = state_in(value_at(data, fields.value))
+        return None if state is None else Summary(state, state, Value(clock_us, position, state), 1, 0.0)
+    paths = (fields.value, fields.minimum, fields.maximum)
+    value, minimum, maximum = (None if path is None else number_at(data, path) for path in paths)
+    if value is None:
+        return None
+    last = Value(clock_us, position, value)
+    return Summary(
+        value if minimum is None else minimum, value if maximum is None else maximum, last, 1, value
+    )
+
+
+def number_at(data: Any, path: FieldPath) -> float | None:
+    """The number at a path in the data of an event, or None if there is none. See `number_in`."""
+    return number_in(value_at(data, path))
+
+
+def value_at(data: Any, path: FieldPath) -> Any:
+    """Return the value at `path` in an event's data, or None if there is none.
+
+    An increment, which is written as `{"$sum": n}`, is returned as n.
+    """
+    for steps in interpretations(path):
+        if (value := _follow(data, steps)) is not None:
+            tag = read_tag(value)
+            return tag.value if isinstance(tag, Sum) else value
+    return None
+
+
+def is_null_at(data: Any, path: FieldPath) -> bool:
+    """Whether the field at `path` is present in an event's data, and is null."""
+    for *steps, last in filter(None, interpretations(path)):
+        parent = _follow(data, tuple(steps))
+        in_array = isinstance(parent, list) and is_index(last) and int(last) < len(parent)
+        if (in_array or (isinstance(parent, dict) and last in parent)) and _follow(parent, (last,)) is None:
+            return True
+    return False
+
+
+def _follow(data: Any, steps: FieldPath) -> Any:
+    for step in steps:
+        if isinstance(data, dict):
+            data = data.get(step)
+        elif isinstance(data, list) and is_index(step) and int(step) < len(data):
+            data = data[int(step)]
+        else:
+            return None
+    return data
+
+
+def numeric_fields(data: Any) -> Iterator[str]:
+    """Yield the name of each numeric field in `data`."""
+    return (field_name(steps) for steps, value in leaves(data) if number_in(value) is not None)
+
+
+def leaves(data: Any, steps: FieldPath = ()) -> Iterator[tuple[FieldPath, Any]]:
+    """Yield the path and the value of each field in `data` that is neither an object nor an array."""
+    value = value_at(data, ()) if steps and isinstance(data, dict) else data
+    if isinstance(value, dict | list):
+        for key, each in data.items() if isinstance(data, dict) else enumerate(data):
+            yield from leaves(each, (*steps, str(key)))
+    elif steps:
+        yield steps, value
+
+
+def field_name(steps: FieldPath) -> str:
+    """Write a path in the syntax that `field_path` parses."""
+    plain = all(step and "." not in step and "/" not in step for step in steps)
+    return ".".join(steps) if plain else "".join(f"/{escape_key(step)}" for step in steps)
+
+
+def state_in(value: Any) -> str | None:
+    """Return the label under which a boolean or short string is charted, such as "true" or "ON".
+
+    Returns None for any other value.
+    """
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    is_short = isinstance(value, str) and 0 < len(value) <= STATE_CHARACTERS
+    return value if is_short and "\0" not in value else None
+
+
+def number_in(value: Any) -> float | None:
+    """Convert a value to a finite number for series and alarms. Return None if that is not possible.
+
+    Booleans become 1 and 0. A string must be a plain decimal number in ASCII, so "NaN" and "1,500" are rejected.
+    """
+    if isinstance(value, bool):
+        return float(value)
+    if isinstance(value, str):
+        if len(value) > NUMBER_CHARACTERS or not _DECIMAL.fullmatch(value.strip(" \t\r\n")):
+            return None
+        value = float(value)
+    return float(value) if is_number(value) and abs(value) <= sys.float_info.max else None
+
+
+# -- sampling, when there are too many events to read them all -------------------------------------
+
+_GOLDEN_RATIO: Final = (1 + 5**0.5) / 2
+
+
+def spread(ranges: Sequence[range], weights: Sequence[int], count: int) -> list[int]:
+    """Pick about `count` integers from `ranges`, spaced evenly within each range.
+
+    `weights` gives each range's relative share of the picks.
+    """
+    total = sum(weights) or 1
+    found: list[int] = []
+    for keys, weight in zip(ranges, weights, strict=True):
+        share = min(len(keys), -(-count * weight // total))
+        for part in range(share):
+            # Shift each pick by a varying amount. If several devices append in turn, evenly spaced picks could all come
+            # from the same device.
+            offset = len(found) * _GOLDEN_RATIO % 1
+            found.append(keys[int((part + offset) * len(keys) / share)])
+    return found
+
+
+def spread_over_time(known: Sequence[tuple[int, int]], span: Span, count: int) -> list[int]:
+    """Pick about `count` database keys whose events are likely to be evenly spaced over the time range `span`.
+
+    Event times are estimated by interpolating `known`, a list of (key, time) pairs sorted by key.
+    """
+    gaps, durations = [], []
+    for (low, low_us), (high, high_us) in pairwise(known):
+        first_us, last_us = sorted((low_us, high_us))
+        gaps.append(range(low + 1, high))
+        durations.append(max(0, min(last_us, span.until_us) - max(first_us, span.since_us) + 1))
+    return spread(gaps, durations, count)

@@ -1,0 +1,215 @@
+"""Puts a series together from the values of events and from roll-ups, which hold those of removed events."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain, pairwise
+from operator import attrgetter
+from typing import NamedTuple
+
+from shoal.model.series.blocks import Blocks, Values
+from shoal.model.series.increase import Run
+from shoal.model.series.series import Intervals, Series, SeriesQuery, Summary, Value
+from shoal.model.time.timestamps import Span
+
+
+class RolledUp(NamedTuple):
+    """The values of a field in one interval of a roll-up.
+
+    `openings()` yields the intervals of the same row, each with only the values that are dated exactly at its start.
+    """
+
+    start_us: int
+    length_us: int
+    first_us: int
+    summary: Summary
+    run: Run | None
+    openings: Callable[[], Iterator[RolledUp]]
+
+
+class Cached(NamedTuple):
+    """Blocks of values, and the function that loads the values of one of them."""
+
+    blocks: Blocks
+    load: Callable[[int], Values]
+
+
+class _Readings(NamedTuple):
+    """Readings of a counter. `load` returns them one by one, and is None if they were rolled up."""
+
+    first_us: int
+    last: Value
+    run: Run | None
+    load: Callable[[], Values] | None
+
+
+def _only_first(part: RolledUp) -> RolledUp | None:
+    """Reduce a rolled-up interval to its first value. That of a state is known only if the state did not change."""
+    if part.run is None and part.summary.minimum != part.summary.maximum:
+        return None
+    value = part.summary.minimum if part.run is None else part.run.first
+    return part._replace(summary=Summary(value, value, Value(part.first_us, 0, value), 1, 0.0))
+
+
+class Timeline:
+    """Collects the points of one series. Its memory grows with the intervals, not with the values."""
+
+    def __init__(self, query: SeriesQuery, span: Span, step: Span) -> None:
+        """`span` is the query's range with its defaults, and `step` is the part of it that is read now."""
+        if query.every is not None:
+            query.every.check(span)
+        self.intervals = Intervals(query.whole or span, query.points, query.every, step)
+        self._query = query
+        self._length_us = self.intervals.length_us
+        self._points: dict[int, Summary] = {}
+        self._runs: dict[int, Run] = {}
+        self._interval = Span(0, -1)
+        self._reached: tuple[float, int] = (-math.inf, 0)
+        self._roll_up_us = 0
+        self.events_from_us: float = -math.inf
+        """No event of the series is earlier. `series` sets this before it takes the first roll-up."""
+
+    def add(self, summaries: Iterable[Summary]) -> None:
+        """Add summaries that each lie within one interval. They do not count towards an increase."""
+        for summary in summaries:
+            self._add(summary.last.clock_us, summary)
+
+    def series(
+        self,
+        rolled_up: Iterable[RolledUp],
+        cached: Sequence[Cached],
+        loose: Sequence[Values],
+        *,
+        sampled: bool,
+    ) -> Series:
+        """Add these values, and return the result. For an increase, `rolled_up` must be sorted by `first_us`."""
+        for blocks, load in cached:
+            self.add(blocks.summaries(self.intervals, load))
+        for values in loose:
+            self.add(values.summaries(self.intervals))
+        firsts_us = chain(*(each.blocks.first_us[:1] for each in cached), *(each.times_us for each in loose))
+        self.events_from_us = min(firsts_us, default=math.inf)
+        placed = filter(None, map(self._place, rolled_up))
+        if self._query.increase and not sampled:
+            kept = (Cached(Blocks.of([each]), [each].__getitem__) for each in loose if each.values)
+            sources = (
+                (_Readings(each.first_us, each.summary.last, each.run, None) for each in placed),
+                *map(self._readings, chain(cached, kept)),
+            )
+            self._count(heapq.merge(*sources, key=attrgetter("first_us")))
+        else:
+            for _ in placed:
+                pass
+        whole, step = self.intervals.whole, self.intervals.span
+        return Series(
+            dict(sorted(self._points.items())),
+            self._length_us,
+            sampled,
+            span=whole,
+            rest_us=step.until_us + 1 if step.until_us < whole.until_us else None,
+            runs=self._runs,
+            roll_up_us=self._roll_up_us or None,
+        )
+
+    def around(self, time_us: int) -> Span:
+        """Like `Intervals.around`, but quick for times that follow each other."""
+        if not self._interval.has(time_us):
+            self._interval = self.intervals.around(max(time_us, self.intervals.span.since_us))
+        return self._interval
+
+    def _add(self, time_us: int, summary: Summary) -> None:
+        start_us = self.around(time_us).since_us
+        known = self._points.get(start_us)
+        self._points[start_us] = summary if known is None else known.merged(summary)
+
+    def _place(self, whole: RolledUp) -> RolledUp | None:
+        """Add a rolled-up interval to the point in which its first value lies, and return what was added."""
+        since_us, until_us = self.intervals.span
+        if whole.start_us > until_us or whole.start_us + whole.length_us <= since_us:
+            return None
+        part: RolledUp | None = whole
+        last_us, looks_back = whole.summary.last.clock_us, self._query.looks_back
+        if last_us < since_us or whole.first_us > until_us:
+            part, fits = None, True
+        elif whole.start_us == until_us < last_us:
+            # A range includes its end, so an aligned one has the values at the very start of the next roll-up.
+            part, fits = next((each for each in whole.openings() if each.start_us == until_us), None), True
+        elif looks_back:
+            fits = last_us <= until_us
+            part = whole if fits or self._query.increase else _only_first(whole)
+        elif whole.first_us < since_us:
+            part, fits = (
+                None,
+                False,
+            )  # It belongs to the range before, and adjacent ranges must not both count it.
+        else:
+            start_us, end_us = self.around(whole.first_us)
+            fits = (
+                last_us <= until_us
+                and start_us <= max(whole.start_us, since_us)
+                and end_us >= min(whole.start_us + whole.length_us - 1, until_us)
+            )
+        # The last interval includes its end, so a single one is a microsecond longer than its stated length.
+        if not fits or (whole.length_us > self._length_us + 1 and not looks_back):
+            self._roll_up_us = max(self._roll_up_us, whole.length_us)
+        if part is not None:
+            self._add(part.first_us, part.summary)
+        return part
+
+    def _readings(self, cached: Cached) -> Iterator[_Readings]:
+        blocks, (since_us, until_us) = cached.blocks, self.intervals.span
+        for index in range(bisect_left(blocks.last_us, since_us), bisect_right(blocks.first_us, until_us)):
+            first_us = blocks.first_us[index]
+            last = Value(blocks.last_us[index], blocks.last_positions[index], blocks.last_values[index])
+            run = Run(*blocks.runs[index]) if first_us >= since_us else None
+            yield _Readings(first_us, last, run, partial(cached.load, index))
+
+    def _count(self, parts: Iterable[_Readings]) -> None:
+        """Reduce the readings of each interval to a run. Parts overlap in time if events came late."""
+        waiting: list[tuple[int, int, float]] = []
+        for part, following in pairwise(chain(parts, [None])):
+            if part is None:
+                break
+            next_us = math.inf if following is None else following.first_us
+            if part.load is None:
+                self._count_rolled_up(part)
+            elif (
+                part.run is not None
+                and not waiting
+                and self._reached[0] < part.first_us
+                and part.last.clock_us < min(next_us, self.around(part.first_us).until_us + 1)
+            ):
+                self._extend(part.first_us, part.run, part.last)
+            else:
+                waiting += zip(*part.load()[:3], strict=True)
+                waiting.sort()
+            if ready := bisect_left(waiting, (next_us,)):
+                self._count_singly(waiting[:ready])
+                del waiting[:ready]
+
+    def _count_rolled_up(self, part: _Readings) -> None:
+        if part.run is not None and part.first_us >= self._reached[0]:
+            self._extend(part.first_us, part.run, part.last)
+        elif part.last[:2] > self._reached:
+            # It overlaps a roll-up of another length, so only its last reading has a known place.
+            self._extend(part.first_us, Run.of([part.last.number]), part.last)
+
+    def _count_singly(self, readings: Sequence[tuple[int, int, float]]) -> None:
+        """Count sorted readings. A late one in the midst of rolled-up readings has no known place, and is left out."""
+        since_us, until_us = self.intervals.span
+        start = max(bisect_left(readings, (since_us,)), bisect_right(readings, (*self._reached, math.inf)))
+        while start < len(readings) and (time_us := readings[start][0]) <= until_us:
+            stop = bisect_left(readings, (self.around(time_us).until_us + 1,), start)
+            run = Run.of([each[2] for each in readings[start:stop]])
+            self._extend(time_us, run, Value(*readings[stop - 1]))
+            start = stop
+
+    def _extend(self, time_us: int, run: Run, last: Value) -> None:
+        start_us = self.around(time_us).since_us
+        known = self._runs.get(start_us)
+        self._runs[start_us] = run if known is None else known.then(run)
+        self._reached = last[:2]

@@ -1,0 +1,164 @@
+"""Finds out what a field is from its name, with the table of well-known names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from shoal.model.series.latest import LatestField
+from shoal.model.series.series import field_path
+from shoal.sensors import well_known as table
+from shoal.sensors.topics import Topic, last_name, readable
+from shoal.sensors.well_known import Known
+
+BARE: Final = "value"
+"""The field in which a payload is stored that is no JSON object."""
+
+_WORD_BREAK: Final = re.compile(r"(?<=[a-z]{2})(?=[A-Z][a-z])")
+_CHANNEL: Final = re.compile(r"(?:_l?\d+|(?<=[a-z])\d+|_[abc]|_left|_right|_center)\Z")
+_SHELLY_OUTPUT: Final = re.compile(r"(?:switch|cover|light):\d+")
+_SHELLY_METER: Final = re.compile(r"(?:switch|cover|light|pm1|em1):\d+")
+_LISTED_ITEMS: Final = 4
+"""Later items of an array rank low, so that a long array cannot displace other fields."""
+
+
+class Guess(NamedTuple):
+    """What a field's name says. `is_exact` means that the table has the whole name, and `key` is that name."""
+
+    known: Known
+    label: str
+    key: str
+    is_exact: bool
+
+
+class Surroundings(NamedTuple):
+    """A stream's id, what the id says, and the latest values of all its fields."""
+
+    stream_id: str
+    topic: Topic
+    values: Mapping[str, float | bool | str]
+
+
+def guess(field: LatestField, stream: Surroundings) -> Guess:
+    """Return what the name of a field says, given the stream that it is in."""
+    kind = "binary" if field.kind == "number" and field.value in {0, 1} else field.kind
+    steps = tuple(field_path(field.field, "field"))
+    if field.field != BARE:
+        found = _by_name(steps, kind)
+    elif (found := _by_name((field.type,), kind)).known.rank >= table.NUMBER:
+        found = _by_name((last_name(stream.stream_id) or BARE,), kind)
+        if "/" not in stream.stream_id and not found.is_exact:
+            found = _by_name(steps, kind)
+    # Shelly names the component either in the topic or in the message.
+    components = (stream.topic.part, *steps[:-1])
+    known = found.known._replace(unit=found.known.unit or _unit(found.key, field, stream, components))
+    if _is_diagnostic(found, field, stream, components):
+        known = known._replace(rank=max(known.rank, table.DIAGNOSTIC + 20))
+    elif found.key == "gas" and field.kind == "number" and stream.topic.publisher == "zigbee2mqtt":
+        known = table.CLASSES_OF_NUMBERS["gas"]
+    return found._replace(known=known)
+
+
+def _unit(key: str, field: LatestField, stream: Surroundings, components: tuple[str, ...]) -> str | None:
+    if field.kind != "number":
+        return None
+    for name, (keys, units) in table.TASMOTA_UNITS.items():
+        if key in keys and name in stream.values:
+            return units.get(str(stream.values[name]))
+    publisher = "shelly2" if any(map(_SHELLY_METER.fullmatch, components)) else stream.topic.publisher
+    return table.UNITS_OF_PUBLISHERS.get(publisher, {}).get(key)
+
+
+def _is_diagnostic(
+    found: Guess, field: LatestField, stream: Surroundings, components: tuple[str, ...]
+) -> bool:
+    """Whether the circumstances make a diagnostic of a field that is none by its name."""
+    if found.known.rank >= table.DIAGNOSTIC:
+        return False
+    if str(field.value).lower() in {"online", "offline"}:
+        return True
+    if stream.topic.is_diagnostic or {"UptimeSec", "LoadAvg"} <= stream.values.keys():
+        return not re.fullmatch(r"POWER\d*", field.field)
+    if found.key == "voltage":  # that of the battery, unless the device is a meter
+        names = stream.values.keys()
+        return bool(names & {"battery", "battery_low"}) and not names & {"power", "current"}
+    return found.key in {"tc", "tf", "source"} and any(map(_SHELLY_OUTPUT.fullmatch, components))
+
+
+@lru_cache(maxsize=2_048)
+def _by_name(steps: tuple[str, ...], kind: str) -> Guess:
+    names = [*steps]
+    items: list[str] = []
+    while len(names) > 1 and (names[-1].isdecimal() or names[-1] == BARE):
+        items.insert(0, names.pop())
+    items = [each for each in items if each != BARE]
+    *parents, key = map(_key, names)
+    known = _exact(key, names[-2] if parents else "", kind)
+    is_exact = known is not None
+    known = known or _similar(key, kind)
+    if known.rank < table.DIAGNOSTIC and any(
+        each.rstrip("_0") in table.DIAGNOSTIC_OBJECTS for each in parents
+    ):
+        known = known._replace(rank=table.OTHER_DIAGNOSTIC)
+    if any(len(each) > 1 or int(each) >= _LISTED_ITEMS for each in items):
+        known = known._replace(rank=max(known.rank, table.MINOR))
+    # An unknown name, such as `x` or `total`, means little without the key of its object.
+    own = names[-1:] if is_exact else [each for each in names if each != "params"][-2:] or names
+    label = known.label or readable(" ".join(map(_words, own))).strip() or "Value"
+    return Guess(known, " ".join((label, *items)), key, is_exact)
+
+
+def _exact(key: str, parent: str, kind: str) -> Known | None:
+    if kind in {"number", "binary"}:
+        if parent == "ENERGY" and key in table.TASMOTA_ENERGY:
+            return table.TASMOTA_ENERGY[key]
+        if known := table.NUMBERS.get(f"{_key(parent)}.{key}") or table.NUMBERS.get(key):
+            return known
+    if (kind != "number" or key == "battery_ok") and key in table.STATES:
+        return table.STATES[key]
+    return Known(table.OTHER_DIAGNOSTIC) if key in table.DIAGNOSTICS else None
+
+
+def _similar(key: str, kind: str) -> Known:
+    """Judge a name by its parts: a unit at its end, the number of a channel, or its last word."""
+    is_number = kind in {"number", "binary"}
+    stem, unit = _without_unit(key) if is_number else (key, None)
+    if unit and (known := _exact(stem, "", kind)):
+        # A battery's level has the label "Battery", and its voltage must not.
+        return known._replace(
+            unit=unit, label=None if known is table.BATTERY and unit != "%" else known.label
+        )
+    stem = _CHANNEL.sub("", stem)
+    if known := _exact(stem, "", kind):
+        return known._replace(label=None, unit=unit or known.unit, rank=known.rank + 1)
+    last = stem.rpartition("_")[2]
+    # Words are left out, because the rest of the name may reverse them, as in `no_motion`.
+    if (
+        (known := _exact(last, "", kind))
+        and not table.NUMBER <= known.rank < table.DIAGNOSTIC
+        and last != "current"
+    ):
+        return Known(known.rank + 5, unit=unit, counter=known.counter and last == "energy")
+    return Known(table.MEASUREMENT if unit else table.NUMBER if is_number else table.OTHER, unit=unit)
+
+
+def _without_unit(key: str) -> tuple[str, str | None]:
+    for suffix, unit in table.SUFFIXES.items():
+        if f"_{key}".endswith(f"_{suffix}"):
+            return key.removesuffix(suffix).rstrip("_"), unit
+    stem, _, letters = key.rpartition("_")
+    quantity = _CHANNEL.sub("", stem).rpartition("_")[2]
+    short = table.SHORT_SUFFIXES.get(f"{quantity}_{letters}")
+    return (stem, short) if short else (key, None)
+
+
+def _key(name: str) -> str:
+    """Return a name as the table spells it: in lower case, with underscores between its words."""
+    return "_".join(re.findall(r"[^\W_]+", _WORD_BREAK.sub("_", name).lower()))
+
+
+def _words(name: str) -> str:
+    first, *others = _WORD_BREAK.split(name)
+    return " ".join((first.lower() if first.startswith("POWER") else first, *map(str.lower, others)))

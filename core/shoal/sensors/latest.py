@@ -1,0 +1,25 @@
+"""Reads the latest values of a store's sensors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from shoal.model.descriptions.types import Override
+from shoal.sensors.shown import ShownStream, needed_fields, shown
+from shoal.store.common.ports import Scope
+from shoal.store.local import LocalStore
+
+
+async def read_latest(
+    store: LocalStore, stream_ids: Sequence[str], scope: Scope, *, overridden: bool = True
+) -> list[ShownStream]:
+    """Return the latest values of streams that `LocalScans.stream_ids` has found, and how to show them."""
+    if not stream_ids:
+        return []
+    index = await store.descriptions.index()
+    chosen = index.overrides if overridden else {}
+    layers = {name: (index.described(name), chosen.get(name, Override())) for name in stream_ids}
+    needed = {name: needed_fields(*each) for name, each in layers.items()}
+    found = await store.scans.latest(stream_ids, scope, needed)
+    return await asyncio.to_thread(lambda: [shown(each, *layers[each.stream_id]) for each in found])

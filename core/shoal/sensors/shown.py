@@ -1,0 +1,270 @@
+"""Decides how a stream is shown. An admin's override wins over the sensor's description, and that over the table."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Final, NamedTuple, TypeVar
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import asdict, replace
+
+from shoal.model.descriptions.types import FieldDescription, FieldOverride, Override, StreamDescription
+from shoal.model.series.latest import LatestField, LatestStream
+from shoal.model.series.series import field_path
+from shoal.sensors import well_known as table
+from shoal.sensors.guesses import BARE, Guess, Surroundings, guess
+from shoal.sensors.topics import Topic, readable, series_names, topic_of
+from shoal.sensors.well_known import Known
+
+T = TypeVar("T")
+
+MAX_FIELDS: Final = 24
+"""The maximum number of fields for each stream in a list of streams."""
+_NOTHING_SAID: Final = FieldDescription()
+_ONLY_DIAGNOSTIC: Final = FieldDescription(diagnostic=True)
+_NOTHING_SET: Final = FieldOverride()
+_STATE_PAIRS: Final = (("true", "false"), ("1", "0"), ("ON", "OFF"), ("on", "off"))
+
+
+class ShownField(LatestField, frozen=True, kw_only=True):
+    """The latest value of a field in the events of one type, the time of that value, and how to show it.
+
+    `interval_us` is the median time between the field's recent values, or null if that is not known. `regular` means
+    that the values come at a steady pace. Otherwise the sender probably reports only changes.
+
+    `unit` is null unless it is certain. A lower `rank` comes first. A `diagnostic` is about the sensor itself, and a
+    `counter` grows with consumption. `words` maps states to what they mean. `warning` appears while it applies.
+    """
+
+    label: str
+    unit: str | None
+    rank: int
+    diagnostic: bool
+    counter: bool
+    words: dict[str, str] | UnsetType = UNSET
+    warning: str | UnsetType = UNSET
+
+
+class ShownStream(LatestStream, frozen=True, kw_only=True):
+    """A stream with its latest values, the most important first.
+
+    `title` is the stream's id unless a better one is known. `device` appears if the name of the device is known.
+    `hidden` means that an admin has taken the stream off the page.
+
+    `time` and `epoch_us` say when its latest event happened, and `first_epoch_us` says when its first event happened.
+    `sampled` is true if the search was incomplete, because too many events were stored out of time order. The stream
+    may then have newer values than those shown. `lost` appears if damage has destroyed some of the stream's newest
+    events, and is their number. An event that is dated after its arrival counts with its arrival time.
+
+    `omitted_fields` appears if the list `fields` was shortened, and is the number of fields that it lacks. Ask with
+    `stream` to get them all. `incomplete` appears if the stream may have further fields: it is `indexing` while the
+    node still reads the stream's older events, and `too_many_fields` if there are more than the node keeps track of.
+    """
+
+    fields: list[ShownField]  # type: ignore[assignment]  # the list is never changed
+    title: str
+    group: str | None
+    hidden: bool
+    device: str | UnsetType = UNSET
+    omitted_fields: int | UnsetType = UNSET
+
+
+class Heading(NamedTuple):
+    """The names of a stream."""
+
+    title: str
+    group: str | None
+    device: str | None
+
+
+def heading(stream_id: str, said: StreamDescription, override: Override) -> Heading:
+    """Return the names of a stream. Each word in them is from the id, the description or the override."""
+    topic = topic_of(stream_id)
+    device = said.device_name or _device(topic)
+    is_whole_device = topic.part == "SENSOR" or (topic.publisher, topic.part) == ("shelly1", "status")
+    part = "" if is_whole_device else topic.part.removeprefix("sensor/").removesuffix(":0")
+    if topic.part == "STATE" and any(each.quantity == "switch" for each in said.fields.values()):
+        part = "switch"
+    endpoint = _endpoint(said)
+    part = endpoint or part
+    part = " ".join(part.lower().replace("_", " ").replace("/", " ").split())
+    if [*said.fields] == [BARE] or (len(said.fields) == 1 and not device):
+        (field,) = said.fields.values()
+        part = field.label or part or (field.quantity or "").replace("_", " ")
+    if not device or part.casefold().startswith(device.casefold()):
+        title = readable(part) if part and not device and part.islower() else part
+    else:
+        title = f"{device} {part}".strip()
+    if topic.publisher == "zigbee2mqtt" or _is_zigbee(said):
+        # The upper levels of a device's name usually name the room.
+        name = topic.device.removesuffix(f"/{endpoint}") or device or ""
+        group = readable(name.rpartition("/")[0]) if "/" in name else None
+    else:
+        group = device if topic.publisher or BARE in said.fields else None
+    if not title and (series := series_names(stream_id)):
+        title, group = series
+    return Heading(
+        override.title or said.title or title or stream_id,
+        _first(override.group, said.group or group or "") or None,
+        device,
+    )
+
+
+def _is_zigbee(said: StreamDescription) -> bool:
+    return (said.device or "").startswith("zigbee2mqtt_")
+
+
+def _endpoint(said: StreamDescription) -> str:
+    """Zigbee2MQTT repeats each light or cover of a device that has several on a topic below the device's."""
+    parent, _, last = (said.topic or "").rpartition("/")
+    is_below = parent.endswith(f"/{said.device_name}") and last != said.device_name
+    return last if is_below and _is_zigbee(said) else ""
+
+
+def _device(topic: Topic) -> str | None:
+    name = topic.device.replace("-", " ") if topic.publisher == "esphome" else topic.device
+    return readable(name) if name else None
+
+
+def needed_fields(said: StreamDescription, override: Override) -> set[str]:
+    """Return the fields that `shown` needs even if their values look like ids, times or constant labels."""
+    # A description that only marks a diagnostic does not make a time or an id worth showing.
+    described = (name for name, each in said.fields.items() if each != _ONLY_DIAGNOSTIC)
+    return {*described, *override.fields, *table.TASMOTA_UNITS}
+
+
+def shown(stream: LatestStream, said: StreamDescription, override: Override) -> ShownStream:
+    """Describe a stream and its fields, and sort the fields by their importance."""
+    values = {each.field: each.value for each in reversed(stream.fields)}
+    around = Surroundings(stream.stream_id, topic_of(stream.stream_id), values)
+    fields = [
+        _field(
+            each,
+            around,
+            said.fields.get(each.field, _NOTHING_SAID),
+            override.fields.get(each.field, _NOTHING_SET),
+        )
+        for each in stream.fields
+        if each.field not in table.TASMOTA_UNITS
+    ]
+    fields = sorted(_told_apart(fields, override), key=lambda each: (each.diagnostic, each.rank))
+    title, group, device = heading(stream.stream_id, said, override)
+    return ShownStream(
+        **asdict(stream) | {"fields": fields},
+        title=title,
+        group=group,
+        hidden=bool(override.hidden),
+        device=device or UNSET,
+    )
+
+
+def shortened(stream: ShownStream) -> ShownStream:
+    """Return `stream` with its `MAX_FIELDS` most important fields, which include those with a warning."""
+    omitted = len(stream.fields) - MAX_FIELDS
+    if omitted <= 0:
+        return stream
+    first = sorted(range(len(stream.fields)), key=lambda at: at > 0 and not stream.fields[at].warning)
+    return replace(
+        stream, fields=[stream.fields[at] for at in sorted(first[:MAX_FIELDS])], omitted_fields=omitted
+    )
+
+
+def _field(
+    field: LatestField, around: Surroundings, said: FieldDescription, override: FieldOverride
+) -> ShownField:
+    guessed = guess(field, around)
+    known, label = _with_quantity(field, guessed, said)
+    unit = _first(override.unit, _first(said.unit, known.unit))
+    diagnostic = _first(said.diagnostic, known.rank >= table.DIAGNOSTIC)
+    diagnostic = _first(override.diagnostic, diagnostic and override.rank is None)
+    rank = table.MEASUREMENT if known.rank == table.NUMBER and said.unit else known.rank
+    if diagnostic != (rank >= table.DIAGNOSTIC):
+        rank = table.OTHER_DIAGNOSTIC if diagnostic else table.MINOR
+    words = _words(field, known, said)
+    # Theengs names an entity after its model and its field, as in `LYWSD03MMC-hum`.
+    is_generated = guessed.is_exact and (said.label or "").endswith(f"-{field.field}")
+    return ShownField(
+        **asdict(field),
+        label=override.label or (label if is_generated else said.label or label),
+        unit=unit or None,
+        rank=_first(override.rank, rank),
+        diagnostic=diagnostic,
+        counter=field.kind == "number" and _first(override.counter, _first(said.counter, known.counter)),
+        words=words or UNSET,
+        warning="low battery" if _is_low(field, known, unit, words) else UNSET,
+    )
+
+
+def _with_quantity(field: LatestField, guessed: Guess, said: FieldDescription) -> tuple[Known, str]:
+    """Choose between what the field's name says and what its quantity says. Returns the choice and a label."""
+    is_number = field.kind == "number" and said.on is None
+    quantity = said.quantity or ""
+    known = (table.CLASSES_OF_NUMBERS if is_number else table.CLASSES_OF_STATES).get(quantity)
+    # A name such as `device_temperature` says more than its class. The class of a calculated value, such as a
+    # percentage made from `battery_ok`, does not fit the field.
+    if guessed.is_exact and (said.unit == "" or (is_number and field.field != BARE)):
+        return guessed.known, guessed.label
+    label = readable(quantity) if quantity and field.field == BARE else guessed.label
+    if known is None:
+        return guessed.known, label
+    return known._replace(unit=guessed.known.unit), (known.label or label) if field.field == BARE else label
+
+
+def _words(field: LatestField, known: Known, said: FieldDescription) -> dict[str, str]:
+    if known.words is None:
+        return said.words or {}
+    if said.on is not None and said.off is not None and said.unit != "":
+        states: tuple[str, ...] = (said.on, said.off)
+    else:
+        state = _state(field)
+        states = next((pair for pair in _STATE_PAIRS if state in pair), ())
+        if known.inverted:
+            # `contact: true` is closed, but a contact that is `ON` may be either.
+            states = () if field.kind == "text" and state not in {"true", "false"} else states[::-1]
+    return dict(zip(states, known.words, strict=False)) | (said.words or {})
+
+
+def _state(field: LatestField) -> str:
+    if isinstance(field.value, str):
+        return field.value
+    return str(field.value).lower() if isinstance(field.value, bool) else f"{field.value:g}"
+
+
+def _is_low(field: LatestField, known: Known, unit: str | None, words: dict[str, str]) -> bool:
+    if known.words == table.LOW:
+        # rtl_433 may give `battery_ok` as a level between 0 and 1.
+        is_level = known.inverted and field.kind == "number"
+        return (
+            float(field.value) * 100 <= table.LOW_BATTERY_PERCENT
+            if is_level
+            else words.get(_state(field)) == "low"
+        )
+    if known.label != table.BATTERY.label or field.kind != "number":
+        return False
+    level = float(field.value)
+    # Without a unit, a number such as 3.1 is probably a voltage.
+    return (unit == "%" or (unit is None and level.is_integer())) and 0 <= level <= table.LOW_BATTERY_PERCENT
+
+
+def _told_apart(fields: list[ShownField], override: Override) -> list[ShownField]:
+    """Add to a label that several fields share the keys in which their names differ, unless an admin chose it."""
+    names: dict[str, set[str]] = defaultdict(set)
+    for each in fields:
+        names[each.label].add(each.field)
+    shared = {
+        label: set.intersection(*({*field_path(name, "field")} for name in alike))
+        for label, alike in names.items()
+        if len(alike) > 1
+    }
+    found = []
+    for each in fields:
+        keys = []
+        if each.label in shared and not override.fields.get(each.field, _NOTHING_SET).label:
+            keys = [key for key in field_path(each.field, "field") if key not in shared[each.label]]
+            keys = [key for key in keys if key.casefold() != each.label.casefold()]
+        found.append(replace(each, label=f"{each.label} ({' '.join(keys)})") if keys else each)
+    return found
+
+
+def _first(preferred: T | None, otherwise: T) -> T:
+    return otherwise if preferred is None else preferred

@@ -1,0 +1,293 @@
+"""Finds streams by their ids, and reads their latest values.
+
+Each SQL statement covers many streams and returns one JSON value. Returning many rows would acquire the GIL once per
+row.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Container, Mapping, Sequence
+from heapq import nlargest
+from itertools import accumulate
+from typing import Final, Literal, NamedTuple
+
+import apsw
+from msgspec import UNSET, UnsetType
+
+from shoal.model.lost import is_lost
+from shoal.model.rows import CLOCK_US, CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
+from shoal.model.series.field_index import Indexed, Sample
+from shoal.model.series.latest import LatestStream, StreamSearch, latest_fields
+from shoal.model.time.timestamps import EARLIEST_US, Span, happened
+from shoal.storage.filters import (
+    VISIBLE,
+    glob,
+    glob_literal,
+    happened_at,
+    scalar,
+    version_after,
+    visible_arguments,
+)
+from shoal.storage.series.field_index import REQUEST_STEPS, payloads_at, update
+from shoal.storage.tables import time_index
+from shoal.store.common.ports import ScanView
+from shoal.types import LOST_MARK, MAX_VERSION, decode_payload, timestamp
+
+RECENT_EVENTS: Final = 16
+SEARCHED_EVENTS: Final = 100_000
+"""One query's budget of events to examine when it looks for the newest events of streams.
+
+Only streams whose event times are out of order need this search. Those streams share the budget equally.
+"""
+MIN_SEARCHED_EVENTS: Final = 2_048
+"""The smallest search budget that a stream gets, however many streams share `SEARCHED_EVENTS`."""
+RECENT_BYTES: Final = 64 * 1024
+"""The maximum amount of event data that is decoded per stream, apart from what its field index needs."""
+_TAIL_STEP: Final = 256
+
+
+class _Event(NamedTuple):
+    """An event without its payload. It sorts like `Sample`, whose first four fields it shares."""
+
+    clock_us: int
+    position: int
+    version: int
+    own_us: int
+    type: str
+    content_type: str | None
+    size: int
+    lost: bool
+
+
+class _Cursor(NamedTuple):
+    """The next event to examine when searching a stream backwards. `recorded_us` is when that event was appended."""
+
+    version: int
+    position: int
+    recorded_us: int
+
+
+class _Window(NamedTuple):
+    """The newest `events` found in one range of a stream's versions, during a backward search.
+
+    `earlier` locates the event just before the range. The other fields describe the whole stream: its current
+    `version`, and the time and position of its first readable event.
+    """
+
+    version: int
+    first_us: int
+    first_position: int
+    events: list[_Event]
+    earlier: _Cursor | None
+
+
+def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch, count: int) -> list[str]:
+    """Return the ids of the first `count` readable streams that match `search`, in ascending order."""
+    arguments = visible_arguments(view) | {
+        # SQLite cannot use an index for a GLOB pattern that is a bound parameter. So also restrict the names to the
+        # range from `start` to `start` + 0xFF. That byte never occurs in UTF-8.
+        "start": max(
+            search.stream_id or "", search.prefix or "", re.split(r"[*?]", search.pattern or "")[0], key=len
+        ),
+        "stream": search.stream_id,
+        "prefix": glob_literal(search.prefix or "") + "*",
+        "pattern": glob(search.pattern or "*"),
+        "words": json.dumps([*map(_containing, search.words)]),
+        "or_ids": json.dumps(search.or_ids),
+        "or_patterns": json.dumps([*map(glob, search.or_patterns)]),
+        "excluded": "" if search.exclude_prefix is None else glob_literal(search.exclude_prefix) + "*",
+        "after": search.after or "",
+        "tail": json.dumps([*{row[STREAM_ID] for row in view.tail}]),
+        "count": count,
+    }
+    matches = (
+        "name >= max(:start, :after) AND name <= ifnull(:stream, :start || x'ff') AND name <> :after "
+        "AND name = ifnull(:stream, name) AND name GLOB :prefix AND name GLOB :pattern "
+        "AND name NOT GLOB :excluded"
+    )
+    if search.words:
+        # Unlike `json_each` itself, the tables `word` and `pattern` are not parsed again for each stream.
+        matches += (
+            " AND (NOT EXISTS (SELECT 1 FROM word WHERE name NOT GLOB word.value)"
+            " OR name IN (SELECT value FROM json_each(:or_ids))"
+            " OR EXISTS (SELECT 1 FROM pattern WHERE name GLOB pattern.value))"
+        )
+    sql = f"""
+        WITH word AS MATERIALIZED (SELECT value FROM json_each(:words)),
+            pattern AS MATERIALIZED (SELECT value FROM json_each(:or_patterns))
+        SELECT json_group_array(name) FROM (
+            SELECT name FROM (
+                SELECT name FROM stream s WHERE {matches}
+                AND EXISTS (SELECT 1 FROM (SELECT s.version) e WHERE {VISIBLE}) ORDER BY name LIMIT :count
+            ) UNION SELECT name FROM (SELECT value AS name FROM json_each(:tail)) WHERE {matches}
+        )
+    """  # noqa: S608 - constants
+    return sorted(json.loads(scalar(connection, sql, **arguments)))[:count]
+
+
+def _containing(word: str) -> str:
+    # SQLite's lower() knows only ASCII, so the pattern lists both cases of each letter.
+    cases = ({each for each in (c, c.lower(), c.upper()) if len(each) == 1} for c in word)
+    return (
+        "*" + "".join(f"[{''.join(each)}]" if len(each) > 1 else glob_literal(*each) for each in cases) + "*"
+    )
+
+
+def latest(
+    connection: apsw.Connection,
+    view: ScanView,
+    names: Sequence[str],
+    indexes: Mapping[str, Indexed],
+    needed: Mapping[str, Container[str]],
+) -> list[LatestStream]:
+    """Return the latest values of each named stream that has readable events.
+
+    `indexes` has the field indexes that are cached for `view`, and the others are built here. `needed` has the
+    fields of each stream that count even if they look like ids or labels.
+    """
+    if missing := dict.fromkeys(name for name in names if name not in indexes):
+        indexes = {**indexes, **update(connection, view, missing, REQUEST_STEPS)}
+    tails: dict[str, list[Row]] = defaultdict(list)
+    for row in view.tail:
+        tails[row[STREAM_ID]].append(row)
+    newest = {name: nlargest(RECENT_EVENTS, map(_of_row, tails[name])) for name in names}
+    stored = _windows(connection, view, dict.fromkeys(names, (MAX_VERSION, EARLIEST_US)), RECENT_EVENTS)
+    sampled = _search(connection, view, stored, newest)
+    heads: dict[str, tuple[int, int, int]] = {}
+    decoded: dict[str, list[_Event]] = {}
+    payloads: dict[int, bytes] = {}
+    for name in names:
+        rows, events, window = tails[name], newest[name], stored.get(name)
+        if not events:
+            continue
+        version, first_us = (
+            (0, _of_row(rows[0]).clock_us) if window is None else (window.version, window.first_us)
+        )
+        heads[name] = (
+            rows[-1][VERSION] if rows else version,
+            events[0].clock_us,
+            min(first_us, events[-1].clock_us),
+        )
+        small = [each for each in events if each.size <= RECENT_BYTES]
+        decoded[name] = small[: sum(size <= RECENT_BYTES for size in accumulate(each.size for each in small))]
+        payloads |= {row[POSITION]: row[DATA] for row in rows}
+    payloads |= payloads_at(connection, [each.position for events in decoded.values() for each in events])
+    found = []
+    for name, (version, last_us, first_us) in heads.items():
+        # Work on a copy, because a query may run twice.
+        index = indexes[name].fields.copy() if tails[name] else indexes[name].fields
+        for rows in (tails[name][at : at + _TAIL_STEP] for at in range(0, len(tails[name]), _TAIL_STEP)):
+            index.add(_decoded(_of_row(row), row[DATA]) for row in rows)
+        fields = latest_fields(
+            (_decoded(each, payloads[each.position]) for each in decoded[name]), index, needed.get(name, ())
+        )
+        time_us = max([last_us, *(each.epoch_us for each in fields)])
+        incomplete: Literal["indexing", "too_many_fields"] | UnsetType = UNSET
+        if not indexes[name].is_complete:
+            incomplete = "indexing"
+        elif index.overflow >= index.first:
+            incomplete = "too_many_fields"
+        lost = sum(each.lost for each in newest[name]) or UNSET
+        head = (name, version, timestamp(time_us), time_us, first_us)
+        found.append(LatestStream(*head, fields, name in sampled, lost, incomplete=incomplete))
+    return found
+
+
+def _decoded(event: _Event, data: bytes) -> tuple[str, Sample]:
+    value = decode_payload(data, event.content_type)
+    return event.type, Sample(event.clock_us, event.position, event.version, event.own_us, value)
+
+
+def _search(
+    connection: apsw.Connection, view: ScanView, windows: dict[str, _Window], newest: dict[str, list[_Event]]
+) -> set[str]:
+    """Search further back in each stream, from where its window ends, for events with later times.
+
+    `newest` holds the latest events found in each stream, and is updated in place. Returns the streams whose search
+    stopped early because it reached the limit on examined events.
+    """
+    searched = size = RECENT_EVENTS
+    while True:
+        pending: dict[str, tuple[int, int]] = {}
+        for name, window in windows.items():
+            newest[name] = nlargest(RECENT_EVENTS, [*newest[name], *window.events])
+            oldest_us = newest[name][-1].clock_us
+            if (version := _next_version(connection, name, window, oldest_us)) is not None:
+                pending[name] = version, oldest_us + 1
+        if not pending or searched >= max(MIN_SEARCHED_EVENTS, SEARCHED_EVENTS // len(pending)):
+            return {*pending}
+        size = min(8 * size, time_index.BLOCK)
+        searched += size
+        windows = _windows(connection, view, pending, size)
+
+
+def _next_version(connection: apsw.Connection, name: str, window: _Window, after_us: int) -> int | None:
+    """Find where to continue a backward search for events that happened after `after_us`.
+
+    Return the version of the last such candidate that precedes `window`, or None if there is no candidate.
+    """
+    earlier = window.earlier
+    # No event counts as later than its recording. So once the search reaches an event recorded at or before `after_us`,
+    # neither that event nor any older one can match.
+    if earlier is None or earlier.recorded_us <= after_us:
+        return None
+    ranges = time_index.candidate_ranges(
+        connection, Span(after_us + 1), window.first_position, earlier.position, backward=True
+    )
+    if (last := next(ranges, None)) is None:
+        return None
+    if last.high == earlier.position:
+        return earlier.version
+    return (version_after(connection, name, last.high) or 0) - 1
+
+
+def _of_row(row: Row) -> _Event:
+    own_us = happened(row)
+    times = (min(own_us, row[CLOCK_US]), row[POSITION], row[VERSION], own_us)
+    return _Event(*times, row[EVENT_TYPE], row[CONTENT_TYPE], len(row[DATA]), is_lost(row))
+
+
+def _windows(
+    connection: apsw.Connection, view: ScanView, limits: Mapping[str, tuple[int, int]], size: int
+) -> dict[str, _Window]:
+    """Return a `_Window` for each stream, made from its last `size` stored events. Empty streams are left out.
+
+    `limits` maps each stream to a pair: the highest version to consider, and the earliest event time to include.
+    """
+    own = happened_at(connection)
+    time = f"min({own}, {time_index.CLOCK_US})"
+    readable = (
+        "FROM event e WHERE e.stream = s.id AND e.version BETWEEN s.first AND s.last AND e.position <= :base"
+    )
+    backwards = f"{readable} ORDER BY e.version DESC"
+    first = f"SELECT json_array({time}, e.position) {readable} ORDER BY e.version LIMIT 1"
+    earlier = (
+        f"SELECT json_array(e.version, e.position, {time_index.CLOCK_US}) {backwards} LIMIT 1 OFFSET :size"
+    )
+    # OFFSET keeps SQLite from merging the subquery `s`, which would repeat its JSON extraction for each event.
+    sql = f"""
+        SELECT json_group_array(json_array(s.name, s.version, json(({first})), json(({earlier})), json((
+            SELECT json_group_array(json_array(
+                {time}, e.position, e.version, {own}, t.name, e.content_type, length(e.data),
+                e.metadata_type IS '{LOST_MARK}'
+            )) FROM event e JOIN type t ON t.id = e.type WHERE e.position IN (
+                SELECT position FROM (SELECT e.position, {time} AS time {backwards} LIMIT :size)
+                WHERE time >= s.since_us ORDER BY time DESC, position DESC LIMIT {RECENT_EVENTS}
+            )
+        )))) FROM (
+            SELECT s.id, name, version, max(visible_from, j.value ->> 0) AS first, j.value ->> 1 AS last,
+                j.value ->> 2 AS since_us
+            FROM json_each(:versions) j CROSS JOIN stream s ON name = j.key WHERE NOT tombstoned
+            LIMIT -1 OFFSET 0
+        ) s
+    """  # noqa: S608 - constants
+    versions = json.dumps({name: (view.hidden.get(name, 0), *each) for name, each in limits.items()})
+    rows = json.loads(scalar(connection, sql, versions=versions, base=view.base, size=size))
+    return {
+        name: _Window(version, start[0], start[1], [*map(_Event._make, events)], before and _Cursor(*before))
+        for name, version, start, before, events in rows
+        if start
+    }

@@ -1,0 +1,208 @@
+"""Reads the roll-ups of a series, in the same transaction as its events, so that each event counts once."""
+
+from __future__ import annotations
+
+import heapq
+import json
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from functools import partial, reduce
+from itertools import chain, pairwise
+from typing import Final
+
+import apsw
+
+from shoal.accel.filter import filter_by_wildcard
+from shoal.model.machine.commands import RollUpRow
+from shoal.model.machine.roll_ups import FARTHEST_US, ROW_SPAN_US
+from shoal.model.rows import STREAM_ID, VERSION
+from shoal.model.series.increase import Run
+from shoal.model.series.roll_ups import Column, Reader, RollUp, column, column_in, field_names, intervals
+from shoal.model.series.series import Series, SeriesQuery, Summary, Value
+from shoal.model.series.timeline import RolledUp, Timeline
+from shoal.model.time.timestamps import ALWAYS, LATEST_US, Span
+from shoal.storage.filters import scalar
+from shoal.storage.series import roll_ups
+from shoal.store.common.ports import ScanView, Scope
+
+STEP_ROWS: Final = 512
+"""About how many rows one step of a series reads, so that years of them need no reader for longer than its timeout."""
+_DAY_US: Final = 86_400 * 10**6
+
+
+def without_removed(connection: apsw.Connection, view: ScanView) -> ScanView:
+    """Drop the rows from the view's tail that were removed after it was taken. They may be in roll-ups by now."""
+    if not view.tail:
+        return view
+    sql = (
+        "SELECT json_group_object(name, visible_from) FROM stream "
+        "WHERE name IN (SELECT value FROM json_each(:names))"
+    )
+    firsts = json.loads(scalar(connection, sql, names=json.dumps([*{row[STREAM_ID] for row in view.tail}])))
+    return view._replace(tail=[row for row in view.tail if row[VERSION] >= firsts.get(row[STREAM_ID], 0)])
+
+
+def _readable(names: Sequence[str], scope: Scope) -> list[str]:
+    allowed = {name for pattern in scope.patterns or ("*",) for name in filter_by_wildcard(names, pattern)}
+    return [name for name in names if name in allowed and (scope.system or not name.startswith("$"))]
+
+
+class RollUpReader:
+    """The roll-ups that one query reads. It holds only a few rows at a time."""
+
+    def __init__(self, connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> None:
+        self._rows = partial(roll_ups.rows, connection, view.roll_ups)
+        self._start_after = partial(roll_ups.start_after, connection, view.roll_ups)
+        self._query = query
+        self._span = query.span(ALWAYS)
+        self._names: list[str]
+        if self._span.since_us > self._span.until_us:
+            self._names = []
+        elif query.stream_id is None:
+            self._names = _readable(roll_ups.streams(connection, view.roll_ups), view.scope)
+        else:
+            self._names = _readable([query.stream_id], view.scope)
+        self._found_in: set[str] = set()
+        self._lost = 0
+        self._without_field: RollUp | None = None
+
+    def ends(self) -> list[int]:
+        """Return times within the query's range, among which are those of its first and its last rolled-up value."""
+        found: list[int] = []
+        for name in self._names:
+            if self._query.since_us is None:
+                found += self._end(name, backward=False)
+            if self._query.until_us is None:
+                found += self._end(name, backward=True)
+        return found
+
+    def _end(self, name: str, *, backward: bool) -> list[int]:
+        since_us, until_us = self._span
+        ends: list[int] = []
+        with closing(self._rows(name, since_us, until_us + 1, backward=backward)) as rows:
+            # Rows of different interval lengths overlap, so the first row with a value may not have the outermost one.
+            for row in rows:
+                if ends and (row.start_us + ROW_SPAN_US < ends[1] if backward else row.start_us > ends[0]):
+                    break
+                if ends and backward and row.end_us <= ends[1]:
+                    continue
+                found = column(_decodable(row), self._query.fields, self._query.event_type)
+                for first_us, last_us in (
+                    zip(found.first_times_us, found.last_times_us, strict=True) if found else ()
+                ):
+                    if first_us <= until_us and last_us >= since_us:
+                        times = (*ends, max(first_us, since_us), min(last_us, until_us))
+                        ends = [min(times), max(times)]
+        return ends
+
+    def timeline(self, span: Span) -> Timeline:
+        """Return the timeline for the next step through `span`.
+
+        A step ends at midnight in UTC, which no roll-up crosses. Each event is therefore in one step, whether or not
+        it is removed between two steps.
+        """
+        until_us, most = span.until_us, max(1, STEP_ROWS // max(1, len(self._names)))
+        for name in self._names:
+            if (start_us := self._start_after(name, span.since_us, most)) is not None:
+                day = max(start_us // _DAY_US, span.since_us // _DAY_US + 1)
+                until_us = min(until_us, day * _DAY_US - 1)
+        self._span = Span(span.since_us, until_us)
+        return Timeline(self._query, span, self._span)
+
+    def parts(self, timeline: Timeline) -> Iterator[RolledUp]:
+        """Yield the intervals of the rows that overlap the step, for each stream sorted by `first_us`."""
+        return chain.from_iterable(self._parts_of(name, timeline) for name in self._names)
+
+    def _parts_of(self, name: str, timeline: Timeline) -> Iterator[RolledUp]:
+        waiting: list[tuple[int, int, RolledUp]] = []
+        reached_us = -FARTHEST_US
+        with closing(self._rows(name, self._span.since_us, self._span.until_us + 1)) as rows:
+            for row, following in pairwise(chain(rows, [None])):
+                if row is None:
+                    break
+                while waiting and waiting[0][0] < row.start_us:
+                    yield heapq.heappop(waiting)[2]
+                reader = Reader(_decodable(row))
+                self._lost += sum(n for start_us, n in reader.lost().items() if self._touches(start_us, row))
+                others_us = min(timeline.events_from_us, following.start_us if following else FARTHEST_US)
+                is_alone = reached_us <= row.start_us and row.end_us <= others_us
+                reached_us = max(reached_us, row.end_us)
+                for part in self._parts_in(reader, row.interval_us, timeline, is_alone=is_alone):
+                    self._found_in.add(name)
+                    heapq.heappush(waiting, (part.first_us, part.summary.last.position, part))
+        yield from (part for _, _, part in sorted(waiting))
+
+    def _touches(self, start_us: int, row: RollUpRow) -> bool:
+        return self._span.since_us < start_us + row.interval_us and start_us <= self._span.until_us
+
+    def _parts_in(
+        self,
+        reader: Reader,
+        length_us: int,
+        timeline: Timeline,
+        *,
+        is_alone: bool = False,
+        opening: bool = False,
+    ) -> Iterator[RolledUp]:
+        """Yield a row's intervals. `is_alone` says that no event and no other row lies within its time."""
+        query = self._query
+        found = column_in(reader, query.fields, query.event_type, opening=opening)
+        if found is None:
+            self._without_field = self._without_field if opening else reader.row
+            return
+        runs = found.runs() if query.increase or query.looks_back else []
+        openings = partial(self._parts_in, reader, length_us, timeline, opening=True)
+        starts_us, start = found.starts_us, 0
+        while start < len(starts_us):
+            stop = start + 1
+            # Merge what lies within one point at once. An increase cannot if other readings may lie in between.
+            if (is_alone or not query.increase) and self._span.has(starts_us[start]):
+                end_us = timeline.around(starts_us[start]).until_us + 1
+                stop = bisect_right(starts_us, end_us - length_us, stop)
+            run = reduce(Run.then, runs[start:stop]) if runs else None
+            first_us = found.first_times_us[start]
+            yield RolledUp(starts_us[start], length_us, first_us, _summary(found, start, stop), run, openings)
+            start = stop
+
+    def completed(self, series: Series) -> Series:
+        """Add to a series what `parts` has found out: how many events were lost, and where the roll-ups end."""
+        until_us = max(map(self._until_us, self._found_in)) if series.roll_up_us else None
+        return series._replace(rolled_up_until_us=until_us, lost=self._lost)
+
+    def other_fields(self) -> list[str]:
+        """Return the numeric fields of the last row in which `parts` did not find the query's field."""
+        return [] if self._without_field is None else field_names(self._without_field, self._query.event_type)
+
+    def _until_us(self, name: str) -> int:
+        """Return the end of the stream's last rolled-up interval."""
+        until_us = ALWAYS.since_us
+        with closing(self._rows(name, backward=True)) as rows:
+            for row in rows:
+                if row.start_us + ROW_SPAN_US < until_us:
+                    break
+                if row.end_us > until_us:
+                    until_us = max(
+                        [until_us, *(each + row.interval_us for each in intervals(_decodable(row)))]
+                    )
+        return min(until_us, LATEST_US)
+
+
+def _summary(found: Column, start: int, stop: int) -> Summary:
+    last = Value(found.last_times_us[stop - 1], found.last_positions[stop - 1], found.lasts[stop - 1])
+    if stop == start + 1:
+        return Summary(
+            found.minima[start], found.maxima[start], last, found.counts[start], found.totals[start]
+        )
+    part = slice(start, stop)
+    return Summary(
+        min(found.minima[part]),
+        max(found.maxima[part]),
+        last,
+        sum(found.counts[part]),
+        sum(found.totals[part]),
+    )
+
+
+def _decodable(row: RollUpRow) -> RollUp:
+    return RollUp(row.start_us, row.interval_us, row.end_us, row.data)

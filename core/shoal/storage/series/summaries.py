@@ -1,0 +1,384 @@
+"""Computes long time series from cached summaries (such as minimum, maximum and sum) of groups of events.
+
+Summaries are built on demand, and appends never update them. Each request first deletes the outdated summaries, and
+then reads the events that no summary covers. All work runs in short steps on a dedicated thread. The field indexes
+of streams, which serve their latest values, are cached in the same way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import time
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from hashlib import sha256
+from itertools import chain
+from typing import Any, Final, Protocol
+
+import apsw
+
+from shoal.errors import ShoalError, Timeout
+from shoal.model.series.blocks import Values
+from shoal.model.series.field_index import Indexed
+from shoal.model.series.series import Series, SeriesQuery, interpretations
+from shoal.model.series.timeline import Cached
+from shoal.model.time.corrections import decode_corrections
+from shoal.model.time.timestamps import ALWAYS, Span, happened
+from shoal.storage.disk.workers import Submits, Worker
+from shoal.storage.series import field_index
+from shoal.storage.series.series import tail_values
+from shoal.storage.series.series_chunks import (
+    Read,
+    chain_at,
+    changes,
+    is_large,
+    position_from,
+    positions_of,
+    read_chunk,
+)
+from shoal.storage.series.series_roll_ups import RollUpReader, without_removed
+from shoal.storage.series.summaries_db import Changes, Chunk, SummariesDb, SummariesLostError
+from shoal.store.common.ports import Reader, ScanView, Scope, T, Ts
+
+STORED_EVENTS: Final = 256
+"""The newest events of a time series are saved as a summary only once there are this many.
+
+Until then, each request rereads those events. Refreshing a chart therefore rarely writes to disk.
+"""
+PARTIAL_CHUNKS: Final = 16
+"""When a time series summary has more partly filled chunks than this, they are rebuilt as larger chunks."""
+REQUEST_STEPS: Final = 3
+"""How many summary chunks are built while a time series request waits. The rest are built in the background."""
+WAITING_SERIES: Final = 256
+WAITING_STREAMS: Final = 1_024
+SAVED_COST: Final = 32
+"""A field index is saved only once updating it costs this much, so that a refresh rarely writes to disk."""
+BACKGROUND_STEPS: Final = 2
+"""How many steps of a field index are built in the background before requests get their turn."""
+BUSY_PAUSE: Final = 4
+"""While appends arrive, the summary builder sleeps after each step for the step's duration times this factor."""
+
+_log = logging.getLogger(__name__)
+
+
+class WorkerReader(Reader, Protocol):
+    """A reader that can also run a query on a thread of the caller's choice."""
+
+    async def run_briefly(
+        self, worker: Submits, budget_ms: int | None, query: Callable[[Any, *Ts], T], *arguments: *Ts
+    ) -> T:
+        """Like `run`, but on a thread of `worker`."""
+
+
+class _SummariesFullError(Exception):
+    """The cache of time series summaries is full, and nothing can be evicted because all of it is in use."""
+
+
+class StoreSummaries:
+    """The precomputed summaries that speed up one store's time series queries.
+
+    Implements `shoal.store.series.scans.Summaries`. Only the single thread of `worker` uses `db`. `history` returns
+    the store's history id, which changes on a restore. `head` returns the position of the store's last event.
+    """
+
+    def __init__(
+        self,
+        db: SummariesDb,
+        worker: Worker,
+        readers: WorkerReader,
+        *,
+        history: Callable[[], str],
+        head: Callable[[], int],
+        timeout_ms: int,
+    ) -> None:
+        self._db = db
+        self._worker = worker
+        self._readers = readers
+        self._history = history
+        self._head = head
+        self._timeout_ms = timeout_ms
+        self._waiting: dict[bytes, tuple[Callable[[], ScanView], SeriesQuery]] = {}
+        self._building: asyncio.Task[None] | None = None
+        self._unindexed: dict[str, Callable[[], ScanView]] = {}
+        self._indexing: asyncio.Task[None] | None = None
+        self._is_closed = self._logged_full = False
+
+    async def series(self, view: Callable[[], ScanView], query: SeriesQuery) -> Series | None:
+        """Compute the exact time series from the cached summaries of its events.
+
+        Returns None if the query is small enough to read the events directly, or if the summaries are still incomplete.
+        """
+        first = view()
+        if not first.base or not await self._readers.run(is_large, first, query):
+            return None
+        for _ in range(REQUEST_STEPS):
+            try:
+                if (found := await self._step(view(), query)) is not None:
+                    return found
+            except _SummariesFullError:
+                return None
+            except SummariesLostError:
+                continue
+            except Timeout:
+                break
+        if len(self._waiting) < WAITING_SERIES and not self._is_closed:
+            self._waiting[self._key(query, first.scope)] = view, query
+            if self._building is None or self._building.done():
+                self._building = asyncio.create_task(self._build())
+        return None
+
+    async def wait_built(self) -> None:
+        """Wait until the summaries that are being built are complete, or their build has stopped."""
+        if self._building is not None:
+            await asyncio.wait([self._building])  # Unlike `await`, this does not pass on a cancellation.
+
+    async def _build(self) -> None:
+        """Build the summaries of the waiting series in round-robin steps, so that no series starves the others."""
+        while self._waiting:
+            key = next(iter(self._waiting))
+            view, query = self._waiting.pop(key)
+            try:
+                began, head = time.monotonic(), self._head()
+                if await self._step(view(), query._replace(points=1, every=None, increase=False)) is None:
+                    self._waiting.setdefault(key, (view, query))
+                if self._head() != head:
+                    await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
+            except (_SummariesFullError, SummariesLostError):
+                continue  # already logged; the next request for this series retries the build
+            except ShoalError as error:
+                _log.warning(
+                    "stopped building the summaries of a time series, until the series is requested again: %s",
+                    error,
+                )
+
+    async def fields(self, view: Callable[[], ScanView], names: Sequence[str]) -> dict[str, Indexed]:
+        """Return the field indexes of streams. Those that are incomplete are finished in the background."""
+        # A request does not wait for the work that the background is already doing.
+        steps = 1 if self._unindexed.keys() & names else field_index.REQUEST_STEPS
+        try:
+            found = await self._index(view(), names, steps)
+        except SummariesLostError:
+            return {}
+        for name, each in found.items():
+            if not each.is_complete and len(self._unindexed) < WAITING_STREAMS:
+                self._unindexed[name] = view
+        if self._unindexed and not self._is_closed and (self._indexing is None or self._indexing.done()):
+            self._indexing = asyncio.create_task(self._finish_indexes())
+        return found
+
+    async def _finish_indexes(self) -> None:
+        while self._unindexed:
+            name, view = next(iter(self._unindexed.items()))
+            began, head = time.monotonic(), self._head()
+            try:
+                if (await self._index(view(), [name], BACKGROUND_STEPS))[name].is_complete:
+                    del self._unindexed[name]
+            except SummariesLostError:
+                self._unindexed.clear()  # already logged; the next request tries again
+            except ShoalError as error:
+                _log.warning(
+                    "stopped indexing the fields of a stream, until it is requested again: %s", error
+                )
+                del self._unindexed[name]
+            if self._head() != head:
+                await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
+
+    async def _index(self, view: ScanView, names: Sequence[str], steps: int) -> dict[str, Indexed]:
+        keys = {name: sha256(json.dumps([self._history(), name]).encode()).hexdigest() for name in names}
+        return await self._readers.run_briefly(self._worker, None, _index, self._db, keys, view, steps)
+
+    def close(self) -> None:
+        """Stop building."""
+        self._is_closed = True
+        for task in filter(None, (self._building, self._indexing)):
+            task.cancel()
+
+    def _key(self, query: SeriesQuery, scope: Scope) -> bytes:
+        """Return the cache key of a time series.
+
+        The key includes the token's scope, so that a cached summary never includes streams that the token may not read.
+        """
+        fields = [interpretations(each) if isinstance(each, tuple) else each for each in query.fields]
+        parts = [self._history(), query.event_type, query.stream_id, fields, scope]
+        return sha256(json.dumps(parts).encode()).digest()
+
+    async def _step(self, view: ScanView, query: SeriesQuery) -> Series | None:
+        """Run one step of a time series query on the worker thread.
+
+        Each step reads the store as of its `view`. Steps with older views run first, so no cached summary is newer than
+        `view`.
+        """
+        arguments = (self._db, self._key(query, view.scope), view, query, self._timeout_ms)
+        try:
+            return await self._readers.run_briefly(self._worker, None, _step, *arguments)
+        except _SummariesFullError:
+            if not self._logged_full:
+                _log.warning(
+                    "the summaries of series are full, so further large time series are "
+                    "approximated by sampling: request fewer different series"
+                )
+            self._logged_full = True
+            raise
+
+
+def _index(
+    connection: apsw.Connection, db: SummariesDb, keys: dict[str, str], view: ScanView, steps: int
+) -> dict[str, Indexed]:
+    """Update the cached field indexes of the streams in `keys`, which maps their ids to their keys in the cache."""
+    db.prepare()
+    cached = db.field_indexes(keys.values())
+    firsts = {key: index.first for key, index in cached.items()}
+    found = field_index.update(connection, view, {name: cached.get(key) for name, key in keys.items()}, steps)
+    changed = {
+        keys[name]: index
+        for name, (index, cost, is_complete) in found.items()
+        if cost >= SAVED_COST
+        or (cost and not is_complete)
+        or firsts.get(keys[name], index.first) != index.first  # values of removed events leave the cache
+    }
+    if changed:
+        db.save_field_indexes(changed)
+    return found
+
+
+def _step(
+    connection: apsw.Connection,
+    db: SummariesDb,
+    key: bytes,
+    view: ScanView,
+    query: SeriesQuery,
+    timeout_ms: int,
+) -> Series | None:
+    """Run one step of a time series query, summarising at most one more chunk of events.
+
+    Returns the series, or None if more steps are needed.
+    """
+    deadline = time.monotonic() + timeout_ms / 1_000
+    db.prepare()
+    now, readable_from = changes(connection, view, query.stream_id)
+    if (found := db.series(key, now)) is None:
+        raise _SummariesFullError
+    series, known = found
+    chunks = db.chunks(series)
+    # Drop cached summaries that cover events beyond the end of the store's database file. This happens when a power cut
+    # loses the file's latest SQLite commits.
+    obsolete = {number for number, chunk in chunks.items() if chunk.stop > view.base + 1}
+    if now.removed < known.removed or _is_other_timeline(connection, chunks):
+        obsolete.update(chunks)
+    else:
+        if now.removed != known.removed and query.stream_id is not None:
+            _trim(connection, db, chunks, query.stream_id, readable_from)
+        obsolete |= _obsolete(db, chunks, known, now, readable_from)
+    if obsolete or known != now:
+        db.remove(series, obsolete, now)
+        chunks = db.chunks(series)
+    wanted = positions_of(connection, view, query)
+    gaps = _gaps(chunks.values(), wanted)
+    newest = None
+    if gaps:
+        read = read_chunk(connection, view, query, gaps[0])
+        is_last = read.chunk.stop == wanted.stop
+        if is_last and read.events < STORED_EVENTS:
+            newest = read
+        elif db.evict():
+            chunk = read.chunk._replace(is_partial=is_last)
+            chunks[db.add(series, chunk, read.values, read.versions)] = chunk
+        else:
+            raise _SummariesFullError
+        if len(gaps) > 1 or read.chunk.stop < gaps[0].stop:
+            return None
+    view = without_removed(connection, view)
+    return _computed(db, chunks, newest, view, query, RollUpReader(connection, view, query), deadline)
+
+
+def _trim(
+    connection: apsw.Connection, db: SummariesDb, chunks: dict[int, Chunk], stream_id: str, readable_from: str
+) -> None:
+    """Take the values of a stream's removed events out of the chunk in which its remaining events begin.
+
+    Retention removes a few events at a time, and rebuilding that chunk each time would read thousands of pages. A chunk
+    with events that lack a value must be rebuilt, because their times are not cached.
+    """
+    version = json.loads(readable_from).get(stream_id, 0)
+    position = position_from(connection, stream_id, version) or 0
+    for number, chunk in chunks.items():
+        if (
+            chunk.has_only_values
+            and chunk.start < position < chunk.stop
+            and db.versions(number).get(stream_id, version) < version
+        ):
+            db.trim(number, position, {stream_id: version})
+
+
+def _is_other_timeline(connection: apsw.Connection, chunks: dict[int, Chunk]) -> bool:
+    """Whether the cached time series summaries in `chunks` describe events that the store does not have.
+
+    This can happen if someone replaces the database files with older copies.
+    """
+    for chunk in reversed(chunks.values()):
+        if (found := chain_at(connection, chunk.anchor)) is not None:
+            return found != chunk.chain
+    return False
+
+
+def _obsolete(
+    db: SummariesDb, chunks: dict[int, Chunk], known: Changes, now: Changes, readable_from: str
+) -> set[int]:
+    """Return the ids of the chunks of precomputed series summaries that must be rebuilt.
+
+    A chunk is rebuilt if its events have changed, or if it should be merged with other chunks.
+    """
+    found: set[int] = set()
+    for each in {*decode_corrections(known.corrections)} ^ {*decode_corrections(now.corrections)}:
+        found.update(n for n, chunk in chunks.items() if chunk.start <= each.last and each.first < chunk.stop)
+    if now.removed != known.removed:
+        # `firsts` maps each stream to its oldest remaining version. Rebuild the chunks that cover an older version,
+        # because they summarise events that have been removed.
+        firsts = json.loads(readable_from)
+        found.update(n for n in chunks if any(firsts.get(name, 0) > v for name, v in db.versions(n).items()))
+    if found:
+        # Also rebuild the empty chunks that precede an obsolete chunk, so that they get merged.
+        end = max(chunks[n].start for n in found)
+        found.update(n for n, chunk in chunks.items() if chunk.first_us is None and chunk.start < end)
+    small = [n for n, chunk in chunks.items() if chunk.is_partial]
+    return found.union(small) if len(small) > PARTIAL_CHUNKS else found
+
+
+def _gaps(chunks: Iterable[Chunk], wanted: range) -> list[range]:
+    """Return the parts of `wanted` that no chunk covers. The chunks must be sorted."""
+    gaps, start = [], wanted.start
+    for chunk in chunks:
+        gaps.append(range(start, min(chunk.start, wanted.stop)))
+        start = max(start, chunk.stop)
+    return [gap for gap in (*gaps, range(start, wanted.stop)) if gap]
+
+
+def _computed(
+    db: SummariesDb,
+    chunks: dict[int, Chunk],
+    newest: Read | None,
+    view: ScanView,
+    query: SeriesQuery,
+    roll_ups: RollUpReader,
+    deadline: float,
+) -> Series:
+    """Compute a series from the stored summary chunks, the events not yet summarised, and roll-ups. Raises Timeout."""
+    asked = query.span(ALWAYS)
+    ends = [(each.first_us, each.last_us) for each in (*chunks.values(), *([newest.chunk] if newest else []))]
+    times = [
+        each
+        for each in chain((query.since_us, query.until_us), *ends, map(happened, view.tail), roll_ups.ends())
+        if each is not None and asked.has(each)
+    ]
+    timeline = roll_ups.timeline(query.span(Span(min(times, default=0), max(times, default=0))))
+
+    def load(chunk: int, block: int) -> Values:
+        if time.monotonic() > deadline:
+            raise Timeout("the series took longer than the store's timeout; ask for a shorter range")
+        return db.values(chunk, block)
+
+    cached = [Cached(db.blocks(n), partial(load, n)) for n, chunk in chunks.items() if chunk.overlaps(asked)]
+    loose = [tail_values(view, query.fields), *([newest.values] if newest else [])]
+    return roll_ups.completed(timeline.series(roll_ups.parts(timeline), cached, loose, sampled=False))

@@ -1,0 +1,90 @@
+"""Reads across all streams in position order, combining SQLite with the newer events in memory."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from shoal.model.machine.sizes import row_bytes
+from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
+from shoal.store.common.pages import take
+from shoal.store.common.ports import Bounds
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.stream_reads import TAIL_BYTES, TAIL_PAGE
+from shoal.store.state.memory import StoreMemory
+from shoal.types import Event, EventFilter, EventsPage
+
+
+async def read_forward(
+    context: StoreContext,
+    selection: EventFilter,
+    after: int,
+    count: int,
+    page_bytes: int,
+    *,
+    until_damage: bool = False,
+) -> EventsPage:
+    """A page of the selected events after position `after`, in ascending order."""
+    memory = context.memory
+    head, base, deletes = memory.state.position, memory.base, memory.deletes
+    in_tail = memory.matching(selection, max(after, base) + 1, head, count, backward=False)
+    stored, through = list[Row](), base
+    if after < base:
+        readable = memory.readable_now()
+        bounds = Bounds(after + 1, base, "forward", count, page_bytes, until_damage)
+        stored, through = await context.reader.run(context.queries.event_rows, selection, bounds)
+        stored = readable(stored)
+    if through < base:
+        page, reached = stored, through
+    else:
+        page, full = take(stored + in_tail[: count - len(stored)], page_bytes)
+        reached = page[-1][POSITION] if full or len(page) >= count else head
+    rows = _still_readable(memory, page, deletes)
+    return EventsPage([Event.of_row(row) for row in rows], head, max(reached, after))
+
+
+async def read_backward(
+    context: StoreContext, selection: EventFilter, after: int | None, count: int
+) -> EventsPage:
+    """Return a page of the selected events in descending order of position.
+
+    The page starts just below position `after`, or at the end of the store if `after` is None.
+    """
+    memory = context.memory
+    head, base, deletes = memory.state.position, memory.base, memory.deletes
+    high = head if after is None else min(after - 1, head)
+    in_tail = memory.matching(selection, base + 1, high, count, backward=True)
+    page, full = take(in_tail, context.limits.page_bytes)
+    reached = 1
+    if full or len(page) >= count:
+        reached = page[-1][POSITION]
+    elif min(high, base) >= 1:
+        readable = memory.readable_now()
+        left_bytes = context.limits.page_bytes - sum(map(row_bytes, page))
+        bounds = Bounds(1, min(high, base), "backward", count - len(page), left_bytes)
+        stored, reached = await context.reader.run(context.queries.event_rows, selection, bounds)
+        page = page + readable(stored)
+    rows = _still_readable(memory, page, deletes)
+    return EventsPage([Event.of_row(row) for row in rows], head, reached)
+
+
+async def tail_all(
+    context: StoreContext, selection: EventFilter, at: int
+) -> AsyncIterator[tuple[list[Event], int | None]]:
+    """Yield the selected events after position `at`, page by page and without end, as (events, head).
+
+    `head` is None while more pages remain. Once the read has caught up, `head` is the store's last position, and the
+    caller must wait for new events before continuing.
+    """
+    limits = context.limits
+    count, page_bytes = min(TAIL_PAGE, limits.page_events), min(TAIL_BYTES, limits.page_bytes)
+    while True:
+        page = await read_forward(context, selection, at, count, page_bytes, until_damage=True)
+        at = max(at, page.next)
+        yield page.events, max(at, page.head) if at >= page.head else None
+
+
+def _still_readable(memory: StoreMemory, rows: list[Row], deletes: int) -> list[Row]:
+    """Drop the rows whose streams were deleted while the SQLite query ran. This includes rows read from memory."""
+    if memory.deletes == deletes:
+        return rows
+    return [row for row in rows if memory.is_readable(row[STREAM_ID], row[VERSION], memory.deletes)]

@@ -1,0 +1,125 @@
+"""Tells users what roll-ups leave out, and why a stream cannot be rolled up, without repeating itself."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from shoal.errors import ShoalError
+from shoal.model.machine.commands import Append, ProposedEvent, Write
+from shoal.model.machine.head import Head
+from shoal.model.series.roll_ups_merge import Merged
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.retention_holds import LOSSES
+from shoal.types import ANY_VERSION
+
+LEFT_OUT: Final = "roll-up-fields-left-out"
+SKIPPED: Final = "roll-ups-skipped"
+STREAMS_REMEMBERED: Final = 500
+FIELDS_REMEMBERED: Final = 200
+"""Once this many fields of a stream have been recorded, further ones are recorded only every `REPEAT_MS`."""
+REPEAT_MS: Final = 86_400_000
+FIELDS_NAMED: Final = 5
+NAME_CHARACTERS: Final = 200
+
+_log = logging.getLogger("shoal.store")
+
+
+class _Recorded(NamedTuple):
+    """The hashes of the fields that were recorded for one life of a stream, and the latest report."""
+
+    recreated_from: int
+    fields: frozenset[int]
+    at_ms: int
+    note: str
+
+
+def left_out_note(stream_id: str, merged: Merged) -> str:
+    """Return the sentence that names the fields which `merged` leaves out."""
+    names = ", ".join(repr(name[:NAME_CHARACTERS]) for name in merged.left_out[:FIELDS_NAMED])
+    more = merged.left_out_count - FIELDS_NAMED
+    return (
+        f"the roll-ups of {stream_id!r} have no room for {names}{f' and {more:,} more' if more > 0 else ''}: "
+        "to keep these fields, use an archive, or send them to another stream"
+    )
+
+
+class RollUpReports:
+    """The reports about the roll-ups of one store. After a restart, or on a new leader, each is made once more."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._recorded: dict[str, _Recorded] = {}
+        self._blocked: dict[str, str] = {}
+
+    def notes(self, stream_id: str, head: Head) -> Iterator[str]:
+        """Yield what the latest removals from the stream have reported."""
+        if stream_id in self._blocked:
+            yield self._blocked[stream_id]
+        if (known := self._known(stream_id, head)) is not None:
+            yield known.note
+
+    def _known(self, stream_id: str, head: Head) -> _Recorded | None:
+        known = self._recorded.get(stream_id)
+        return known if known is not None and known.recreated_from == head.recreated_from else None
+
+    async def left_out(self, stream_id: str, head: Head, merged: Merged) -> None:
+        """Durably record and log the fields that the roll-ups of the stream's next events leave out, if any are new."""
+        fields, now_ms = frozenset(map(hash, merged.left_out)), self._context.now_ms()
+        if (known := self._known(stream_id, head)) is not None:
+            if fields <= known.fields:
+                return
+            if len(known.fields) < FIELDS_REMEMBERED:
+                fields |= known.fields
+            elif now_ms - known.at_ms < REPEAT_MS:
+                return
+            else:
+                fields = known.fields
+        names = [name[:NAME_CHARACTERS] for name in merged.left_out]
+        facts = {"first_version": head.visible_from, "fields": names, "count": merged.left_out_count}
+        await self._record(LEFT_OUT, stream_id, facts)
+        note = left_out_note(stream_id, merged)
+        _remember(self._recorded, stream_id, _Recorded(head.recreated_from, fields, now_ms, note))
+        _log.warning("store %s: %s", self._context.name, note)
+
+    async def skipped(self, stream_id: str, first: int, end: int, error: ShoalError) -> str:
+        """Durably record and log that the versions `first` to `end - 1` go without roll-ups. Return a note."""
+        facts = {"first_version": first, "last_version": end - 1, "reason": error.code}
+        await self._record(SKIPPED, stream_id, facts)
+        _log.warning(
+            "store %s: versions %d to %d of %r are removed without roll-ups (%s)",
+            self._context.name,
+            first,
+            end - 1,
+            stream_id,
+            error.code,
+        )
+        return f"events of {stream_id!r} were removed without roll-ups ({error.code}): {LOSSES} lists them"
+
+    def blocked(self, stream_id: str, error: ShoalError) -> None:
+        """Note why the stream's old events cannot be rolled up, and log that unless it is known."""
+        note = f"old events of {stream_id!r} stay because they cannot be rolled up: {error.detail}"
+        if stream_id not in self._blocked and len(self._blocked) < STREAMS_REMEMBERED:
+            _log.warning("store %s: %s", self._context.name, note)
+        _remember(self._blocked, stream_id, note)
+
+    def unblocked(self, stream_id: str) -> None:
+        """Note that events of the stream were removed."""
+        self._blocked.pop(stream_id, None)
+
+    async def _record(self, event_type: str, stream_id: str, facts: dict[str, Any]) -> None:
+        context = self._context
+        data = msgspec.json.encode({"stream_id": stream_id} | facts)
+        (event_id,) = context.ids.take(1)
+        event = ProposedEvent(event_id, own_id=False, event_type=event_type, data=data)
+        await context.submit(Append(context.name, [Write(LOSSES, ANY_VERSION, [event])]), LOSSES, len(data))
+
+
+def _remember(known: dict[str, Any], stream_id: str, value: object) -> None:
+    """Store `value`. If `known` is full, its newest entry gives way, so that a pass over all streams keeps the rest."""
+    if stream_id not in known and len(known) >= STREAMS_REMEMBERED:
+        known.popitem()
+    known[stream_id] = value
