@@ -22,6 +22,7 @@ from shoal.adapters.eventsourcing.dcb import ShoalDCBRecorder
 from shoal.adapters.eventsourcing.layout import Layout
 from shoal.adapters.eventsourcing.recorders import ShoalProcessRecorder
 from shoal.errors import ConditionFailed, EventsLost, WrongExpectedVersion
+from shoal.model.machine.feature_levels import PLACEHOLDERS
 from shoal.store.api import Store
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, Condition, NewEvent, Query, QueryItem, StreamWrite
@@ -34,7 +35,7 @@ from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import image, opened, small
 from tests.support.placeholders import time_at, with_gaps
 from tests.support.released.build import NoHistory, build, environ_of
-from tests.support.released.data import released_commits
+from tests.support.released.data import commits_below
 
 ONE = NewEvent("t", {"n": {"$sum": 1}})
 GAP = [("s", None if version in (3, 4) else ONE) for version in range(8)]
@@ -277,7 +278,7 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", released_commits())
+@pytest.mark.parametrize("commit", commits_below(PLACEHOLDERS))
 async def test_a_release_decodes_placeholders_but_refuses_to_hold_them(
     commit: str, data_dir: Path, tmp_path: Path
 ) -> None:

@@ -13,38 +13,16 @@ from typing import Any
 import aiohttp
 import pytest
 
-from tests.damage.worn_store import PAGE_BYTES, database_of
 from tests.support.fixtures.cli import run
 from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
 from tests.support.released.build import NoHistory, build, environ_of
-from tests.support.released.recording import SETTINGS
+from tests.support.released.recording import SETTINGS, age, zero_the_page_with
 from tests.support.released.responses import ALL, Responses, everything, get_all, lost
-from tests.support.released.workload import DELETED, SETTINGS_PATHS, Writer
+from tests.support.released.workload import DELETED, SETTINGS_PATHS
 
 EVENTS_PATH = f"/v1/stores/main/events?{ALL}"
 KEPT_PATHS = ("/v1/alarms", "/v1/outputs", "/v1/retention", "/v1/mp/devices", "/v1/stores/main/subscriptions")
-
-
-async def age(data_dir: Path, environ: dict[str, str]) -> None:
-    """Let the release append to its recorded data, until the journal no longer has the early events."""
-    node = Shoald(data_dir, environ={**environ, **SETTINGS, "SHOAL_STORAGE_COMMIT_ROWS": "20"})
-    async with aiohttp.ClientSession() as session:
-        try:
-            await node.start()
-            writer = Writer(session, node.url)
-            for batch in range(60):
-                events = [
-                    {"event_type": "aged", "data": {"n": 10 * batch + n, "note": "cold " * 100}}
-                    for n in range(10)
-                ]
-                await writer.append(f"aged-{batch % 3}", events)
-            async with asyncio.timeout(30):
-                while await asyncio.to_thread((data_dir / "journal" / f"{1:016x}.seg").exists):
-                    await writer.append("ticks", [{"event_type": "tick", "data": 0}])
-            assert await node.stop() == 0
-        finally:
-            await node.close()
 
 
 async def served(data_dir: Path, token: str) -> Responses:
@@ -62,12 +40,6 @@ async def served(data_dir: Path, token: str) -> Responses:
 
 def versions(ranges: list[dict[str, Any]]) -> set[tuple[str, int]]:
     return {(each["stream"], n) for each in ranges for n in range(each["first"], each["last"] + 1)}
-
-
-def zero_the_page_with(data_dir: Path, content: bytes) -> None:
-    with database_of(data_dir).open("r+b") as file:
-        file.seek(file.read().index(content) // PAGE_BYTES * PAGE_BYTES)
-        file.write(bytes(PAGE_BYTES))
 
 
 @pytest.mark.slow

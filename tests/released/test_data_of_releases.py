@@ -17,7 +17,9 @@ from typing import Any
 import aiohttp
 import pytest
 
+from shoal.model.machine.feature_levels import PLACEHOLDERS
 from shoal.storage.verify import Verification, verify
+from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
 from tests.support.released.build import environ_of
@@ -69,6 +71,23 @@ async def test_the_recorded_data_of_a_release_is_served_after_each_start(
             assert await node.stop() == 0
         assert list(lost(expected_responses, shown)) == []
     assert (await verified(data_dir)).problems == []
+
+
+@pytest.mark.parametrize("commit", kept.commits_from(PLACEHOLDERS), scope="session")
+def test_what_a_release_salvaged_has_the_placeholders_that_it_reported(commit: str, tmp_path: Path) -> None:
+    report = kept.read(commit, "salvaged.json")
+    reported = {
+        (each["stream"], n) for each in report["lost"] for n in range(each["first"], each["last"] + 1)
+    }
+
+    async def served() -> list[Any]:
+        async with running_node(tmp_path) as node:
+            return (await node.call("GET", "/v1/events?limit=10000")).json["events"]
+
+    assert verify(kept.unpack(commit, kept.SALVAGED, tmp_path)).problems == []
+    events = asyncio.run(served())
+    assert {(each["stream_id"], each["version"]) for each in events if each.get("lost")} == reported != set()
+    assert len(events) == report["events"] + len(reported)
 
 
 async def add_more(writer: Writer) -> None:

@@ -20,8 +20,9 @@ BACKUP = "backup.xz"
 ARCHIVE = "archive"
 INPUT = "input"
 EXPORTS = "exports"
+SALVAGED = "salvaged"
 
-LEVELS = {"d7668b9": 1, "b6116b1": 2, "99698b2": 3}
+LEVELS = {"d7668b9": 1, "b6116b1": 2, "99698b2": 3, "0c4588e": 4}
 """The highest feature level that each release supports."""
 
 TOO_NEW = re.compile(r"written by a later release|understands levels up to \d")

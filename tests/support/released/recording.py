@@ -17,6 +17,7 @@ from typing import Any
 import aiohttp
 
 from shoal.store.transfer.export_file import SUFFIXES
+from tests.damage.worn_store import PAGE_BYTES, database_of
 from tests.support import ROOT
 from tests.support.archives import disk
 from tests.support.processes.shoald import Shoald
@@ -58,6 +59,7 @@ def keep(commit: str, release: Path | None) -> None:
         asyncio.run(_keep_node(commit, environ, Path(folder)))
         asyncio.run(_keep_input(commit, environ, Path(folder)))
         asyncio.run(_keep_log(commit, environ, Path(folder)))
+        _keep_salvaged(commit, environ, Path(folder))
 
 
 def _printed(module: str, environ: Mapping[str, str], *arguments: str) -> Any:
@@ -121,6 +123,8 @@ async def _keep_input(commit: str, environ: Mapping[str, str], folder: Path) -> 
                 "time_field": "time",
                 "time_zone": "UTC",
                 "max_message_bytes": 1_000,
+                "gather_ms": 2_000,
+                "discover": True,
             }
             try:
                 await node.start()
@@ -136,6 +140,54 @@ async def _keep_log(commit: str, environ: Mapping[str, str], folder: Path) -> No
     summary = _printed("log", environ, str(folder / "log"))
     kept.pack(folder / "log", commit, kept.LOG)
     kept.write(commit, "log.json", summary | await _shown(commit, kept.LOG, environ, folder / "log-again"))
+
+
+async def age(data_dir: Path, environ: Mapping[str, str]) -> None:
+    """Let the release append to a data directory, until the journal no longer has the early events."""
+    node = Shoald(data_dir, environ={**environ, **SETTINGS, "SHOAL_STORAGE_COMMIT_ROWS": "20"})
+    async with aiohttp.ClientSession() as session:
+        try:
+            await node.start()
+            writer = Writer(session, node.url)
+            for batch in range(60):
+                events = [
+                    {"event_type": "aged", "data": {"n": 10 * batch + n, "note": "cold " * 100}}
+                    for n in range(10)
+                ]
+                await writer.append(f"aged-{batch % 3}", events)
+            async with asyncio.timeout(30):
+                while await asyncio.to_thread((data_dir / "journal" / f"{1:016x}.seg").exists):
+                    await writer.append("ticks", [{"event_type": "tick", "data": 0}])
+            assert await node.stop() == 0
+        finally:
+            await node.close()
+
+
+def zero_the_page_with(data_dir: Path, content: bytes) -> None:
+    with database_of(data_dir).open("r+b") as file:
+        file.seek(file.read().index(content) // PAGE_BYTES * PAGE_BYTES)
+        file.write(bytes(PAGE_BYTES))
+
+
+def _keep_salvaged(commit: str, environ: Mapping[str, str], folder: Path) -> None:
+    """Records a data directory with placeholders, which the release's own salvage has written."""
+    worn, salvaged = folder / "worn", folder / "salvaged"
+    asyncio.run(age(worn, environ))
+    zero_the_page_with(worn, b'{"n": 50,')
+    command = [
+        sys.executable,
+        "-m",
+        "shoal_host.cli",
+        "salvage",
+        "--data-dir",
+        worn,
+        "--to",
+        salvaged,
+        "--json",
+    ]
+    report = json.loads(subprocess.run(command, env=environ, check=False, stdout=subprocess.PIPE).stdout)
+    kept.pack(salvaged, commit, kept.SALVAGED)
+    kept.write(commit, "salvaged.json", report["stores"][0])
 
 
 def _keep_exports(commit: str, environ: Mapping[str, str], url: str) -> None:

@@ -21,8 +21,10 @@ SETTINGS_PATHS = (
     "/v1/outputs",
     "/v1/events/step-1-1/graph",
     "/v1/correlations/job-2",
+    *(f"/v1/overrides?stream=rolled-up-{run}" for run in (1, 2)),
+    *(f"/v1/series?stream=rolled-up-{run}&field=celsius&every=1d" for run in (1, 2)),
 )
-"""The routes that return what `_use_level_two` and `_use_level_three` have set up."""
+"""The routes that return what the functions `_use_level_*` have set up."""
 
 ARCHIVE_NAME = "usb"
 
@@ -89,6 +91,7 @@ async def write_first_run(writer: Writer) -> None:
     await writer.settle("one-stream", "nack", leases=[parked], action="park", reason="holds its stream up")
     await _use_level_two(writer, 1)
     await _use_level_three(writer, 1)
+    await _use_level_four(writer, 1)
 
 
 async def write_second_run(writer: Writer) -> None:
@@ -108,6 +111,7 @@ async def write_second_run(writer: Writer) -> None:
     await writer.call("DELETE", "subscriptions/passing", status=204)
     await _use_level_two(writer, 2)
     await _use_level_three(writer, 2)
+    await _use_level_four(writer, 2)
 
 
 async def _use_level_two(writer: Writer, run: int) -> None:
@@ -153,6 +157,22 @@ async def _use_level_three(writer: Writer, run: int) -> None:
     await writer.call(
         "PUT", f"outputs/central-{run}", {"url": url, "stream_pattern": "steps-*", "prefix": "a-"}
     )
+
+
+async def _use_level_four(writer: Writer, run: int) -> None:
+    """Uses roll-ups and descriptions, which came with level 4."""
+    stream_id = f"rolled-up-{run}"
+    dated = [
+        {**event, "occurred_at": f"2026-01-0{1 + at // 2}T12:0{at}:00Z"}
+        for at, event in enumerate(readings(0, 6))
+    ]
+    await writer.append(stream_id, dated)
+    policy = {"pattern": stream_id, "max_count": 1_000, "roll_up_ms": 3_600_000}
+    await writer.call("PUT", f"retention/rolling-{run}", policy)
+    removal = {"before_version": 5, "require_snapshot": False, "force": True}
+    await writer.call("POST", f"streams/{stream_id}/scavenge", removal)
+    override = {"title": f"Cellar {run}", "group": "Below", "fields": {"celsius": {"label": "Air"}}}
+    await writer.call("PATCH", f"overrides?stream={stream_id}", override)
 
 
 async def _append_every_kind(writer: Writer) -> None:
