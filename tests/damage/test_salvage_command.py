@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from shoal.config import Config
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.salvage import run as library
 from shoal.salvage.report import Positions, Report, StoreReport, Versions
 from shoal.storage.dependencies import Dependencies
@@ -52,7 +53,7 @@ def test_the_command_that_verify_names_lists_the_loss_and_gives_a_healthy_direct
     assert result.exit_code == 7, result.output
     assert f"lost: stream [bold]freezer\\u202e, versions {lost[0]} to {lost[-1]}\n" in result.stdout
     assert f"{EVENTS - len(lost)} events saved, {len(lost)} lost" in result.stdout
-    for expected in ("keeps its identity", "feature level 4", "shoald --data-dir '"):
+    for expected in ("keeps its identity", f"feature level {LATEST_LEVEL}", "shoald --data-dir '"):
         assert expected in result.output
     assert contents(data) == before
     assert run("verify", "--data-dir", command[-1]).exit_code == 0

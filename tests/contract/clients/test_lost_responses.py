@@ -25,6 +25,7 @@ from shoal.client.retry import RetryPolicy
 from shoal.errors import InvalidRequest, ShoalError
 from shoal.features.alarms.rules import AlarmRule, SilentCondition
 from shoal.features.connectors.definitions import OutputDefinition
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.types import EventFilter, NewEvent, Query, QueryItem, StreamWrite
 from shoal_host.admin import adopt, cluster_client
 from shoal_host.arguments.options import Target
@@ -208,7 +209,7 @@ class Trial:
             "correct": (name, CORRECTION),
             "take_back": (name, "c"),
             "corrections": (name,),
-            "confirm": (4,),
+            "confirm": (LATEST_LEVEL,),
         }
         async with cluster_client.open_cluster(target) as client:
             return await getattr(client, method)(*args.get(method, ()))

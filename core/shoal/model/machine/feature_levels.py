@@ -15,7 +15,7 @@ import msgspec
 from shoal.errors import InvalidRequest, StorageError
 
 FIRST_LEVEL: Final = 1
-LATEST_LEVEL: Final = 4
+LATEST_LEVEL: Final = 5
 
 CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     2: (
@@ -61,6 +61,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "An input can gather messages, so that they share a write to the disk (`shoal input set --gather`).",
         "The store keeps the titles, labels and units that an input discovers (`--discover`) or an admin sets.",
     ),
+    5: ("An alarm can fire for the problems that a node finds (`shoal alarm set NAME problem`).",),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
 
@@ -127,6 +128,9 @@ PLACEHOLDERS: Final = 4
 
 ROLL_UPS: Final = 4
 """From this level on, a retention policy can keep roll-ups of what it removes."""
+
+PROBLEM_ALARMS: Final = 5
+"""From this level on, an alarm can have the condition `problem`."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

@@ -154,6 +154,8 @@ STORE_MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (stream, life)
     ) WITHOUT ROWID
     """,
+    # Feature level 5 changes no table. The schema version tells a salvage the level if the catalogue is destroyed.
+    "",
 )
 """The migrations of a store's file.
 
@@ -188,6 +190,8 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     "",
     # Feature level 4 changes no catalogue table either. Older releases would take its placeholders for ordinary events.
     "",
+    # Feature level 5: older releases cannot decode its alarms.
+    "",
 )
 
 TOKENS: Final = "tokens"
@@ -215,6 +219,7 @@ SCHEMAS: Final[Mapping[int, Schemas]] = {
     2: Schemas(2, 4),
     3: Schemas(3, 5),
     4: Schemas(4, 6),
+    5: Schemas(5, 7),
 }
 """The schema versions of the catalogue and of a store's database at each feature level.
 
