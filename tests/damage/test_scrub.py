@@ -15,10 +15,11 @@ import apsw
 import pytest
 
 from shoal.node import scrub as scrub_module
-from shoal.node.scrub import PROGRESS_FILE, Scrub
+from shoal.node.scrub import Scrub
 from shoal.node.scrub_schedule import DAY_MS, Schedule, finished_at
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.verify import Effect, GradualCheck
+from shoal.system.node_files import PROGRESS_FILE
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.http_node import running_node
@@ -40,18 +41,17 @@ class Board:
         async with opened(self.config, Dependencies(clock=self.clock)) as self.node:
             self.scrub = Scrub(
                 self.node.engine,
-                self.config.data_dir,
                 self.node.dependencies,
-                helper=self.node.helper,
+                self.node.workplace,
                 files_lock=self.node._verifying,
                 has_databases=lambda: has_databases,
                 damaged=lambda store, _, effect: self.found.append((store, effect)),
-                failed=self._asleep.put_nowait,
             )
             await self.scrub.start(self._sleep)
             self._sleeping = await self._asleep.get()
             try:
                 yield self.node
+                assert self.node.workplace.failures.findings(names=True) == []
             finally:
                 await self.scrub.close()
 
@@ -66,8 +66,6 @@ class Board:
         self.clock.advance(seconds * 1000)
         woken.set()
         self._sleeping = await self._asleep.get()
-        if isinstance(self._sleeping, BaseException):
-            raise self._sleeping
 
     async def run_for(self, seconds: float) -> None:
         end_ms = self.clock.monotonic_ms() + seconds * 1000
@@ -92,7 +90,10 @@ async def test_a_store_is_checked_soon_after_its_first_start_and_then_monthly_wi
 ):
     board, finished, written = Board(tmp_path), set(), []
     await board.fill()
-    monkeypatch.setattr(scrub_module, "write_durably", lambda _, content: written.append(len(content)))
+    monkeypatch.setattr(
+        "shoal.node.state_file.write_atomically",
+        lambda _, path, content: path.name == PROGRESS_FILE and written.append(len(content)),
+    )
     async with board.running():
         assert board.scrub.finished_us is None
         for _ in range(100):
@@ -211,7 +212,7 @@ async def test_a_check_continues_in_the_new_files_after_a_compaction(tmp_path):
     assert set(board.found) == {("main", Effect("altered", (1, 1)))}
 
 
-async def test_trouble_that_is_not_damage_postpones_the_check(tmp_path, monkeypatch, caplog):
+async def test_trouble_that_is_not_damage_postpones_the_check(tmp_path, monkeypatch):
     def refuse(*_, **__):
         raise apsw.CantOpenError("too many open files")
 
@@ -220,7 +221,7 @@ async def test_trouble_that_is_not_damage_postpones_the_check(tmp_path, monkeypa
         with monkeypatch.context() as patched:
             patched.setattr("shoal.storage.verify.open_connection", refuse)
             await board.wake()
-        assert "continues in an hour" in caplog.text
+        assert "too many open files" in (await board.node.findings(names=True))[0].what
         assert board.scrub.finished_us is None
         await board.run_for(2 * HOUR_S)
         assert board.scrub.finished_us is not None

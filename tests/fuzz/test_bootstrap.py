@@ -10,8 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.cluster.bootstrap import Bootstrap
-from shoal.cluster.bootstrap_messages import BOOTSTRAP_FILE, decode, encode, load_promise
+from shoal.cluster.bootstrap_messages import decode, encode, load_promise
 from shoal.errors import StorageError
+from shoal.system.node_files import BOOTSTRAP_FILE
 from tests.support.fixtures.bootstrap import candidate
 
 leaves = (

@@ -9,8 +9,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from shoal.errors import ConfigError
-from shoal.security.token_record import RECORD_FILE, TokenRecord, load_record, save_record
+from shoal.security.token_record import TokenRecord, load_record, save_record
 from shoal.security.tokens import TokenFile
+from shoal.system.node_files import RECORD_FILE
 
 texts = st.text(max_size=8)
 many = st.lists(texts, max_size=3).map(tuple)

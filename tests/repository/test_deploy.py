@@ -18,8 +18,8 @@ from shoal.base.address import split_address
 from shoal.config import Config, load, unknown_variables
 from shoal.http.routes.admin.operations import ROUTES
 from shoal.security.identity import CA_FILE, CERTIFICATE_FILE, KEY_FILE
-from shoal.security.tokens import TOKENS_FILE
 from shoal.server.shoald import DRAIN_S
+from shoal.system.node_files import TOKENS_FILE
 
 DEPLOY = Path(__file__).parents[2] / "host_tools/deploy"
 OBJECTS: list[dict[str, Any]] = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))

@@ -34,5 +34,5 @@ async def fill(node: Node, rounds: int = 40, store: str = "main", seed: int = 1)
 
 async def erased(node: Node) -> None:
     """Wait until the node has erased everything of which it knows."""
-    await until(lambda: node.failed.done() or not node.erasure.is_pending)
+    await until(lambda: node.failed.done() or not node.jobs.erasure.is_pending)
     assert not node.failed.done(), node.failed.exception()

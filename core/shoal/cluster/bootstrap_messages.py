@@ -13,8 +13,8 @@ from shoal.peers.addresses import ADDRESSES_MAX
 from shoal.raft.log import Member
 from shoal.raft.membership import MEMBERS_MAX
 from shoal.system.durable import write_durably
+from shoal.system.node_files import BOOTSTRAP_FILE
 
-BOOTSTRAP_FILE: Final = "bootstrap.json"
 MESSAGE_BYTES_MAX: Final = 65_536
 _TEXT_MAX: Final = 300
 _FORMAT: Final = 1

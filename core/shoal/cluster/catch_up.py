@@ -30,6 +30,7 @@ SILENCE_S: Final = 10.0
 RETRY_S: Final = 2.0
 SENDING_MAX: Final = 2
 
+_SENDING: Final = "copying the databases to another member"
 _log = logging.getLogger("shoal.cluster")
 
 
@@ -120,7 +121,8 @@ class CatchUp:
                 "the databases from %s are complete: this node now switches to these copies",
                 source,
             )
-            self._node.install = copy
+            self._node.install_at_close(copy)
+            self._importer = None
             self._arrived()
             # Leave `_receiving` set, so that no second transfer starts before the node switches databases.
             return
@@ -166,7 +168,7 @@ class CatchUp:
                 sending.taken = message.count
                 sending.moved.set()
                 if sending.index is not None:
-                    self._node.erasure.copy_is_sent(sending.index)
+                    self._node.jobs.erasure.copy_is_sent(sending.index)
         elif message.transfer == self._transfer and self._receiving is not None:
             self._chunks.put_nowait(message)
 
@@ -181,7 +183,7 @@ class CatchUp:
         self._sending[node_id] = (sending, self._loop.create_task(self._run(sending)))
 
     async def _run(self, sending: _Sending) -> None:
-        exporter = self._node.make_exporter()
+        exporter, failures = self._node.make_exporter(), self._node.workplace.failures
         _log.info("copying the databases to %s", sending.node_id)
         try:
             self._node.journal_only.require_stores()
@@ -194,8 +196,10 @@ class CatchUp:
             )
             self._send(sending.node_id, CopyEnded(sending.ask.transfer, str(error)))
         except Exception as error:  # noqa: BLE001 - reported to the receiver, which tries again
-            _log.exception("copying the databases to %s failed", sending.node_id)
+            failures.report(_SENDING, error)
             self._send(sending.node_id, CopyEnded(sending.ask.transfer, f"the sender failed: {error}"))
+        else:
+            failures.clear(_SENDING)
         finally:
             await run_job(self._thread(), exporter.close)
             if self._sending.get(sending.node_id, (None, None))[0] is sending:
@@ -215,7 +219,7 @@ class CatchUp:
             return
         await self._send_all(sending, exporter.events())
         sending.index = self._node.engine.applied_index
-        self._node.erasure.copy_is_sent(sending.index)
+        self._node.jobs.erasure.copy_is_sent(sending.index)
         await self._node.hold(exporter.hold)
         await self._send_all(sending, exporter.rest())
 
@@ -243,7 +247,7 @@ class CatchUp:
         if self._receiving is not None:
             tasks.append(self._receiving)
         await cancel_and_wait(*tasks)
-        if self._importer is not None and self._node.install is None:
+        if self._importer is not None:
             await run_job(self._thread(), self._importer.close)
         if self._worker is not None:
             await run_job(self._worker, self._worker.close)

@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, Self, cast
 
 import msgspec
 
@@ -31,6 +31,7 @@ from shoal.config import Config
 from shoal.errors import ConfigError, NoLeader, Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node.node import Dependencies, Node
+from shoal.node.others import Others
 from shoal.peers.addresses import Advertised, find_advertised
 from shoal.peers.frames import FrameError
 from shoal.peers.hello import PROTOCOL_VERSION, Hello, PeerSeen, Refusal
@@ -63,7 +64,7 @@ class _Wire:
         return self._transport.send(node_id, encode_message(value), bulk=bulk)
 
 
-class ClusterNode:
+class ClusterNode(Others):
     """A node with its connections to the cluster. Create it with `open`, call `start`, and use it in `async with`.
 
     `hints` returns addresses at which other nodes may be found.
@@ -114,7 +115,6 @@ class ClusterNode:
         self.members = Membership(
             node.driver, node.changes, self.transport, node.random, node.dependencies.clock.monotonic_ms
         )
-        node.feature_level.others = self.members.feature_levels
         self.stale_members = StaleMemberDetector(node, self.members, self.transport)
         self._bootstrap = BootstrapDriver(node, self.transport, self._begin_group)
         self.monitor = ClusterMonitor(
@@ -162,17 +162,17 @@ class ClusterNode:
             if given not in {None, certified}:
                 raise ConfigError(key, f"is {given!r}, but {tls_dir} has a certificate for {certified!r}")
         config = msgspec.structs.replace(config, cluster_id=identity.cluster_id, node_id=identity.node_id)
-        node = await Node.open(config, dependencies=dependencies, clock=clock)
-        try:
+        enrols = await asyncio.to_thread(can_enrol, tls_dir)
+
+        def connected(node: Node) -> ClusterNode:
             info = node.info()
             require_own_data(
                 identity, info["data_dir"], cluster_id=info["cluster_id"], node_id=info["node_id"]
             )
-            enrols = await asyncio.to_thread(can_enrol, tls_dir)
             return cls(config, node, identity, tls_dir, enrols=enrols)
-        except BaseException:
-            await node.close()
-            raise
+
+        node = await Node.open(config, dependencies=dependencies, clock=clock, others=connected)
+        return cast("ClusterNode", node.others())
 
     async def start(self, url: str = "") -> None:
         """Listen for peers and start all tasks. `url` is the address of the HTTP API. Raises ConfigError, OSError."""
@@ -190,10 +190,7 @@ class ClusterNode:
         driver, node = self._driver, self.node
         driver.peers = _Wire(self.transport)
         driver.behind = self._copies.fetch
-        node.sequencer.followers.refuse = driver.peers.send
         node.leadership.on_change += [self._on_change, self._on_moved]
-        node.archives.others = self.members.archives
-        node.leadership.why_leaderless = self._why_leaderless
         if not self.members.configuration.members:
             await self._bootstrap.begin(self._hello(), self.config.initial_cluster_size)
         self._on_change()
@@ -222,6 +219,15 @@ class ClusterNode:
         await self.transport.close()
 
     # -- peers -----------------------------------------------------------------------------------
+
+    def feature_levels(self) -> Mapping[str, int]:
+        return self.members.feature_levels()
+
+    def archives(self) -> Mapping[str, tuple[str, ...] | None]:
+        return self.members.archives()
+
+    def send(self, node_id: str, message: Any) -> None:
+        self._driver.peers.send(node_id, message)
 
     def _hello(self) -> Hello:
         own = self._driver.own
@@ -275,7 +281,7 @@ class ClusterNode:
         """Return the leader's id and peer address, for forwarding requests. Raises Unavailable without a leader."""
         leader = self._driver.leader
         if leader is None:
-            raise self._why_leaderless()
+            raise self.why_leaderless()
         if leader == self._driver.own.node_id:
             raise NoLeader("this node has just become the leader: try again")
         address = self.transport.address_of(leader)
@@ -287,7 +293,7 @@ class ClusterNode:
         """The peer address of a node, or None while it is not connected."""
         return self.transport.address_of(node_id)
 
-    def _why_leaderless(self) -> Unavailable:
+    def why_leaderless(self) -> Unavailable:
         return self.monitor.why_unavailable() or NoLeader("no leader is known at the moment: try again")
 
     async def wait_for_leader_change(self, node_id: str) -> None:

@@ -16,8 +16,8 @@ import msgspec
 from shoal.peers.hello import FORGOTTEN, Hardware, PeerSeen, ProcessInstance, Refusal
 from shoal.raft.membership import MEMBERS_MAX
 from shoal.system.durable import write_durably
+from shoal.system.node_files import MEMBER_STARTS_FILE
 
-MEMBER_STARTS_FILE: Final = "lives.json"
 _FILE_BYTES_MAX: Final = 100_000
 _FORMAT: Final = 1
 

@@ -394,7 +394,7 @@ class ClusterMonitor:
     def _member_view(self, member: Member) -> dict[str, Any]:
         core = self._driver.core
         is_own = member.node_id == self._members.own_id
-        levels = self._node.feature_level.others()
+        levels = self._node.others().feature_levels()
         match_index: int | None = None
         if core.role == "leader":
             match_index = core.log.last_index if is_own else core.followers().get(member.node_id, (0, 0))[0]

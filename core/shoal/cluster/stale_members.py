@@ -99,7 +99,6 @@ class StaleMemberDetector:
 
         The value is reset to None once this node has recorded the data loss on disk.
         """
-        self._logged_error = ""
         self.instance = ProcessInstance(node.dependencies.entropy(8))
 
     async def begin(self) -> None:
@@ -425,14 +424,15 @@ class StaleMemberDetector:
             self._work = asyncio.get_running_loop().create_task(self._try(work))
 
     async def _try(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
+        failures, job = self._node.workplace.failures, "recording the restarts of members"
         try:
             await work()
         except NoLeader:
             pass  # a later tick retries, once there is a leader
-        except OSError as error:
-            if str(error) != self._logged_error:
-                _log.warning("cannot write the file that records member restarts, retrying: %s", error)
-            self._logged_error = str(error)
+        except Exception as error:  # noqa: BLE001 - a later tick retries
+            failures.report(job, error)
+        else:
+            failures.clear(job)
 
     async def close(self) -> None:
         """Cancel the running task."""

@@ -9,4 +9,5 @@ from shoal.http.protocol.context import Context
 
 async def collect(context: Context, access: Access) -> list[Finding]:
     """Return the findings that a token may see."""
-    return [finding for each in context.reporters for finding in await each.findings(access)]
+    found = await context.node.findings(names=not access.patterns)
+    return found + [finding for each in context.reporters for finding in await each.findings(access)]

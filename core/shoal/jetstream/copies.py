@@ -37,6 +37,7 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.transfer.chunk_format import TransferState
 from shoal.storage.transfer.file_copy import FileCopy, file_names
+from shoal.system.node_files import COPY_FOLDER
 
 POLL_S: Final = 1.0
 IDLE_POLLS: Final = 5
@@ -182,7 +183,7 @@ class Copies:
         self._connection = connection
         self._record = record
         self._is_full = is_full
-        self._directory = node.config.data_dir / "copy"
+        self._directory = node.config.data_dir / COPY_FOLDER
         self._now_s = asyncio.get_running_loop().time
         self._making = asyncio.Lock()
         self._polled_index, self._quiet_polls = -1, 0
@@ -197,7 +198,7 @@ class Copies:
     @property
     def problems(self) -> list[str]:
         """Say if NATS alone could not rebuild a node, and why the last attempt to copy the databases failed."""
-        is_erasing = self._node.leads and self._erased_in_nats < self._node.erasure.erased_index
+        is_erasing = self._node.leads and self._erased_in_nats < self._node.jobs.erasure.erased_index
         return [text for text in (self._danger, self._failure, _ERASING if is_erasing else "") if text]
 
     async def run(self) -> None:
@@ -270,7 +271,7 @@ class Copies:
         # The log holds what has grown since the previous copy, which is up to twice this share of its limit.
         if (needs_room and grown) or (limit is not None and 4 * grown >= limit):
             return True
-        if found.erased < self._node.erasure.erased_index and self._now_s() >= self._pause_until_s:
+        if found.erased < self._node.jobs.erasure.erased_index and self._now_s() >= self._pause_until_s:
             return True
         size, after = found.copies[0].size if found.copies else 0, self._node.config.nats.copy_after_bytes
         is_idle = self._quiet_polls >= IDLE_POLLS
@@ -319,7 +320,7 @@ class Copies:
         """
         node, began_s = self._node, self._now_s()
         async with self._making, copy_thread(node.dependencies) as worker:
-            files, erased = FileCopy(node.engine), node.erasure.erased_index
+            files, erased = FileCopy(node.engine), node.jobs.erasure.erased_index
             try:
                 await self._write(files, worker)
                 found = await self.survey()

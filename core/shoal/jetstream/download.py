@@ -12,7 +12,7 @@ from shoal.config import Config
 from shoal.errors import DiskFull, TransferRefused, Unavailable
 from shoal.jetstream.connection import Connection
 from shoal.jetstream.copies import Copy, copy_thread, recorded_copies
-from shoal.jetstream.identity import LOST, STREAM_FILE, remembered
+from shoal.jetstream.identity import LOST, remembered
 from shoal.jetstream.objects import Objects
 from shoal.jetstream.records import LogLost
 from shoal.jetstream.streams import StreamState
@@ -28,6 +28,7 @@ from shoal.storage.tables.database import open_connection, read_meta
 from shoal.storage.transfer.chunk_format import TransferState
 from shoal.storage.transfer.file_copy import file_names
 from shoal.storage.transfer.install import Install, complete, empty, write_intent
+from shoal.system.node_files import STREAM_FILE
 
 _log = logging.getLogger("shoal.jetstream")
 

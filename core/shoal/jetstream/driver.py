@@ -21,7 +21,7 @@ from shoal.consensus.pending import Proposals, ReadRequests
 from shoal.consensus.ports import Log, NoPeers, Peers
 from shoal.errors import ConfigError, DiskFull, NoLeader, NoQuorum, Timeout, Unavailable
 from shoal.jetstream.connection import Connection
-from shoal.jetstream.identity import CHECK_S, STREAM_FILE, StreamWatch, remembered
+from shoal.jetstream.identity import CHECK_S, StreamWatch, remembered
 from shoal.jetstream.log import (
     READ_MS,
     Action,
@@ -45,6 +45,7 @@ from shoal.raft.messages import Entry
 from shoal.storage.disk.generation import write_atomically
 from shoal.storage.disk.workers import run_job
 from shoal.store.common.ports import Proposed, Superseded
+from shoal.system.node_files import STREAM_FILE
 
 TICK_S: Final = 0.05
 TURNS_BEFORE_BARRIER: Final = 3

@@ -20,9 +20,8 @@ from shoal.jetstream.records import LogLost, Record, Replay, decode, differs_at,
 from shoal.jetstream.rescue import describe_gap
 from shoal.jetstream.streams import StreamState, ensure_streams, get_message, last_message, stream_state
 from shoal.raft.messages import Entry
+from shoal.system.node_files import STREAM_FILE
 
-STREAM_FILE: Final = "STREAM"
-"""The file in the data directory that holds the creation time of the NATS stream."""
 LOST: Final = "lost"
 """Replaces the creation time once the stream has lost this node's entries, so that a restart does not forget that."""
 CHECK_S: Final = 1.0

@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import Any, Final, NoReturn, Self
+from typing import Any, Final, NoReturn, Self, cast
 
 import msgspec
 
@@ -45,6 +45,7 @@ from shoal.jetstream.tunnel import Signal
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.model.machine.shared_tokens import SHARED_SINCE
 from shoal.node.node import Dependencies, Node
+from shoal.node.others import Others
 from shoal.peers.addresses import advertised_url
 
 TICK_S: Final = 1.0
@@ -65,19 +66,18 @@ TOKENS_TRUSTED_MS: Final = 300_000
 _log: Final = logging.getLogger("shoal.jetstream")
 
 
-class JetStreamNode:
+class JetStreamNode(Others):
     """A node with its connection to NATS. Create it with `open`, call `start`, and use it in `async with`."""
 
     def __init__(
         self,
         node: Node,
-        driver: JetStreamDriver,
         connection: Connection,
         checks: ServerChecks,
         unusable: list[Copy],
     ) -> None:
         self.node = node
-        self._driver = driver
+        self._driver = driver = cast("JetStreamDriver", node.consensus)
         self._connection = connection
         self._checks = checks
         self._id, self._cluster_id = driver.own.node_id, connection.names.cluster_id
@@ -116,12 +116,7 @@ class JetStreamNode:
         driver.behind, driver.make_room = self._on_behind, self._copies.make_room
         self.peers.changed = self._heed_others
         self._heed_others()
-        node.sequencer.followers.refuse = driver.peers.send
         node.leadership.on_change.append(self._on_change)
-        node.leadership.why_leaderless = self._why_leaderless
-        listed = self.peers.listed
-        node.feature_level.others = lambda: {name: each.latest_level for name, each in listed().items()}
-        node.archives.others = lambda: {name: each.archives for name, each in listed().items()}
 
     # -- opening and closing ---------------------------------------------------------------------
 
@@ -148,14 +143,12 @@ class JetStreamNode:
                 except LogLost as error:
                     lost = error.detail
             open_log = partial(JetStreamDriver.open, connection, state, lost=lost)
-            node = await Node.open(config, dependencies=dependencies, consensus=open_log)
+            connected = partial(cls, connection=connection, checks=checks, unusable=unusable)
+            node = await Node.open(config, dependencies=dependencies, consensus=open_log, others=connected)
             undo.push_async_callback(node.close)
-            assert isinstance(node.consensus, JetStreamDriver)  # noqa: S101 - narrows the type
-            # Nothing may be awaited before this call, which keeps the driver from claiming a term until the roll call.
-            opened = cls(node, node.consensus, connection, checks, unusable)
-            if (
-                state is None and not node.consensus.lost
-            ):  # the cache was empty, so the stream has been created
+            opened = cast("JetStreamNode", node.others())
+            # If the cache was empty, the stream has now been created.
+            if state is None and not opened._driver.lost:  # noqa: SLF001 - an instance of this class
                 await checks.start()
             undo.pop_all()
         return opened
@@ -197,6 +190,15 @@ class JetStreamNode:
             await self._driver.resign(TRANSFER_TIMEOUT_S, next(iter(self._successors()), None))
 
     # -- the other nodes -------------------------------------------------------------------------
+
+    def feature_levels(self) -> Mapping[str, int]:
+        return {name: each.latest_level for name, each in self.peers.listed().items()}
+
+    def archives(self) -> Mapping[str, tuple[str, ...] | None]:
+        return {name: each.archives for name, each in self.peers.listed().items()}
+
+    def send(self, node_id: str, message: Any) -> None:
+        self._driver.peers.send(node_id, message)
 
     def _status(self) -> Status:
         is_stopped = self._is_behind or bool(self._driver.lost)
@@ -363,7 +365,7 @@ class JetStreamNode:
         """Return the leader's id and address, for forwarding requests. Raises Unavailable without a leader."""
         leader = self._driver.leader
         if leader is None:
-            raise self._why_leaderless()
+            raise self.why_leaderless()
         if self._driver.role == "leader":
             raise NoLeader("this node has just become the leader: try again")
         if (address := self.address_of(leader)) is None:
@@ -393,7 +395,7 @@ class JetStreamNode:
         index, at_ms = self._target
         return 0 if self._applied >= index else self.node.clock.monotonic_ms() - at_ms
 
-    def _why_leaderless(self) -> Unavailable:
+    def why_leaderless(self) -> Unavailable:
         if loss := self._loss():
             return NoQuorum(loss)
         if (obstacle := self._driver.why_unavailable()) is not None:
@@ -423,7 +425,7 @@ class JetStreamNode:
         if follows and (conflict := self._conflict()):
             return Unavailable(conflict)
         if leader is None or self._driver.why_unavailable() is not None:
-            return self._why_leaderless()
+            return self.why_leaderless()
         if (lag_ms := self.lag_ms) > LAG_MS_MAX:
             return Unavailable(f"this node is catching up and is {lag_ms / 1000:.0f} s behind", lag_ms=lag_ms)
         if follows and self.address_of(leader) is None:

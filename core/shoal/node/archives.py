@@ -13,7 +13,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from shoal.base.findings import Finding
+from shoal.base.jobs import Job
 from shoal.errors import InvalidRequest, ShoalError, Unavailable
+from shoal.node.others import Others
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import NO_SPACE
 from shoal.storage.disk.workers import Worker
@@ -53,6 +56,13 @@ class _Thread:
         return running.result() if running.done() else TimeoutError()
 
 
+class _Why(NamedTuple):
+    """Why a directory cannot be written, and what to do."""
+
+    reason: str
+    remedy: str
+
+
 class _Failure(NamedTuple):
     """The latest failed write to an archive.
 
@@ -61,7 +71,7 @@ class _Failure(NamedTuple):
     """
 
     stream: tuple[str, str]
-    why: str
+    why: _Why
     at_s: float
 
 
@@ -75,18 +85,22 @@ class _Archive:
         self.failure: _Failure | None = None
 
 
-class NodeArchives:
-    """Implements `shoal.store.common.archives.Archives`."""
+class NodeArchives(Job):
+    """Implements `shoal.store.common.archives.Archives`. `needed` returns the archives that policies name."""
 
-    def __init__(self, paths: Mapping[str, Path], dependencies: Dependencies) -> None:
+    def __init__(
+        self,
+        paths: Mapping[str, Path],
+        dependencies: Dependencies,
+        *,
+        others: Callable[[], Others],
+        needed: Callable[[], Iterable[str]],
+    ) -> None:
         self._archives = {name: _Archive(Path(path).absolute(), dependencies) for name, path in paths.items()}
         self._loop = asyncio.get_running_loop()
         self._logged: dict[str, str] = {}
-        self.others: Callable[[], Mapping[str, tuple[str, ...] | None]] = dict
-        """Returns a map from every other member that can become leader to the names of its configured archives.
-
-        A member that has not connected maps to None.
-        """
+        self._others = others
+        self._needed = needed
 
     def require(self, name: str, *, everywhere: bool = False) -> None:
         if name not in self._archives:
@@ -95,7 +109,7 @@ class NodeArchives:
                 + _REMEDY.format(name),
                 pointer="archive",
             )
-        others = sorted(self.others().items()) if everywhere else []
+        others = sorted(self._others().archives().items()) if everywhere else []
         if lacking := [node_id for node_id, names in others if names is not None and name not in names]:
             raise InvalidRequest(
                 f"every node that can lead needs the archive {name!r}, and it is missing on {', '.join(lacking)}. "
@@ -109,13 +123,14 @@ class NodeArchives:
             )
 
     async def check(self, name: str) -> None:
+        if why := await self._obstacle(name):
+            raise self._unavailable(name, why)
+
+    async def _obstacle(self, name: str) -> _Why | None:
         archive = self._archives.get(name)
         if archive is None:
-            raise self._unavailable(
-                name, f"this node lacks it. To add it to the node, {_REMEDY.format(name)}"
-            )
-        if why := _reason(await archive.checks.run(archive.directory.check, CHECK_S), archive.directory.path):
-            raise self._unavailable(name, why)
+            return _Why("this node lacks it", f"To add it to the node, {_REMEDY.format(name)}")
+        return _reason(await archive.checks.run(archive.directory.check, CHECK_S), archive.directory.path)
 
     async def write(self, name: str, archived: Archived) -> None:
         await self.check(name)
@@ -133,59 +148,65 @@ class NodeArchives:
         if archive.failure is None and self._logged.pop(name, ""):
             _log.info("the archive %r can be written again", name)
 
-    def _unavailable(self, name: str, why: str) -> ArchiveUnavailable:
-        text = f"The archive {name!r} cannot be written, so its events are not removed: {why}"
-        if text != self._logged.get(name):
-            self._logged[name] = text
-            _log.warning("%s", text)
-        return ArchiveUnavailable(text, archive=name)
+    def _unavailable(self, name: str, why: _Why) -> ArchiveUnavailable:
+        return ArchiveUnavailable(str(self._logged_finding(name, why)), archive=name)
 
-    async def problem(self, name: str) -> str | None:
-        try:
-            await self.check(name)
-        except ArchiveUnavailable as error:
-            return error.detail
+    def _logged_finding(self, name: str, why: _Why) -> Finding:
+        what = f"The archive {name!r} cannot be written, so its events are not removed: {why.reason}"
+        finding = Finding("archive", "warning", what, why.remedy, name)
+        if what != self._logged.get(name):
+            self._logged[name] = what
+            _log.warning("%s", finding)
+        return finding
+
+    async def problem(self, name: str) -> Finding | None:
+        if why := await self._obstacle(name):
+            return self._logged_finding(name, why)
         failure = self._archives[name].failure
         if failure is None or self._loop.time() - failure.at_s > FAILURE_REPORTED_S:
             return None
-        return self._unavailable(name, failure.why).detail
+        return self._logged_finding(name, failure.why)
 
-    async def problems(self, needed: Iterable[str]) -> list[str]:
-        """Check every configured archive and every archive named in `needed`, and return the problems found."""
-        found = await asyncio.gather(*map(self.problem, sorted({*self._archives, *needed})))
+    async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
+        """Check every archive that is configured or that a policy names."""
+        found = await asyncio.gather(*map(self.problem, sorted({*self._archives, *self._needed()})))
         return [each for each in found if each is not None]
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Let the threads exit. Do not wait for them, because I/O on a network share may hang forever."""
         for archive in self._archives.values():
             for thread in (archive.checks, archive.writes):
                 thread.worker.submit(thread.worker.close)
 
 
-def _reason(outcome: object, path: Path) -> str | None:
+def _reason(outcome: object, path: Path) -> _Why | None:
     """Describe why an archive job failed, and what to do. The text omits stream names, as any client may see it."""
     match outcome:
         case NotMounted():
-            why = (
-                f"has no file {MARKER}, so its disk is probably not mounted. Mount the disk. If it is mounted and "
-                f"new, mark it once with `touch {path / MARKER}`"
-            )
+            why = f"has no file {MARKER}, so its disk is probably not mounted"
+            remedy = f"Mount the disk. If it is mounted and new, mark it once with `touch {path / MARKER}`"
         case TimeoutError():
-            why = "does not respond. Check the disk or the share's server"
+            why = "does not respond"
+            remedy = "Check the disk or the share's server"
         case FileNotFoundError():
-            why = f"is missing. Mount its disk, or correct `archives` in the node's configuration. {_SANDBOX}"
+            why = "is missing"
+            remedy = f"Mount its disk, or correct `archives` in the node's configuration. {_SANDBOX}"
         case OSError(errno=number) if number in NO_SPACE:
-            why = "is full. Free some space, or mount another disk there"
+            why = "is full"
+            remedy = "Free some space, or mount another disk there"
         case OSError():
-            why = f"failed ({outcome.strerror}). Check the disk, and that the node's user may write there"
+            why = f"failed ({outcome.strerror})"
+            remedy = "Check the disk, and that the node's user may write there"
             if outcome.errno in {errno.EACCES, errno.EROFS}:
-                why += f". {_SANDBOX}"
+                remedy += f". {_SANDBOX}"
         case InvalidRequest():
-            why = "cannot hold an event of this size. Use `shoal backup`, and a policy without an archive"
+            why = "cannot hold an event of this size"
+            remedy = "Use `shoal backup`, and a policy without an archive"
         case ShoalError():
-            why = "returned other data than was written. Replace the disk"
+            why = "returned other data than was written"
+            remedy = "Replace the disk"
         case BaseException():
             raise outcome
         case _:
             return None
-    return f"{path} {why}"
+    return _Why(f"{path} {why}", remedy)

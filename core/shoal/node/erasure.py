@@ -13,6 +13,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from shoal.base.findings import Finding
+from shoal.base.jobs import Job
 from shoal.storage.disk.free_space import is_disk_full
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.damage import Damage
@@ -43,11 +45,11 @@ class _Postponed(Exception):
     """The round cannot continue now. The message says until when it waits."""
 
 
-class Erasure:
+class Erasure(Job):
     """Runs the rounds of erasure of one node.
 
     `flush` passes all decided entries to the writer. `discard_copies` removes the summaries and any unfinished copy of
-    the databases.
+    the databases. `may_finish` tells whether `close` first completes what is pending.
     """
 
     def __init__(
@@ -62,6 +64,7 @@ class Erasure:
         journal_worker: Worker,
         flush: Callable[[], None],
         has_databases: Callable[[], bool],
+        may_finish: Callable[[], bool],
         discard_copies: Callable[[], Awaitable[None]],
         release_reserve: Callable[[], None],
         damaged: Callable[[Damage], None],
@@ -76,6 +79,7 @@ class Erasure:
         self._journal_worker = journal_worker
         self._flush = flush
         self._has_databases = has_databases
+        self._may_finish = may_finish
         self._discard_copies = discard_copies
         self._release_reserve = release_reserve
         self._damaged = damaged
@@ -89,13 +93,10 @@ class Erasure:
         self._has_older = False
         self._waits_until = ""
 
-    async def load(self) -> None:
-        """Find out whether the databases await erasure."""
+    async def start(self) -> None:
+        """Resume an erasure that is pending, and begin one whenever a hard delete or a drop reaches the journal."""
         if self._has_databases():
             self._has_older = await run_job(self._writer, self._eraser.load)
-
-    def start(self) -> None:
-        """Resume an erasure that is pending, and begin one whenever a hard delete or a drop reaches the journal."""
         self._journal.on_erasing = lambda: self._loop.call_soon_threadsafe(self._wake)
         self._wake()
 
@@ -117,12 +118,18 @@ class Erasure:
         state = f"waits until {until}" if until else "is in progress"
         return [f"erasure is pending: deleted data is still in this node's files, and erasing it {state}"]
 
+    async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
+        if self._engine.damage or self._waits_until:
+            remedy = "Remove that obstacle if it does not pass, and the node continues by itself"
+            return [Finding("erasure", "warning", what, remedy) for what in self.problems()]
+        return [Finding("erasure", "info", what, "") for what in self.problems()]
+
     def copy_is_sent(self, index: int) -> None:
         """Note that a member is receiving the databases as of entry `index`. Frequent deletes must not outrun it."""
         self._copy_sent = (index, self._loop.time())
 
-    async def close(self, *, finish: bool) -> None:
-        """Stop erasing. With `finish`, first complete what is pending, unless that has to wait."""
+    async def close(self) -> None:
+        finish = self._may_finish()
         self._give_up_at = self._loop.time() + CLOSING_S if finish else float("-inf")
         self._closing.set()
         if self._task is not None:

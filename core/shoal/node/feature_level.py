@@ -5,11 +5,12 @@ See shoal.model.machine.feature_levels.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import InvalidRequest, Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL, LevelStatus, changes_between
+from shoal.node.others import Others
 from shoal.raft.history import MARK_BYTES, with_new_history
 from shoal.raft.log import Configuration
 from shoal.raft.membership import with_level
@@ -24,16 +25,13 @@ class FeatureLevel:
         configuration: Callable[[], Configuration],
         raise_files: Callable[[int], Awaitable[None]],
         entropy: Callable[[int], bytes],
+        others: Callable[[], Others],
     ) -> None:
         self._changes = changes
         self._configuration = configuration
         self._raise_files = raise_files
         self._entropy = entropy
-        self.others: Callable[[], Mapping[str, int]] = dict
-        """A callback that returns the highest feature level that each other member supports, by member id.
-
-        The level is 0 for a member that has not connected.
-        """
+        self._others = others
 
     def status(self) -> LevelStatus:
         """Return the level in force, the latest level, and the reasons why the level cannot be raised yet."""
@@ -42,7 +40,7 @@ class FeatureLevel:
             f"{node_id} has not connected since this node started"
             if level == 0
             else f"{node_id} runs a release that supports levels up to {level}"
-            for node_id, level in sorted(self.others().items())
+            for node_id, level in sorted(self._others().feature_levels().items())
             if level < LATEST_LEVEL
         ]
         return LevelStatus(confirmed, LATEST_LEVEL, changes_between(confirmed, LATEST_LEVEL), waits_for)
@@ -77,7 +75,7 @@ class FeatureLevel:
         all members support. A member that has not connected yet is assumed to run this node's release. Raises NoLeader,
         Unavailable, Timeout.
         """
-        understood = min([LATEST_LEVEL, *filter(None, self.others().values())])
+        understood = min([LATEST_LEVEL, *filter(None, self._others().feature_levels().values())])
         level = max(self._configuration().feature_level, understood)
         random_bytes = self._entropy(MARK_BYTES)
         await self._raise_files(level)

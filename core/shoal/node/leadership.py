@@ -9,7 +9,8 @@ from typing import Final
 
 from shoal import telemetry
 from shoal.base.futures import fail, resolve
-from shoal.errors import NoLeader, ShoalError
+from shoal.errors import ShoalError
+from shoal.node.others import Others
 from shoal.node.stores import Stores
 from shoal.store.common.ports import Consensus
 from shoal.store.pipeline.sequencer import Sequencer
@@ -38,6 +39,7 @@ class NodeLeadership:
         now_ms: Callable[[], int],
         *,
         begin_group: Callable[[], Awaitable[None]],
+        others: Callable[[], Others],
     ) -> None:
         self._consensus = consensus
         self._now_ms = now_ms
@@ -53,8 +55,7 @@ class NodeLeadership:
         self.made: asyncio.Future[None] = self._loop.create_future()
         """Done when the configured stores exist."""
         self.on_change: list[Callable[[], None]] = []
-        self.why_leaderless: Callable[[], ShoalError] = _no_quorum
-        """Returns the error that explains why there is no leader."""
+        self._others = others
 
     def begin(self, stores: Stores) -> None:
         """Notify `stores` of leadership changes from now on, and create any missing stores when leading."""
@@ -98,7 +99,7 @@ class NodeLeadership:
     def require_leader(self) -> None:
         """Raise an error that explains the cause if there has been no leader for longer than `PATIENCE_MS`."""
         if self._consensus.leader is None and self._now_ms() - self._leaderless_ms > PATIENCE_MS:
-            raise self.why_leaderless()
+            raise self._others().why_leaderless()
 
     async def read_index(self, *, confirmed: bool) -> int:
         """The index that must be applied before a read. Raises NoLeader."""
@@ -153,7 +154,3 @@ class NodeLeadership:
             else:
                 resolve(self.made, None)
                 return
-
-
-def _no_quorum() -> ShoalError:
-    return NoLeader("there is no leader: too few nodes of the cluster can reach each other")

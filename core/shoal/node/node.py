@@ -15,27 +15,27 @@ from typing import Any, Final, Self
 
 from shoal import telemetry
 from shoal.base.clock import Clock
+from shoal.base.findings import Finding
 from shoal.base.futures import fail
 from shoal.base.ids import EventIds
+from shoal.base.jobs import Failures
 from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
-from shoal.model.machine.feature_levels import ROLL_UPS
 from shoal.model.machine.shared_tokens import SharedTokens
-from shoal.node.archives import NodeArchives
-from shoal.node.clock_watch import ClockWatch
-from shoal.node.erasure import Erasure
 from shoal.node.feature_level import FeatureLevel
-from shoal.node.forecast.watch import GrowthWatch, NodeState, StoreState
+from shoal.node.jobs import Jobs, Parts
 from shoal.node.journal_only import JournalOnly
 from shoal.node.journal_retention import JournalRetention
 from shoal.node.leadership import NodeLeadership
 from shoal.node.node_damage import NodeDamage
+from shoal.node.others import Others
 from shoal.node.resources import Resources, open_raft
-from shoal.node.scrub import Scrub
 from shoal.node.shared_clock import SharedClock
+from shoal.node.state_file import Workplace
 from shoal.node.stores import Stores
+from shoal.node.threads import Threads
 from shoal.raft.history import history_id
 from shoal.raft.log import level_at
 from shoal.raft.state import Own
@@ -47,15 +47,13 @@ from shoal.storage.engine.damage import Damage, is_corrupt
 from shoal.storage.engine.engine import Engine, Report
 from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
 from shoal.storage.engine.writer import Writer
-from shoal.storage.eraser import Eraser
 from shoal.storage.journal.cache import JournalCache
 from shoal.storage.recovery import Lock, Opened, for_operator, mark_damaged, mark_diverged, recover
 from shoal.storage.series.summaries_db import SummariesDb
 from shoal.storage.tables.database import require_safe_sqlite
-from shoal.storage.transfer.compaction import Compaction
 from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.importer import Importer, ManifestOnly
-from shoal.storage.verify import Effect, Findings, Verification, verify_catalogue, verify_file
+from shoal.storage.verify import Findings, Verification, verify_catalogue, verify_file
 from shoal.store.common.ports import Consensus
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.forwarding import Forwarding
@@ -87,8 +85,7 @@ class Node:
         self._verifying = asyncio.Lock()
         self.failed: asyncio.Future[None] = self._loop.create_future()
         self.notes: list[str] = []
-        self.install: Importer | ManifestOnly | None = None
-        """A received copy of another node's databases, if any, which replaces the local ones when this node closes."""
+        self._received: Importer | ManifestOnly | None = None
         self._threads = Threads(config, dependencies)
         self.helper = self._threads.helper
         self._summaries_db = SummariesDb(
@@ -98,16 +95,8 @@ class Node:
             spare_bytes=2 * (config.storage.reserve_bytes + config.storage.segment_bytes),
             vfs=dependencies.vfs,
         )
-        self.archives = NodeArchives(config.archives, dependencies)
-        self._clock_watch = ClockWatch(dependencies.clock, config.data_dir, self.helper)
-        self._growth = GrowthWatch(
-            config,
-            dependencies,
-            helper=self.helper,
-            readers=self._readers,
-            state=self._growth_state,
-            commit=self.hold,
-        )
+        self.workplace = Workplace(dependencies.files, config.data_dir, self.helper, Failures())
+        self._others = Others()
 
     # -- opening ---------------------------------------------------------------------------------
 
@@ -119,9 +108,11 @@ class Node:
         dependencies: Dependencies | None = None,
         clock: Clock | None = None,
         consensus: Callable[[Resources], Awaitable[Consensus]] = open_raft,
+        others: Callable[[Node], Others] = lambda _node: Others(),
     ) -> Node:
-        """Lock and recover the data directory, and create the configured stores. `consensus` opens the log.
+        """Lock and recover the data directory, and create the configured stores.
 
+        `consensus` opens the log, and `others` connects the opened node with the other members of its cluster.
         Raises DataDirLocked, JournalCorrupt, DatabaseCorrupt or StorageError, with a message that says what to do.
         """
         require_safe_sqlite()
@@ -133,7 +124,16 @@ class Node:
             node._closed = True
             await node._threads.stop(node._abandon)
             raise
+        try:
+            node._others = others(node)
+        except BaseException:
+            await node.close()
+            raise
         return node
+
+    def others(self) -> Others:
+        """Return the other members of the cluster."""
+        return self._others
 
     async def _open(self, open_consensus: Callable[[Resources], Awaitable[Consensus]]) -> None:
         config = self.config
@@ -153,7 +153,6 @@ class Node:
         self._opened, self.notes = opened, opened.notes
         self._journal, self._engine = opened.journal, opened.engine
         self._damage = NodeDamage(config, self._engine, self._journal, self._threads.writer, self.fail)
-        await self._clock_watch.load()
         self.random = Random(int.from_bytes(self.dependencies.entropy(8)))  # noqa: S311 - only for jitter
         release_reserve, journal_worker = self._free_space.release_reserve, self._threads.journal
         self._cache = JournalCache(
@@ -176,9 +175,8 @@ class Node:
             )
         )
         self._make_pipeline(opened)
+        self.jobs = Jobs(self._parts())
         self._make_stores()
-        self._make_scrub()
-        self._make_erasure()
         for name, store in self._engine.stores.items():
             self.sequencer.decider.stores[name] = StoreMemory(
                 store.state,
@@ -186,14 +184,11 @@ class Node:
                 greatest_uuid=opened.greatest_uuids.get(name),
             )
             self._stores.serve(name, self._engine.created[name])
-        await self.erasure.load()
-        await self._scrub.start()
         try:
-            await self._growth.start()
+            await self.jobs.start()
             await self._start_log()
         except BaseException:
-            await self._growth.close()
-            await self._scrub.close()
+            await self.jobs.close()
             raise
 
     async def _start_log(self) -> None:
@@ -203,10 +198,9 @@ class Node:
             for future in (self.failed, self.leadership.made):
                 if future.done():
                     future.result()
-        # Await nothing more: on JetStream, the caller must hold the driver back before it can claim a term.
+        # Await nothing more: on JetStream, `others` must hold the driver back before it can claim a term.
         self._retention.prepare()
         self._free_space.keep()
-        self.erasure.start()
 
     @property
     def driver(self) -> RaftDriver:
@@ -246,18 +240,6 @@ class Node:
             failed=self.fail,
             is_damaged=lambda: bool(self._damage.known),
         )
-        self._compaction = Compaction(
-            self.dependencies.files,
-            self._layout,
-            self._engine,
-            self._journal,
-            self._writer,
-            self._readers,
-            self._free_space,
-            files_lock=self._verifying,
-            make_worker=partial(self.dependencies.workers, "copying", 1),
-            failed=self.fail,
-        )
         self.clock = SharedClock(self.dependencies.clock, self.consensus.own.node_id)
         self.sequencer = Sequencer(
             consensus=self.consensus,
@@ -277,6 +259,9 @@ class Node:
                 self.consensus.send_bulk,
             ),
             failed=self.fail,
+            refuse=lambda node_id, refused: self._others.send(node_id, refused),  # noqa: PLW0108 - late bound
+            repairs_itself=self._damage.repairs_itself,
+            is_damaged=lambda: bool(self._damage.known),
         )
         engine, applied = self._engine, self._engine.applied_index
         level = level_at(self._journal.configurations, applied)
@@ -298,6 +283,7 @@ class Node:
             lambda: self.consensus.configuration,
             self._writer.raise_file_level,
             self.dependencies.entropy,
+            self.others,
         )
         self.leadership = NodeLeadership(
             self.consensus,
@@ -305,6 +291,7 @@ class Node:
             wanted,
             self.dependencies.clock.monotonic_ms,
             begin_group=self._begin_group,
+            others=self.others,
         )
         self.consensus.changed = self.sequencer.term_began = self.leadership.changed
         self._stores = Stores(
@@ -318,51 +305,41 @@ class Node:
             summaries_worker=self._threads.summaries,
             ids=self._ids,
             clock=self.dependencies.clock,
-            clock_state=self._clock_watch.state,
+            clock_state=self.jobs.clock_watch.state,
             leadership=self.leadership,
             vfs=self.dependencies.vfs,
-            archives=self.archives,
+            archives=self.jobs.archives,
+            failures=self.workplace.failures,
             failed=self.fail,
             history=lambda made: history_id(self.consensus.configuration, cluster_id, made),
             damage=self._damage,
         )
-        self.sequencer.repairs_itself = self._damage.repairs_itself
-        self.sequencer.is_damaged = lambda: bool(self._damage.known)
         self.leadership.begin(self._stores)
         self.leadership.on_change.append(self._transfer_if_full)
 
-    def _make_scrub(self) -> None:
-        self._scrub = Scrub(
-            self._engine,
-            self.config.data_dir,
-            self.dependencies,
-            helper=self.helper,
+    def _parts(self) -> Parts:
+        return Parts(
+            config=self.config,
+            dependencies=self.dependencies,
+            workplace=self.workplace,
+            threads=self._threads,
+            consensus=self.consensus,
+            sequencer=self.sequencer,
+            journal=self._journal,
+            cache=self._cache,
+            engine=self._engine,
+            writer=self._writer,
+            readers=self._readers,
+            summaries_db=self._summaries_db,
+            free_space=self._free_space,
+            damage=self._damage,
             files_lock=self._verifying,
+            others=self.others,
             has_databases=lambda: not self.journal_only.stateless,
-            damaged=self._report_finding,
+            commit=self.hold,
+            closes_in_order=lambda: self._closed and not self.failed.done() and self._received is None,
             failed=self.fail,
         )
-
-    def _make_erasure(self) -> None:
-        self.erasure = Erasure(
-            Eraser(self.dependencies.files, self._layout, self._engine),
-            self._engine,
-            self._writer,
-            self._journal,
-            self._cache,
-            self.consensus,
-            journal_worker=self._threads.journal,
-            flush=self.sequencer.decider.flush,
-            has_databases=lambda: not self.journal_only.stateless,
-            discard_copies=self._discard_copies,
-            release_reserve=self._free_space.release_reserve,
-            damaged=self._damage.report,
-            failed=self.fail,
-        )
-
-    async def _discard_copies(self) -> None:
-        await run_job(self._threads.summaries, self._summaries_db.erase)
-        await run_job(self.helper, self._compaction.discard_unfinished)
 
     async def _begin_group(self) -> None:
         """Set the history id and feature level of a new cluster, meaning one that has never had a store.
@@ -411,9 +388,7 @@ class Node:
             self.sequencer.committed(report.index, report.positions)
             self._retention.committed(report)
             self._damage.save()
-            self._growth.measure_if_due()
-            if not self._damage.known:
-                self._compaction.committed()
+            self.jobs.committed()
 
     def _refuse_appends(self, full: DiskFull | None) -> None:
         self.sequencer.disk_full = full
@@ -434,9 +409,6 @@ class Node:
         """
         if not self._closed:
             self._damage.report(damage)
-
-    def _report_finding(self, store: str, what: str, effect: Effect) -> None:
-        self.report_damage(Damage(store, effect.kind, what, effect.positions, effect.snapshot))
 
     def fail(self, error: BaseException) -> None:
         """Stop serving because of an error that the node cannot recover from, and report it in `failed`."""
@@ -467,7 +439,7 @@ class Node:
 
         Does blocking I/O. Raises OSError, StorageError.
         """
-        self._compaction.stop_for_install()
+        self.jobs.compaction.stop_for_install()
         return Importer(
             self.dependencies.files, self._layout, self._journal.identity, vfs=self.dependencies.vfs
         )
@@ -476,6 +448,10 @@ class Node:
         """Commit all applied entries to SQLite, then run `job` on the writer thread."""
         self.sequencer.decider.flush()
         await self._writer.commit_and(job)
+
+    def install_at_close(self, copy: Importer | ManifestOnly) -> None:
+        """Take over a complete copy of another node's databases, which replaces the local ones at closing."""
+        self._received = copy
 
     def _install(self, importer: Importer | ManifestOnly) -> None:
         self._engine.close()
@@ -523,40 +499,14 @@ class Node:
             "clock": {"quality": quality, "disagreement": self.clock.event_time.disagreement},
             "applied_index": self.journal_only.applied_index,
             "disk_full": self.sequencer.disk_full is not None or self.journal_only.full,
-            "damage": self._damage.problems(),
-            "erasure": self.erasure.problems(),
+            "damage": [*map(str, self._damage.findings())],
+            "erasure": self.jobs.erasure.problems(),
             "uptime_s": round(time.monotonic() - self._started_at, 3),
         }
 
-    async def archive_problems(self) -> list[str]:
-        """Return a message for each archive directory that cannot be written.
-
-        This includes any archive that a retention policy names, but that this node has not configured.
-        """
-        policies = (
-            each for memory in self.sequencer.decider.stores.values() for each in memory.state.policies
-        )
-        return await self.archives.problems({each.archive for each in policies if each.archive is not None})
-
-    async def forecast(self, *, names: bool) -> tuple[float | None, list[str]]:
-        """Return the days until the disk is full, and a warning if they are few. It names streams only with `names`."""
-        return await self._growth.forecast(names=names)
-
-    def _growth_state(self) -> NodeState:
-        stores = {}
-        for name, memory in self.sequencer.decider.stores.items():
-            if (opened := self._engine.stores.get(name)) is not None:
-                file, state = opened.db, memory.state
-                used_bytes = file.size_bytes - file.free_bytes
-                stores[name] = StoreState(
-                    state.position, used_bytes, file.free_bytes, state.policies, state.roll_up_ms
-                )
-        return NodeState(
-            stores,
-            self._clock_watch.state(),
-            is_full=self.sequencer.disk_full is not None,
-            can_roll_up=self.consensus.configuration.feature_level >= ROLL_UPS,
-        )
+    async def findings(self, *, names: bool) -> list[Finding]:
+        """Return the damage, and what the background jobs report. Streams are named only with `names`."""
+        return [*self._damage.findings(), *await self.jobs.findings(names=names)]
 
     async def count_lags(self) -> None:
         """Recompute the subscription lags that `stats` reports."""
@@ -589,11 +539,6 @@ class Node:
             **{f"head_position:{name}": store.head for name, store in stores.items()},
             **dict(numbers for store in stores.values() for numbers in store.subscriptions.metrics()),
         }
-
-    @property
-    def verified_us(self) -> int | None:
-        """When the background verification last finished, or None if it never has."""
-        return self._scrub.finished_us
 
     async def verify(self) -> Verification:
         """Verify every database while appends continue, and report any damage to the node.
@@ -635,7 +580,8 @@ class Node:
         for name, part in parts.items():
             found.merge(part)
             for what, effect in part.effects:
-                self._report_finding(name, what, effect)
+                if not self._closed:
+                    self._damage.report_effect(name, what, effect)
         return found
 
     # -- closing ---------------------------------------------------------------------------------
@@ -654,20 +600,15 @@ class Node:
             return
         self._closed = self._retention.closed = True
         self._free_space.close()
-        await self._growth.close()
-        self._clock_watch.close()
-        await self._compaction.close()
-        await self._scrub.close()
         self.leadership.close()
         await self._stores.close_subscriptions()
         if not self.failed.done():
             await self._wait_for_outcomes()
-        await self.erasure.close(finish=not self.failed.done() and self.install is None)
+        await self.jobs.close()
         broken = self.failed.done()
         self.consensus.stop()
         self._cache.close()
         self._stores.close()
-        self.archives.close()
         self._writer.stop()
         await self._threads.stop(partial(self._finish, commit=not broken))
         for name in self.stores:
@@ -691,8 +632,8 @@ class Node:
 
     def _finish(self, *, commit: bool) -> None:
         try:
-            if commit and self.install is not None:
-                self._install(self.install)
+            if commit and self._received is not None:
+                self._install(self._received)
             elif commit:
                 self._engine.commit()
         except Exception as error:
@@ -714,25 +655,3 @@ class Node:
                 stack.callback(self._opened.engine.close)
             for readers in self._readers.values():
                 stack.callback(readers.close)
-
-
-class Threads:
-    """The threads of a node. Each kind of work has separate threads, so slow reads or commits never delay appends."""
-
-    def __init__(self, config: Config, dependencies: Dependencies) -> None:
-        make = dependencies.workers
-        self.journal = make("journal", 1)
-        self.writer = make("writer", 1)
-        self.reader = make("reader", max(config.store(s.name).reader_pool_size for s in config.stores))
-        self.helper = make("helper", 1)
-        self.fetch = make("fetch", 1)
-        self.conditions = make("conditions", 1)
-        self.summaries = make("summaries", 1)
-
-    async def stop(self, last: Callable[[], object]) -> None:
-        """Let every thread finish its queue and exit. The writer's thread exits last, after running `last`."""
-        fetching = (self.reader, self.fetch, self.conditions, self.summaries)
-        for worker in (*fetching, self.helper, self.journal):
-            await run_job(self.writer, worker.close)
-        await run_job(self.writer, last)
-        await run_job(self.writer, self.writer.close)

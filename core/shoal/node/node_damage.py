@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from shoal.base.findings import Finding
 from shoal.config import Config
 from shoal.errors import DatabaseCorrupt
 from shoal.storage.disk.workers import Worker
@@ -17,6 +18,7 @@ from shoal.storage.engine.damage import Damage, describe, salvage_advice
 from shoal.storage.engine.engine import Engine
 from shoal.storage.journal.journal import Journal
 from shoal.storage.recovery import can_repair, mark_damaged
+from shoal.storage.tables.verify_store import Effect
 
 _log = logging.getLogger("shoal.node")
 
@@ -54,10 +56,19 @@ class NodeDamage:
             return "Restart the node: it then replaces the damaged files"
         return salvage_advice(self._config.data_dir)
 
-    def problems(self) -> list[str]:
-        """Return a message for each damaged store, with the remedy."""
+    def findings(self) -> list[Finding]:
+        """Return a finding for each damaged store."""
         until = "" if self.repairs_itself() else ". Until then, the node frees no disk space"
-        return [f"{sentence}. {self.advice}{until}" for sentence in describe(self.known)]
+        known = self.known
+        stores = dict.fromkeys(each.store for each in known)
+        return [
+            Finding("damage", "critical", sentence, self.advice + until, store, {"salvage": bool(until)})
+            for store, sentence in zip(stores, describe(known), strict=True)
+        ]
+
+    def report_effect(self, store: str, what: str, effect: Effect) -> None:
+        """Like `report`, for what a verification has found."""
+        self.report(Damage(store, effect.kind, what, effect.positions, effect.snapshot))
 
     def report(self, damage: Damage) -> None:
         """Remember damage, and stop the node if it repairs itself or cannot safely continue."""

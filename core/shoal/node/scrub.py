@@ -1,33 +1,30 @@
 """Verifies a node's databases in the background, about once a month, so that damage is found before a read meets it.
 
-The work is done in steps of a few milliseconds, with much longer rests between them. How far it has come is saved in
-a small file, which applies only to this board and is neither replicated nor backed up.
+The work is done in steps of a few milliseconds, with much longer rests between them. How far it has come is saved.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-import apsw
 import msgspec
 
+from shoal.base.jobs import Job
 from shoal.node.scrub_schedule import Schedule, finished_at
+from shoal.node.state_file import StateFile, Workplace
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine
-from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.verify_store import Bookmark, Effect
 from shoal.storage.verify import GradualCheck
-from shoal.system.durable import write_durably
 from shoal.system.heap import trim_heap
+from shoal.system.node_files import PROGRESS_FILE
 
-PROGRESS_FILE: Final = "verification.progress"
 START_S: Final = 60.0
 """The delay after a start, which leaves the disk to recovery and gives the clock time to be set."""
 LOOK_S: Final = 3_600.0
@@ -41,7 +38,7 @@ SAVE_WAITING_MS: Final = 6 * 3_600_000
 SAVE_WORKING_MS: Final = 10 * 60_000
 """The longest intervals between saves. They begin at `START_S` and double, for boards that run only briefly."""
 
-_log: Final = logging.getLogger("shoal.node")
+_JOB: Final = "the background verification"
 
 
 class _Place(msgspec.Struct):
@@ -60,7 +57,7 @@ class _Progress(msgspec.Struct):
     place: _Place | None = None
 
 
-class Scrub:
+class Scrub(Job):
     """The background verification of one node.
 
     `damaged` receives the name of a store, which is empty for the catalogue, and what is wrong with it. `files_lock`
@@ -70,24 +67,22 @@ class Scrub:
     def __init__(
         self,
         engine: Engine,
-        data_dir: Path,
         dependencies: Dependencies,
+        workplace: Workplace,
         *,
-        helper: Worker,
         files_lock: asyncio.Lock,
         has_databases: Callable[[], bool],
         damaged: Callable[[str, str, Effect], None],
-        failed: Callable[[BaseException], None],
     ) -> None:
         self._engine = engine
-        self._path = data_dir / PROGRESS_FILE
+        self._file = StateFile(workplace, PROGRESS_FILE, _Progress)
         self._dependencies = dependencies
         self._clock = dependencies.clock
-        self._helper = helper
+        self._helper = workplace.helper
         self._files_lock = files_lock
         self._has_databases = has_databases
         self._damaged = damaged
-        self._failed = failed
+        self._failures = workplace.failures
         self._progress = _Progress(engine.identity.incarnation)
         self._observed_ms = self._saved_ms = self._clock.monotonic_ms()
         self._save_after_ms = 0
@@ -103,7 +98,7 @@ class Scrub:
 
     async def start(self, sleep: Callable[[float], Awaitable[None]] = asyncio.sleep) -> None:
         """Load the saved progress, and continue in the background."""
-        saved = await run_job(self._helper, partial(_read, self._path))
+        saved = await self._file.load(if_lost=f"{_JOB} begins again")
         if saved is not None and saved.incarnation == self._progress.incarnation:
             self._progress = saved
         self._task = asyncio.create_task(self._run(sleep))
@@ -120,15 +115,15 @@ class Scrub:
             self._save()
 
     async def _run(self, sleep: Callable[[float], Awaitable[None]]) -> None:
-        try:
-            await sleep(START_S)
-            while not self._closed:
+        await sleep(START_S)
+        while not self._closed:
+            try:
                 if self._has_databases():
                     await self._verify_if_due(sleep)
-                if not self._closed:
-                    await sleep(LOOK_S)
-        except Exception as error:  # noqa: BLE001 - reported to the node, which stops
-            self._failed(error)
+            except Exception as error:  # noqa: BLE001 - it only reads, so the node can go on
+                self._failures.report(_JOB, error)
+            if not self._closed:
+                await sleep(LOOK_S)
 
     async def _verify_if_due(self, sleep: Callable[[float], Awaitable[None]]) -> None:
         progress = self._progress
@@ -140,8 +135,6 @@ class Scrub:
         worker = self._dependencies.workers("verify", 1)
         try:
             await self._verify(worker, sleep)
-        except (OSError, apsw.CantOpenError, apsw.BusyError, apsw.IOError, apsw.ProtocolError) as error:
-            _log.warning("the background verification cannot read now, and continues in an hour: %s", error)
         finally:
             self._is_stepping = True
             await self._end_check(worker)
@@ -152,6 +145,7 @@ class Scrub:
     async def _verify(self, worker: Worker, sleep: Callable[[float], Awaitable[None]]) -> None:
         while (place := self._progress.place) is not None:
             rest_s = await self._timed_step(worker, place)
+            self._failures.clear(_JOB)
             if self._closed:
                 return
             self._observe()
@@ -223,26 +217,4 @@ class Scrub:
 
     def _save(self) -> None:
         self._saved_ms = self._observed_ms
-        self._helper.submit(partial(_write, self._path, msgspec.msgpack.encode(self._progress)))
-
-
-def _read(path: Path) -> _Progress | None:
-    try:
-        content, digest = msgspec.msgpack.decode(path.read_bytes(), type=tuple[bytes, bytes])
-        if row_digest([content]) == digest:
-            progress: _Progress = msgspec.msgpack.decode(content, type=_Progress)
-            return progress
-        reason = "it does not match its digest"
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError) as error:
-        reason = str(error)
-    _log.warning("%s cannot be read, so the background verification begins again: %s", path, reason)
-    return None
-
-
-def _write(path: Path, content: bytes) -> None:
-    try:
-        write_durably(path, msgspec.msgpack.encode((content, row_digest([content]))))
-    except OSError as error:
-        _log.warning("%s cannot be saved, so a restart repeats some background verification: %s", path, error)
+        self._file.save(self._progress)

@@ -5,6 +5,7 @@ The time is saved as an offset from the monotonic clock, so it survives a restar
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from pathlib import Path
@@ -28,10 +29,10 @@ from shoal.model.time.shared_time import (
     is_plausible,
     known_from,
 )
-from shoal.system.durable import write_durably
+from shoal.node.state_file import StateFile, Workplace
+from shoal.system.node_files import TIME_FILE
 from shoal.types import timestamp
 
-TIME_FILE: Final = "time.json"
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -57,8 +58,14 @@ class SharedClock:
         self._own_id = own_id
         self._known: KnownTime | None = None
         self._reports: dict[str, _TimeReport] = {}
-        self.on_new: Callable[[KnownTime], None] = lambda _: None
-        """A callback for each new wall-clock time that another node or an operator supplies."""
+        self._save: Callable[[KnownTime], None] = lambda _: None
+
+    async def keep_in(self, workplace: Workplace) -> None:
+        """Restore the time from before a restart, unless the machine has rebooted, and save each new one."""
+        file, boot = StateFile(workplace, TIME_FILE, _SavedTime), await asyncio.to_thread(_boot_id)
+        saved = await file.load(if_lost="the time may have to be set again")
+        self.restore(saved.known if saved is not None and boot and saved.boot == boot else None)
+        self._save = lambda known: file.save(_SavedTime(boot, known))
 
     def restore(self, known: KnownTime | None) -> None:
         """Restore the wall-clock time that was saved before the restart, unless NTP has already set the clock."""
@@ -169,7 +176,7 @@ class SharedClock:
         if is_other or (
             before is not None and known.from_operator and known.since_ms > before.since_ms + LATER_MS
         ):
-            self.on_new(known)
+            self._save(known)
             who = f"{known.known_by} reports" if known.hops else "an operator reports"
             _log.info(
                 "this node's clock is not synchronised; %s that the time is %s",
@@ -189,35 +196,9 @@ class _SavedTime(msgspec.Struct, frozen=True):
     known: KnownTime
 
 
-def boot_id() -> str:
+def _boot_id() -> str:
     """The kernel's boot id, or an empty string if the system has none. Blocks."""
     try:
         return _BOOT_ID.read_text("ascii").strip()
     except (OSError, ValueError):
         return ""
-
-
-def read_time(data_dir: Path, boot: str) -> KnownTime | None:
-    """Return the saved time, or None if there is none or the machine has rebooted since. Does blocking I/O."""
-    path = data_dir / TIME_FILE
-    try:
-        saved = msgspec.json.decode(path.read_bytes(), type=_SavedTime)
-    except FileNotFoundError:
-        return None
-    except (OSError, msgspec.MsgspecError, UnicodeError) as error:
-        _log.warning("%s cannot be read and is ignored: %s", path, error)
-        return None
-    return saved.known if boot and saved.boot == boot else None
-
-
-def keep_time(data_dir: Path, boot: str, known: KnownTime) -> None:
-    """Save the node's estimate of the current time, with blocking I/O.
-
-    A failure is only logged, because an operator can set the time again.
-    """
-    try:
-        write_durably(data_dir / TIME_FILE, msgspec.json.encode(_SavedTime(boot, known)) + b"\n")
-    except OSError as error:
-        _log.warning(
-            "the time cannot be saved and may have to be set again after a restart of shoald: %s", error
-        )

@@ -11,6 +11,7 @@ from types import MappingProxyType
 from shoal import telemetry
 from shoal.base.clock import Clock
 from shoal.base.ids import EventIds
+from shoal.base.jobs import Failures
 from shoal.config import Config, valid_store_name
 from shoal.errors import InvalidRequest, NoLeader, NotFound
 from shoal.model.machine.commands import CatalogCommand, ChangeTokens, CreateStore, DropStore
@@ -56,6 +57,7 @@ class Stores:
         leadership: Leadership,
         vfs: str | None,
         archives: Archives,
+        failures: Failures,
         failed: Callable[[BaseException], None],
         history: Callable[[int], str],
         damage: DamageReports,
@@ -75,6 +77,7 @@ class Stores:
         self._leadership = leadership
         self._vfs = vfs
         self._archives = archives
+        self._failures = failures
         self._failed = failed
         self._history = history
         self._damage = damage
@@ -250,6 +253,7 @@ class Stores:
             parked=partial(self._parked, name),
             history=partial(self._history, created_index),
             archives=self._archives,
+            failures=self._failures,
             clock_state=self._clock_state,
             damage=lambda: describe(self._damage.known),
         )

@@ -15,9 +15,8 @@ import msgspec
 from shoal.base.address import split_address
 from shoal.peers.addresses import ADDRESSES_MAX
 from shoal.system.durable import write_durably
+from shoal.system.node_files import BOOTS_FILE, PEERS_FILE
 
-PEERS_FILE: Final = "peers.json"
-BOOTS_FILE: Final = "boots"
 PEERS_MAX: Final = 64
 _FILE_BYTES_MAX: Final = 1_000_000
 _TEXT_MAX: Final = 300

@@ -32,10 +32,11 @@ from shoal.storage.disk.generation import CURRENT, DataLayout, layout_of, requir
 from shoal.storage.engine.engine import CATALOG, STORES_DIGEST, store_file
 from shoal.storage.journal.segment import HEADER_BYTES, Identity, Record, SegmentError, decode_head
 from shoal.storage.journal.segment_files import SUFFIX
-from shoal.storage.recovery import CACHE, DIVERGED
+from shoal.storage.recovery import DIVERGED
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, STORE_MIGRATIONS, TOKENS
 from shoal.storage.transfer.install import AWAITING_COPY, pending_install
+from shoal.system.node_files import CACHE
 
 Role = Literal["single", "member", "witness", "cache"]
 

@@ -45,6 +45,7 @@ from shoal.storage.tables.schema import (
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.storage.transfer.chunk_format import TransferState
 from shoal.storage.verify import Verification, verify_file
+from shoal.system.node_files import LOCK_FILE
 from shoal.system.ownership import make_directory_like
 
 __all__ = ["Progress", "Role", "mark_incomplete", "role_of", "salvage"]
@@ -301,8 +302,8 @@ def _require_apart(damaged: DataLayout, target: DataLayout) -> None:
 def _keeping_nodes_out(data_dir: Path) -> Iterator[None]:
     """Hold the lock of a data directory without writing to it. Raises DataDirLocked."""
     with ExitStack() as stack:
-        if (data_dir / "LOCK").exists():
-            descriptor = os.open(data_dir / "LOCK", os.O_RDONLY | os.O_CLOEXEC)
+        if (data_dir / LOCK_FILE).exists():
+            descriptor = os.open(data_dir / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
             stack.callback(os.close, descriptor)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)

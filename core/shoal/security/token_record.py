@@ -12,8 +12,8 @@ import msgspec
 
 from shoal.errors import ConfigError
 from shoal.system.durable import write_durably
+from shoal.system.node_files import RECORD_FILE
 
-RECORD_FILE: Final = "tokens-shared.json"
 SEEN_MAX: Final = 4_096
 _FORMAT: Final = 1
 

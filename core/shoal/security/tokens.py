@@ -22,12 +22,12 @@ import msgspec
 from shoal.errors import ConfigError, NotFound
 from shoal.security.token_record import TokenRecord, load_record, save_record
 from shoal.system.durable import locked, write_durably
+from shoal.system.node_files import TOKENS_FILE
 from shoal.system.ownership import remedy
 from shoal.system.text_files import read_text
 
 Role = Literal["read", "append", "admin"]
 
-TOKENS_FILE: Final = "tokens.json"
 ROLES: Final[tuple[Role, ...]] = ("read", "append", "admin")
 _PREFIX: Final = "shoal_"
 _RANDOM_BYTES: Final = 32

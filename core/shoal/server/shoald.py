@@ -31,7 +31,6 @@ from shoal.http.protocol.context import Diagnostics
 from shoal.http.tls import ServedCertificate
 from shoal.node.backups import Backups
 from shoal.node.node import Dependencies, Node
-from shoal.node.shared_clock import boot_id, keep_time, read_time
 from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WARM_UP_S
 from shoal.security.served_files import ServedFiles
@@ -154,7 +153,7 @@ class Shoald:
             stack.callback(listener.close)
         clock = SystemClock()
         mode = await self._open_node(clock)
-        await self._restore_time()
+        await self._node.clock.keep_in(self._node.workplace)
         for note in (*self._node.notes, *notes_of(config.limits)):
             _log.warning("%s", note)
         if config.plain_http:
@@ -165,7 +164,9 @@ class Shoald:
         self._service.context.backups = ChargedBackups(Backups(self._node), self._service.context)
         self._attach_telemetry()
         self._attach_diagnostics()
-        self._supervisor = await stack.enter_async_context(Supervisor(clock=clock))
+        self._supervisor = await stack.enter_async_context(
+            Supervisor(self._node.workplace.failures, clock=clock)
+        )
         if served is not None:
             self._watches.append(served.watch)
             self._supervisor.start("certificate", served.watch.run)
@@ -235,13 +236,6 @@ class Shoald:
         if task.cancelled():
             raise _Stopped
         return task.result()
-
-    async def _restore_time(self) -> None:
-        """Restore the node's estimate of the current time from before the restart, and save later estimates."""
-        directory, clock, helper = self._config.data_dir, self._node.clock, self._node.helper
-        boot = await asyncio.to_thread(boot_id)
-        clock.restore(await asyncio.to_thread(read_time, directory, boot))
-        clock.on_new = lambda known: helper.submit(partial(keep_time, directory, boot, known))
 
     async def _bind(self, tls: ssl.SSLContext | None) -> list[asyncio.Server]:
         """Bind each address that `listen` names, without accepting connections yet."""

@@ -1,8 +1,8 @@
 """Restarts the background tasks of shoald when they fail.
 
-Tasks are meant to run until `close` cancels them, so any earlier exit counts as a failure. The failure is logged and
-reported to telemetry. The task restarts after a delay that doubles with each failure. A long run without a failure
-resets the delay.
+Tasks are meant to run until `close` cancels them, so any earlier exit counts as a failure. The failure is a finding,
+and goes to telemetry. The task restarts after a delay that doubles with each failure. A long run without a
+failure resets the delay and ends the finding.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from shoal import telemetry
 from shoal.base.backoff import backoff
 from shoal.base.clock import Clock, SystemClock
 from shoal.base.futures import fail
+from shoal.base.jobs import Failures
 from shoal.errors import AlreadyExists, InternalError, ShuttingDown
 
 _log: Final = logging.getLogger("shoal.supervisor")
@@ -34,12 +35,14 @@ class Supervisor:
 
     def __init__(
         self,
+        failures: Failures,
         *,
         clock: Clock | None = None,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         grace_ms: int = 5000,
     ) -> None:
         self._clock: Clock = SystemClock() if clock is None else clock
+        self._failures = failures
         self._sleep = sleep
         self._grace_ms = grace_ms
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -76,17 +79,22 @@ class Supervisor:
         await self.close()
 
     async def _supervise(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
-        attempt = 0
+        attempt, job = 0, f"the task {name!r}"
         while True:
             begin_ms = self._clock.monotonic_ms()
-            error = await self._run_once(run)
+            healthy = asyncio.get_running_loop().call_later(_HEALTHY_MS / 1000, self._failures.clear, job)
+            try:
+                error = await self._run_once(run)
+            finally:
+                healthy.cancel()
             if self._is_stopping():
                 _log.warning("task %r failed while it was being stopped", name, exc_info=error)
                 return
             ran_ms = self._clock.monotonic_ms() - begin_ms
             attempt = 1 if ran_ms >= _HEALTHY_MS else attempt + 1
             delay_ms = backoff(attempt, _FIRST_DELAY_MS, _MAX_DELAY_MS)
-            _log.warning("task %r failed, restart %d in %d ms", name, attempt, delay_ms, exc_info=error)
+            _log.warning("task %r failed, restart %d in %d ms", name, attempt, delay_ms)
+            self._failures.report(job, error)
             metadata = {"task": name, "reason": repr(error)}
             telemetry.emit(telemetry.TASK_RESTARTED, {"delay_ms": delay_ms, "attempt": attempt}, metadata)
             await self._sleep(delay_ms / 1000)

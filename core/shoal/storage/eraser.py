@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Literal
+from typing import Literal
 
 import msgspec
 
@@ -18,9 +18,8 @@ from shoal.storage.engine.sweep import Sweep
 from shoal.storage.recovery import remove_tree
 from shoal.storage.tables.database import Database
 from shoal.storage.tables.oversized import placeholder
+from shoal.system.node_files import ERASED
 from shoal.types import MAX_VERSION
-
-ERASED: Final = "ERASED"
 
 Progress = Literal["working", "blocked", "done"]
 

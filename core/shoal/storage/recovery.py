@@ -1,10 +1,7 @@
 """Locks and opens a data directory, replays the journal, and quarantines and rebuilds damaged databases.
 
-data_dir/
-LOCK                      held by the running process
-CACHE                     present if the log is in JetStream, so that these files are only a cache
-ERASED                    how far hard deletes have been erased
-reserve                   a preallocated file, deleted to free space when the disk is full
+Beside the small files of `shoal.system.node_files`, a data directory has:
+
 journal/0000000000000001.seg ...  spare
 db/CURRENT                name of the generation in use
 db/g1/catalog.db  main-2.db ...   (a store's own `data_dir` holds its file instead)
@@ -53,9 +50,9 @@ from shoal.storage.journal.journal import Journal, open_journal
 from shoal.storage.journal.segment import Identity
 from shoal.storage.tables.database import open_connection, read_meta
 from shoal.storage.transfer.install import AWAITING_COPY, complete, empty, pending_install
+from shoal.system.node_files import CACHE, LOCK_FILE
 from shoal.system.ownership import prepare_file
 
-CACHE = "CACHE"
 SUSPECT = "SUSPECT"
 DIVERGED = "DIVERGED"
 """The name of a marker file. It means that the databases beside it differ from the leader's and must not be served."""
@@ -73,8 +70,8 @@ class Lock:
     def __init__(self, data_dir: Path, files: Files | None = None) -> None:
         try:
             make_directory(files or RealFiles(), data_dir)
-            prepare_file(data_dir / "LOCK")
-            self._fd = os.open(data_dir / "LOCK", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            prepare_file(data_dir / LOCK_FILE)
+            self._fd = os.open(data_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise ConfigError(
                 "data_dir",

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, StreamTombstoned
+from shoal.errors import DatabaseCorrupt, DiskFull, StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import check_subscription_name
 from shoal.model.machine.commands import RemoveRetention, retention_command
 from shoal.model.machine.feature_levels import CUTS, ROLL_UPS, require_level
@@ -136,6 +136,7 @@ class LocalRetention(Retention):
         self._streams = streams
         self._loop = context.loop
         self._evaluation: asyncio.Task[None] | None = None
+        self._job = f"the retention of store {context.name!r}"
         self._took_s = 0.0
         self._held: dict[str, float] = {}
         self._logged_wait: bool | None = None
@@ -228,7 +229,9 @@ class LocalRetention(Retention):
             notes.append(
                 f"{blocked - NOTES_MAX:,} more streams also have old events that cannot be removed yet"
             )
-        notes += filter(None, [await self._context.archives.problem(name) for name in sorted(archives)])
+        notes += map(
+            str, filter(None, [await self._context.archives.problem(name) for name in sorted(archives)])
+        )
         notes += roll_ups.notes()
         plan = RetentionPlan(
             *(policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes),
@@ -309,6 +312,7 @@ class LocalRetention(Retention):
         # Every node samples its clock, so that it already knows whether the clock is reliable if it becomes leader.
         context.steady_us()
         if not (context.is_open and context.leadership.serves and context.memory.state.policies):
+            context.failures.clear(self._job)
             self._timer = self._loop.call_later(INTERVAL_S, self._poll)
             return
         self._evaluation = self._loop.create_task(self.enforce())
@@ -326,15 +330,14 @@ class LocalRetention(Retention):
             _log.log(logging.INFO if synchronised else logging.WARNING, "store %s: %s", context.name, reason)
 
     def _on_evaluated(self, task: asyncio.Task[None]) -> None:
-        """Schedule the next evaluation, and log the error if the evaluation that just ended has failed."""
+        """Schedule the next evaluation, and report the error if the evaluation that just ended has failed."""
         self._evaluation = None
         if task.cancelled():
             return
         if (error := task.exception()) is not None:
-            if not isinstance(error, ShoalError):
-                _log.error("retention of store %s failed", self._context.name, exc_info=error)
-            elif not error.retryable:
-                _log.warning("retention of store %s: %s", self._context.name, error)
+            self._context.failures.report(self._job, error)
+        else:
+            self._context.failures.clear(self._job)
         pause_s = max(INTERVAL_S, min(PAUSE_MAX_S, PAUSE_FACTOR * self._took_s))
         self._timer = self._loop.call_later(pause_s, self._poll)
 
@@ -407,6 +410,7 @@ class LocalRetention(Retention):
     async def close(self) -> None:
         """Stop the automatic removal."""
         self.stop_timer()
+        self._context.failures.clear(self._job)
         if self._evaluation is not None:
             self._evaluation.cancel()
             await asyncio.wait([self._evaluation])

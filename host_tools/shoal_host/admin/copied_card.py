@@ -12,7 +12,6 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-from shoal.cluster.bootstrap_messages import BOOTSTRAP_FILE
 from shoal.errors import ConfigError
 from shoal.security import identity
 from shoal.security.authority import Authorities, issue_node
@@ -22,6 +21,7 @@ from shoal.storage.disk.files import RealFiles
 from shoal.storage.journal.journal import open_journal
 from shoal.storage.journal.segment import Identity
 from shoal.storage.recovery import Lock
+from shoal.system.node_files import BOOTSTRAP_FILE
 
 _DATA: Final = ("journal", "db")
 _KEYS: Final = (identity.CERTIFICATE_FILE, identity.KEY_FILE, identity.NEXT_KEY_FILE, HTTPS_FILE)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from shoal.security.token_record import TokenRecord, load_record
-from shoal.storage.recovery import CACHE
+from shoal.system.node_files import CACHE
 from shoal_host.local.data_dir import in_use
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note

@@ -8,6 +8,7 @@ import re
 from pathlib import Path
 
 from shoal.errors import ConfigError, NotFound
+from shoal.system.node_files import LOCK_FILE
 from shoal_host.local.cluster_layout import count_nodes
 
 
@@ -64,7 +65,7 @@ def _database_files(data_dir: Path) -> dict[str, Path]:
 def in_use(data_dir: Path) -> bool:
     """Return whether a `shoald` is running on this directory."""
     try:
-        descriptor = os.open(data_dir / "LOCK", os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(data_dir / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return False
     try:

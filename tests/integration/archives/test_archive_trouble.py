@@ -28,7 +28,7 @@ async def test_a_full_disk_is_reported_before_any_write(tmp_path: Path) -> None:
             return 0 if path == usb else super().free_bytes(path)
 
     async with opened(with_archives(tmp_path / "data", usb=usb), Dependencies(files=FullUsb())) as node:
-        (problem,) = await node.archive_problems()
+        (problem,) = map(str, await node.findings(names=False))
         assert "is full" in problem
 
 

@@ -97,7 +97,7 @@ async def test_nothing_is_removed_until_the_disk_works_again(tmp_path: Path, fau
         with pytest.raises(Unavailable, match=why):
             await store.streams.scavenge("s", keep_versions=1, require_snapshot=False, force=True)
         assert (await first_version(store), await first_version(store, "t")) == (0, 18)
-        (problem,) = await node.archive_problems()
+        (problem,) = map(str, await node.findings(names=False))
         assert why in problem
         assert (await store.retention.get("*")).notes == [problem]
         assert not [*tmp_path.rglob("*.part")]
@@ -108,7 +108,7 @@ async def test_nothing_is_removed_until_the_disk_works_again(tmp_path: Path, fau
         await store.retention.enforce()
         assert await first_version(store) == 19
         assert archived(usb.path) == stored[:19]
-        assert await node.archive_problems() == []
+        assert await node.findings(names=False) == []
 
 
 async def test_a_hanging_share_blocks_neither_the_node_nor_its_shutdown(
@@ -124,7 +124,7 @@ async def test_a_hanging_share_blocks_neither_the_node_nor_its_shutdown(
                 await store.streams.append("s", ANY_VERSION, events(5))
                 with pytest.raises(Unavailable, match="does not respond"):
                     await store.streams.scavenge("s", **MOVE)
-            assert "does not respond" in (await node.archive_problems())[0]
+            assert "does not respond" in (await node.findings(names=False))[0].what
             assert await first_version(store) == 0
     finally:
         usb.responds.set()
@@ -144,7 +144,7 @@ async def test_every_matching_policy_gets_the_events_also_after_a_restart(tmp_pa
         assert await store.retention.list() == policies
         with pytest.raises(Unavailable, match="--archive nas=DIR"):
             await store.streams.scavenge("s", **MOVE)
-        assert "lacks it" in (await node.archive_problems())[0]
+        assert "lacks it" in (await node.findings(names=False))[0].what
         assert await first_version(store) == 10
 
 

@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from shoal import __version__, connect
+from shoal.base.findings import Finding
 from shoal.errors import NoLeader
 from shoal.http.board_health import Space, read_health
 from shoal.http.routes.admin import operations
@@ -169,8 +170,17 @@ async def test_a_subscription_that_holds_up_any_limit_is_named(node, limit):
 
 
 async def test_damage_has_its_own_exit_code_and_cannot_steer_the_terminal(node, monkeypatch):
-    damage = ["the store \x1b[2Jmain is damaged. Run `shoal salvage`"]
-    monkeypatch.setattr("shoal.node.node_damage.NodeDamage.problems", lambda _self: damage)
+    damage = [
+        Finding(
+            "damage",
+            "critical",
+            "the store \x1b[2Jmain is damaged",
+            "Run `shoal salvage`",
+            "main",
+            {"salvage": True},
+        )
+    ]
+    monkeypatch.setattr("shoal.node.node_damage.NodeDamage.findings", lambda _self: damage)
     arguments = ("status", "--url", node.url)
     coloured = await asyncio.to_thread(CliRunner().invoke, main, arguments, color=True)
     assert coloured.exit_code == 7
@@ -190,10 +200,7 @@ async def test_a_busy_laptop_needs_no_attention_but_a_nearly_full_card_does(node
 
 
 async def test_the_forecast_is_shown(node, monkeypatch):
-    async def forecast(_self, *, names):
-        return 412.5, []
-
-    monkeypatch.setattr(Node, "forecast", forecast)
+    monkeypatch.setattr("shoal.node.jobs.Jobs.days_until_full", 412.5)
     assert "free, full in about 412 days\n" in (await shoal("status", "--url", node.url)).stdout
 
 

@@ -41,9 +41,9 @@ async def test_all_members_erase_and_a_witness_waits_for_the_member_that_is_down
         await cluster.stop("n2")
         # The next erasure must keep the entries that follow the copy, or the member would need another one.
         await node.store("main").streams.delete("another", hard=True)
-        await until(lambda: node.erasure.erased_index == node._journal.erasing_index)
+        await until(lambda: node.jobs.erasure.erased_index == node._journal.erasing_index)
         await asyncio.sleep(0.3)
-        assert node.erasure.is_pending
+        assert node.jobs.erasure.is_pending
         await cluster.start("n2")
         await erased(node)
         await until(lambda: holders(tmp_path) == [])

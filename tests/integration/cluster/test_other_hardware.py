@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.cluster.member_starts import MEMBER_STARTS_FILE
+from shoal.system.node_files import MEMBER_STARTS_FILE
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until, voters
 

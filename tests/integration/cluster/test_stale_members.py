@@ -9,8 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from shoal.cluster.member_starts import MEMBER_STARTS_FILE, KnownProcess, StartsRecord
+from shoal.cluster.member_starts import KnownProcess, StartsRecord
 from shoal.raft import membership
+from shoal.system.node_files import MEMBER_STARTS_FILE
 from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
 
 

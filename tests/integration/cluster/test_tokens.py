@@ -17,11 +17,12 @@ from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.node import feature_level
 from shoal.node.node import Node
 from shoal.node.restore import restore
-from shoal.security.token_record import RECORD_FILE, TokenRecord, load_record
-from shoal.security.tokens import TOKENS_FILE, TokenFile, find
+from shoal.security.token_record import TokenRecord, load_record
+from shoal.security.tokens import TokenFile, find
 from shoal.server.shoald import require_tokens
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile
+from shoal.system.node_files import RECORD_FILE, TOKENS_FILE
 from shoal_host.group import main
 from tests.support.fixtures.cluster import (
     PATIENCE_S,

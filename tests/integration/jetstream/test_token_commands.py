@@ -12,7 +12,7 @@ pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
 
 from shoal.cluster import token_sync
 from shoal.security.token_record import TokenRecord, save_record
-from shoal.storage.recovery import CACHE
+from shoal.system.node_files import CACHE
 from shoal_host.admin import token_progress
 from shoal_host.group import main
 from tests.support.servers.jetstream_cluster import jetstream_cluster

@@ -23,7 +23,8 @@ from shoal.cluster.discovery.discovery import Discovery, read_secret
 from shoal.cluster.discovery.multicast import Multicast
 from shoal.config import Config, DiscoveryConfig
 from shoal.errors import ConfigError
-from shoal.peers.known_peers import PEERS_FILE, KnownPeer, load_peers
+from shoal.peers.known_peers import KnownPeer, load_peers
+from shoal.system.node_files import PEERS_FILE
 from shoal.testing.clock import FakeClock
 from shoal_host.local.cluster_layout import free_ports, issue_identities
 from tests.support.fixtures.http_node import running_node

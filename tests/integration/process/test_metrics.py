@@ -14,6 +14,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from shoal import telemetry
+from shoal.base.jobs import Failures
 from shoal.features.connectors.outputs import engine
 from shoal.features.connectors.outputs.target import WrongSetup
 from shoal.observe.metrics import bytes_written
@@ -197,7 +198,7 @@ async def fail_a_task_and_a_handler() -> None:
         await asyncio.Event().wait()
 
     telemetry.attach("broken", [telemetry.TASK_RESTARTED], lambda *_: 1 / 0)
-    async with Supervisor() as supervisor:
+    async with Supervisor(Failures()) as supervisor:
         supervisor.start("flaky", flaky)
         await restarted.wait()
 

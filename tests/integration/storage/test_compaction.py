@@ -198,7 +198,7 @@ async def test_a_store_created_during_compaction_is_not_lost(
         await node.store("main").streams.delete("gone", hard=True)
         async with asyncio.timeout(30):
             await made.wait()
-        await until(node, lambda: node._compaction._task is None)
+        await until(node, lambda: node.jobs.compaction._task is None)
         assert sorted(await asyncio.to_thread(files_in, config.data_dir / "db")) == [
             "g1/catalog.db", "g1/main-4.db", f"g1/meanwhile-{node._engine.created['meanwhile']}.db",
         ]  # fmt: skip
@@ -231,7 +231,7 @@ async def test_dropping_a_store_during_compaction_cancels_only_the_copy(
         monkeypatch.setattr(Copy, "make", make_without_it)
         await node.store("main").streams.delete("gone", hard=True)
         await until(node, lambda: "stores were created or dropped meanwhile" in caplog.text)
-        await until(node, lambda: node._compaction._task is None)
+        await until(node, lambda: node.jobs.compaction._task is None)
         live = await everything(node)
     async with opened(config) as again:
         assert await everything(again) == live
@@ -254,10 +254,10 @@ async def test_a_failed_copy_changes_nothing(
         if why == "appends need the room":
             node._free_space._needed_bytes = 1 << 60
         elif why == "it closes":
-            node._compaction._make_copy.keywords["stopping"] = lambda: True
+            node.jobs.compaction._make_copy.keywords["stopping"] = lambda: True
         await node.store("main").streams.delete("gone", hard=True)
         await until(node, lambda: "compaction is postponed" in caplog.text)
-        await until(node, lambda: node._compaction._task is None)
+        await until(node, lambda: node.jobs.compaction._task is None)
         assert sorted(await asyncio.to_thread(files_in, config.data_dir / "db")) == [
             "g1/catalog.db",
             "g1/main-4.db",
@@ -287,7 +287,7 @@ async def test_startup_removes_an_interrupted_copy(tmp_path: Path, monkeypatch: 
         await node.store("main").streams.delete("gone", hard=True)
         async with asyncio.timeout(30):
             await copied.wait()
-        await until(node, lambda: node._compaction._task is None)
+        await until(node, lambda: node.jobs.compaction._task is None)
         live = await everything(node)
     assert "data/db/g2/catalog.db" in await asyncio.to_thread(files_in, tmp_path)
     open_databases = recovery.open_databases
@@ -334,7 +334,7 @@ async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
         await node.store("main").streams.delete("gone", hard=True)
         async with asyncio.timeout(30):
             await cut.wait()
-        await until(node, lambda: node._compaction._task is None)
+        await until(node, lambda: node.jobs.compaction._task is None)
         await node.store("main").streams.append("new", ANY_VERSION, events(1))
         await commit(node)
         await run_job(node._threads.journal, lambda: None)
@@ -382,7 +382,7 @@ async def test_a_full_disk_while_a_copy_catches_up_cancels_only_the_copy(
     async with filled(config) as node:
         await node.store("main").streams.delete("gone", hard=True)
         await until(node, lambda: "the disk has no space for the copy" in caplog.text)
-        await until(node, lambda: node._compaction._task is None)
+        await until(node, lambda: node.jobs.compaction._task is None)
         await node.store("main").streams.append("new", ANY_VERSION, events(3))
         assert "g2" not in str(await asyncio.to_thread(files_in, tmp_path))
         live = await everything(node)
@@ -400,7 +400,7 @@ async def test_an_import_from_another_node_waits_for_a_running_compaction(
 
         def make_when_asked(copy: Copy) -> None:
             loop.call_soon_threadsafe(making.set)
-            while not node._compaction._stopping:
+            while not node.jobs.compaction._stopping:
                 time.sleep(0.001)
             make(copy)
 

@@ -35,10 +35,10 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def erase(node: Node, stream: str = "person") -> None:
-    before = node.erasure.erased_index
+    before = node.jobs.erasure.erased_index
     await node.store("main").streams.delete(stream, hard=True)
     # The erasure may already be complete, because the delete goes on to look for descriptions of the stream.
-    assert node.info()["erasure"] or node.erasure.erased_index > before
+    assert node.info()["erasure"] or node.jobs.erasure.erased_index > before
     await erased(node)
     assert node.info()["erasure"] == []
 
@@ -61,7 +61,7 @@ async def test_no_file_keeps_the_data_and_everything_else_stays(tmp_path: Path, 
         await streams.append("later", ANY_VERSION, events(50, size=300))
     assert holders(tmp_path) == []
     async with opened(small(tmp_path)) as node:
-        assert not node.erasure.is_pending
+        assert not node.jobs.erasure.is_pending
         assert await node.store("main").streams.read("kept", count=None) == kept
         assert (await node.verify()).problems == []
 

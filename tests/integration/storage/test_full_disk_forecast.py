@@ -18,11 +18,11 @@ import pytest
 
 from shoal.node.forecast import watch
 from shoal.node.forecast.history import HOUR_MS
-from shoal.node.forecast.watch import GROWTH_FILE
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import RealFiles
 from shoal.store import retention
+from shoal.system.node_files import GROWTH_FILE
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.fixtures.tokens import add, bearer
@@ -252,7 +252,7 @@ async def test_the_forecast_follows_a_directory_that_moves_to_another_disk(tmp_p
         assert (await health(node))["days_until_full"] == pytest.approx(20, rel=0.15)
 
 
-async def test_a_file_that_can_be_neither_read_nor_written_is_logged_and_stops_nothing(
+async def test_a_file_that_can_be_neither_read_nor_written_is_reported_and_stops_nothing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     board = SteadyBoard(tmp_path)
@@ -264,8 +264,8 @@ async def test_a_file_that_can_be_neither_read_nor_written_is_logged_and_stops_n
         await board.record(node, 54)
         await board.leave_free(8_000_000)
         assert (await health(node))["days_until_full"] == pytest.approx(20, rel=0.15)
+        assert f"saving {GROWTH_FILE} failed" in str(await health(node))
     assert "cannot be read" in caplog.text
-    assert "cannot be saved" in caplog.text
 
 
 async def test_a_new_policy_that_has_removed_the_sampled_events_ends_the_warning(

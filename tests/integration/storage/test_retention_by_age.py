@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from shoal.node.clock_watch import CLOCK_FILE
 from shoal.node.node import Dependencies
 from shoal.storage.disk.workers import run_job
 from shoal.storage.tables import time_index
+from shoal.system.node_files import CLOCK_FILE
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.nodes import commit, events, image, opened, small

@@ -16,8 +16,9 @@ from click.testing import CliRunner
 from shoal.base.clock import Quality, SystemClock, WallReading
 from shoal.model.time.shared_time import KnownTime
 from shoal.node.node import Dependencies
-from shoal.node.shared_clock import TIME_FILE, keep_time, read_time
+from shoal.node.shared_clock import SharedClock
 from shoal.server.shoald import Shoald
+from shoal.system.node_files import TIME_FILE
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent, timestamp
 from shoal_host.admin import time_corrections
@@ -26,6 +27,7 @@ from shoal_host.commands.cluster import cluster_time
 from shoal_host.group import main
 from tests.support.fixtures.cluster import Member, in_process_cluster, until
 from tests.support.fixtures.http_node import HttpNode, configured
+from tests.support.fixtures.nodes import opened, small
 
 NEAR_US = 5_000_000
 """The tolerance for delays on a busy machine."""
@@ -87,21 +89,28 @@ async def test_the_time_of_a_single_node_can_be_set(tmp_path: Path, monkeypatch:
     async with Shoald(configured(tmp_path), dependencies) as shoald, aiohttp.ClientSession() as session:
         # Only the node restarted, not the machine, so the node still knows the time that was set above.
         assert off_us(await appended(HttpNode(shoald.urls[0], session))) < NEAR_US
-    monkeypatch.setattr("shoal.server.shoald.boot_id", lambda: "another")
+    monkeypatch.setattr("shoal.node.shared_clock._boot_id", lambda: "another")
     async with Shoald(configured(tmp_path), dependencies) as shoald:
         assert shoald._node.clock.time_message().source == "unknown"
 
 
-def test_a_damaged_time_file_is_ignored(tmp_path: Path) -> None:
+async def test_a_damaged_time_file_is_ignored(tmp_path: Path, monkeypatch) -> None:
+    async def started(boot: str) -> SharedClock:
+        monkeypatch.setattr("shoal.node.shared_clock._boot_id", lambda: boot)
+        clock = SharedClock(FakeClock(), "b")
+        await clock.keep_in(node.workplace)
+        return clock
+
     known = KnownTime(5, "a", from_operator=True, since_ms=7)
-    keep_time(tmp_path, "boot", known)
-    assert read_time(tmp_path, "boot") == known
-    assert read_time(tmp_path, "other") is read_time(tmp_path / "nowhere", "boot") is None
-    keep_time(tmp_path, "", known)
-    assert read_time(tmp_path, "") is None
-    for damaged in (b"", b"{}", b"\xff", b'{"boot":"boot","known":[1]}'):
-        (tmp_path / TIME_FILE).write_bytes(damaged)
-        assert read_time(tmp_path, "boot") is None
+    async with opened(small(tmp_path), Dependencies()) as node:
+        (await started("boot"))._save(known)
+        assert (await started("boot"))._known == known
+        assert (await started("other"))._known is None
+        (await started(""))._save(known)
+        assert (await started(""))._known is None
+        for damaged in (b"", b"{}", b"\xff", b'{"boot":"boot","known":[1]}'):
+            await asyncio.to_thread((tmp_path / TIME_FILE).write_bytes, damaged)
+            assert (await started("boot"))._known is None
 
 
 async def test_implausible_and_malformed_times_are_refused(tmp_path: Path) -> None:

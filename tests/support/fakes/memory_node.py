@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import Any
 
 from shoal.base.clock import Clock
@@ -39,7 +40,7 @@ class MemoryNode:
         self._clock = clock
         self.clock = SharedClock(clock, "memory")
         self._limits = limits
-        self.verified_us: int | None = None
+        self.jobs = SimpleNamespace(verified_us=None, days_until_full=None)
         self.feature_level = MemoryFeatureLevel()
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.stores: dict[str, MemoryStore] = {name: MemoryStore(name, clock, limits) for name in stores}
@@ -76,13 +77,9 @@ class MemoryNode:
             "applied_index": head,
         }
 
-    async def archive_problems(self) -> list[str]:
-        """Return no problems, because this node has no archives."""
+    async def findings(self, *, names: bool) -> list:
+        """Return no problems, because this node has no disk."""
         return []
-
-    async def forecast(self, *, names: bool) -> tuple[float | None, list[str]]:
-        """Return no forecast, because this node has no disk."""
-        return None, []
 
     async def verify(self) -> Verification:
         """Count the stores, streams and events. No problems are reported, because there is no disk to check."""

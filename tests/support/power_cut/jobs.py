@@ -327,7 +327,7 @@ async def copy_databases(node: Node, workloads: Sequence[Workload], clock: FakeC
         for workload in workloads:
             clock.advance(7)
             await workload.run(node.store(workload.name), 1)
-        if node._engine.directory != before and node._compaction._task is None:
+        if node._engine.directory != before and node.jobs.compaction._task is None:
             return
     raise Problem("the databases were not copied")
 

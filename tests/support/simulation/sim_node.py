@@ -20,11 +20,9 @@ import msgspec
 
 from shoal.base.clock import WallReading
 from shoal.cluster.cluster_node import ClusterNode
-from shoal.cluster.member_starts import MEMBER_STARTS_FILE
 from shoal.config import Config
 from shoal.consensus.log_io import write_first_configuration
 from shoal.node.node import Node
-from shoal.peers.known_peers import BOOTS_FILE
 from shoal.peers.link import Link
 from shoal.raft.log import Member
 from shoal.security.identity import load_identity
@@ -32,6 +30,7 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.journal.journal import open_journal
 from shoal.storage.journal.segment import Identity
+from shoal.system.node_files import BOOTS_FILE, MEMBER_STARTS_FILE
 from shoal.testing.clock import START_US
 from shoal.testing.faulty_files import DiskFaults, FaultyFiles
 from shoal.testing.power_cut import PowerCutDisk

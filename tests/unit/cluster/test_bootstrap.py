@@ -10,7 +10,6 @@ import pytest
 
 from shoal.cluster.bootstrap import ASK_AGAIN_MS, CANDIDATES_MAX, OUTBOX_MAX, STABLE_MS, Bootstrap
 from shoal.cluster.bootstrap_messages import (
-    BOOTSTRAP_FILE,
     MESSAGE_BYTES_MAX,
     AskGrant,
     Begin,
@@ -27,6 +26,7 @@ from shoal.consensus.log_io import configuration_record
 from shoal.errors import StorageError
 from shoal.raft.log import Configuration, Kind
 from shoal.raft.membership import MEMBERS_MAX
+from shoal.system.node_files import BOOTSTRAP_FILE
 from tests.support.fixtures.bootstrap import BootstrapNetwork, BootstrapNode, candidate
 
 MEMBERS = tuple(candidate(name).member() for name in "abc")

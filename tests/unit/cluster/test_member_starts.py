@@ -6,16 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from shoal.cluster.member_starts import (
-    MEMBER_STARTS_FILE,
-    KnownProcess,
-    MemberProcesses,
-    StartsRecord,
-    load_record,
-    save_record,
-)
+from shoal.cluster.member_starts import KnownProcess, MemberProcesses, StartsRecord, load_record, save_record
 from shoal.peers.hello import FORGOTTEN, Hardware, Hello, PeerSeen, ProcessInstance, objection_to
 from shoal.security.certificates import Subject
+from shoal.system.node_files import MEMBER_STARTS_FILE
 
 Starts = tuple[tuple[int, bytes], ...]
 

@@ -125,8 +125,9 @@ def test_a_policy_ends_the_growth_if_it_works_in_time(
 def test_other_programs_count_unless_they_are_noise() -> None:
     assert days_until_full(Disk(100 * MB, MB, 4 * MB), []) == 20
     assert days_until_full(Disk(1000 * MB, 0, MB), []) is None
-    assert "other than the databases grow by 4.0 MB" in remedy(
-        Disk(MB, 0, 4 * MB), Rules({}), can_roll_up=True
+    assert (
+        "other than the databases grow by 4.0 MB"
+        in remedy(Disk(MB, 0, 4 * MB), Rules({}), can_roll_up=True).text
     )
 
 
@@ -141,7 +142,7 @@ def test_an_imported_stream_does_not_count_as_growing() -> None:
 
 
 def commands(disk: Disk, rules: Rules, *, can_roll_up: bool = True) -> list[str]:
-    return re.findall("`(shoal retention set [^`]*)`", remedy(disk, rules, can_roll_up=can_roll_up))
+    return re.findall("`(shoal retention set [^`]*)`", remedy(disk, rules, can_roll_up=can_roll_up).text)
 
 
 def test_the_advice_has_the_longest_age_that_leaves_half_of_the_room() -> None:
@@ -159,12 +160,12 @@ def test_the_advice_keeps_the_archive_and_roll_ups_of_the_policy_that_it_replace
 def test_no_policy_is_advised_for_streams_of_single_events() -> None:
     disk = disk_of(stream("order-1", has_ended=True), stream("order-2", has_ended=True))
     assert not commands(disk, Rules({}))
-    assert "'order-*'" in remedy(disk, Rules({}), can_roll_up=True)
+    assert "'order-*'" in remedy(disk, Rules({}), can_roll_up=True).text
 
 
 @pytest.mark.parametrize("name", ["it's $(x); y", "a\n\x1b[2J\u202e", "`shoal salvage`", "-5", "é" * 250])
 def test_any_name_gives_a_command_that_is_safe_to_paste(name: str) -> None:
-    text = remedy(disk_of(stream(name)), Rules({}), can_roll_up=False)
+    text = remedy(disk_of(stream(name)), Rules({}), can_roll_up=False).text
     assert text.isprintable()
     assert text.count("`") == 2
     words = shlex.split(text.split("`")[1])

@@ -84,7 +84,7 @@ def test_one_wrong_clock_is_ignored_while_most_synchronised_clocks_agree() -> No
 def test_the_time_source_stays_the_same_while_the_others_agree() -> None:
     nodes = Nodes(a=(START_US, "ntp"), b=(START_US, "ntp"), c=(START_US, "ntp"), d=(0, "unknown"))
     taken: list[KnownTime] = []
-    nodes.clocks["d"].on_new = taken.append
+    nodes.clocks["d"]._save = taken.append
     for second in range(30):
         # Rotate the three clocks' errors, so that a different node has the median time each second.
         for number, name in enumerate("abc"):

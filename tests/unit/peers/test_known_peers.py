@@ -12,16 +12,8 @@ import pytest
 from shoal.cluster.discovery.beacon import Beacon, DiscoveredPeers
 from shoal.cluster.discovery.kubernetes import ADDRESSES_MAX as PODS_MAX
 from shoal.cluster.discovery.kubernetes import K8s
-from shoal.peers.known_peers import (
-    BOOTS_FILE,
-    PEERS_FILE,
-    PEERS_MAX,
-    KnownPeer,
-    KnownPeers,
-    load_peers,
-    next_boot,
-    save_peers,
-)
+from shoal.peers.known_peers import PEERS_MAX, KnownPeer, KnownPeers, load_peers, next_boot, save_peers
+from shoal.system.node_files import BOOTS_FILE, PEERS_FILE
 from shoal.testing.clock import FakeClock
 
 TWO = (KnownPeer("a", ("a:1",), 3), KnownPeer("b", ("b:1", "[::1]:2")))

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from shoal import telemetry
+from shoal.base.jobs import Failures
 from shoal.errors import AlreadyExists, InternalError, ShuttingDown
 from shoal.server.supervisor import Supervisor
 from shoal.testing.clock import FakeClock
@@ -35,7 +36,7 @@ class Sleeper:
 def make_supervisor(limit: int = 1000) -> tuple[Supervisor, Sleeper]:
     clock = FakeClock()
     sleeper = Sleeper(clock, limit)
-    return Supervisor(clock=clock, sleep=sleeper, grace_ms=50), sleeper
+    return Supervisor(Failures(), clock=clock, sleep=sleeper, grace_ms=50), sleeper
 
 
 def running_tasks(supervisor: Supervisor) -> list[str]:
@@ -119,7 +120,7 @@ async def test_a_task_cancelled_by_other_code_is_restarted() -> None:
 async def test_the_first_bug_in_the_supervisor_itself_stops_the_process(
     caplog: pytest.LogCaptureFixture, events: list[Any]
 ) -> None:
-    async with Supervisor(sleep=lambda _: 1 / 0) as supervisor:
+    async with Supervisor(Failures(), sleep=lambda _: 1 / 0) as supervisor:
         supervisor.start("first", broken)
         supervisor.start("second", broken)
         with pytest.raises(InternalError, match=r"first.*ZeroDivisionError") as caught:

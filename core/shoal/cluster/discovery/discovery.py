@@ -22,7 +22,8 @@ from shoal.cluster.discovery.multicast import Interface, Multicast
 from shoal.config import Config, DiscoveryConfig
 from shoal.errors import ConfigError
 from shoal.peers.addresses import ADDRESSES_MAX
-from shoal.peers.known_peers import PEERS_FILE, KnownPeer, KnownPeers, load_peers, save_peers
+from shoal.peers.known_peers import KnownPeer, KnownPeers, load_peers, save_peers
+from shoal.system.node_files import PEERS_FILE
 from shoal.system.text_files import without_mark
 
 SECRET_BYTES_MIN: Final = 16

@@ -92,6 +92,18 @@ class ServedClock(Protocol):
         """Set the clock to a time supplied by an operator. Raises InvalidRequest."""
 
 
+class ServedJobs(Protocol):
+    """What the HTTP API shows of the background jobs of a node."""
+
+    @property
+    def verified_us(self) -> int | None:
+        """When the background verification last finished, or None if it never has."""
+
+    @property
+    def days_until_full(self) -> float | None:
+        """The days until the disk is full, as of the node's latest findings. None if it is not filling up."""
+
+
 class ServedNode(Protocol):
     """The interface of a node that the HTTP API uses."""
 
@@ -119,17 +131,14 @@ class ServedNode(Protocol):
         """Returns the node's counters and gauges."""
 
     @property
-    def verified_us(self) -> int | None:
-        """When the background verification last finished, or None if it never has."""
+    def jobs(self) -> ServedJobs:
+        """The results of the background jobs."""
 
     async def verify(self) -> Verified:
         """Check all stored data for damage."""
 
-    async def archive_problems(self) -> list[str]:
-        """Returns a message for each archive directory of this node that cannot be written."""
-
-    async def forecast(self, *, names: bool) -> tuple[float | None, list[str]]:
-        """Returns the days until the disk is full, and a warning if they are few, with stream names if `names`."""
+    async def findings(self, *, names: bool) -> list[Finding]:
+        """Returns the problems of the storage and of the background jobs, with stream names only if `names`."""
 
     @property
     def leads(self) -> bool:

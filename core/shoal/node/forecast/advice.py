@@ -8,14 +8,14 @@ import shlex
 from collections import defaultdict
 from collections.abc import Sequence
 from os.path import commonprefix
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.retention_policies import with_archive
 from shoal.node.forecast.estimate import Disk, Growing, Rules, days_of_growth, days_until_full
-from shoal.node.forecast.history import DAY_MS
+from shoal.node.forecast.history import DAY_MS, HOUR_MS
 from shoal.types import RetentionPolicy
 
 WARNING_DAYS: Final = 30
@@ -29,6 +29,18 @@ OTHERWISE: Final = "Free some space, or move the data to a larger disk"
 _FAMILY: Final = re.compile(r"\$?[^\W\d_]*[-_/:. ]?")
 
 
+class Remedy(NamedTuple):
+    """What to do, and the policies that the text suggests. Each is a store and the arguments of `Retention.set`."""
+
+    text: str
+    policies: list[dict[str, Any]]
+
+
+WITHOUT_NAMES: Final = Remedy(
+    "With a token for all streams, `shoal doctor` shows what grows and what to do", []
+)
+
+
 class _Family(NamedTuple):
     """Streams of one store whose names begin alike, and a pattern that matches them."""
 
@@ -38,13 +50,13 @@ class _Family(NamedTuple):
 
 
 def summary(days: float) -> str:
-    """Return the first sentence of the warning. It holds no text from users, and the web page knows its beginning."""
+    """Return the first sentence of the warning. It holds no text from users."""
     if days < 1:
         return "the disk is full, or will be within a day"
     return f"the disk is full in about {int(days)} day{'s' if days >= 2 else ''} at its present growth"
 
 
-def remedy(disk: Disk, rules: Rules, *, can_roll_up: bool) -> str:
+def remedy(disk: Disk, rules: Rules, *, can_roll_up: bool) -> Remedy:
     """Say what fills the disk and what to do. The text names streams."""
     sentences = []
     if disk.foreign_per_day > disk.own_per_day / 10:
@@ -60,18 +72,20 @@ def remedy(disk: Disk, rules: Rules, *, can_roll_up: bool) -> str:
             f"A growth of {_size(disk.unexplained_per_day)}B a day was not traced to a stream, "
             "so look for old snapshots and for subscriptions that fall behind"
         )
-    # A policy that is set again without an interval keeps the one that it has.
-    commands = [
-        _command(store, policy, roll_up=can_roll_up and (store, policy.name) not in rules.rolling_up)
-        for store, policy in _proposals(disk, rules, _families(growing))
-    ]
+    commands, policies = [], []
+    for store, policy in _proposals(disk, rules, _families(growing)):
+        # A policy that is set again without an interval keeps the one that it has.
+        roll_up = can_roll_up and (store, policy.name) not in rules.rolling_up
+        commands.append(_command(store, policy, roll_up=roll_up))
+        more = {"store": store, "archive": policy.archive, "roll_up_ms": HOUR_MS if roll_up else None}
+        policies.append(msgspec.structs.asdict(policy) | more)
     if commands:
         sentences.append(f"To remove their older events, run {' and '.join(commands)}")
     elif any(rules.policies.get(each.store) for each in growing):
         sentences += ["See with `shoal retention list` whether the policies work", OTHERWISE]
     else:
         sentences.append(OTHERWISE)
-    return ". ".join(sentences)
+    return Remedy(". ".join(sentences), policies)
 
 
 def _fastest(streams: Sequence[Growing]) -> list[str]:

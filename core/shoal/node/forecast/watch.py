@@ -1,7 +1,4 @@
-"""Measures a node's disks every hour, and forecasts when the first of them is full.
-
-The measurements are saved in a small file, which applies only to this board and is neither replicated nor backed up.
-"""
+"""Measures a node's disks every hour, and forecasts when the first of them is full."""
 
 from __future__ import annotations
 
@@ -19,6 +16,8 @@ from typing import Final, NamedTuple
 import apsw
 import msgspec
 
+from shoal.base.findings import Finding
+from shoal.base.jobs import Job
 from shoal.config import Config
 from shoal.errors import ShoalError
 from shoal.model.time.steady_time import ClockState
@@ -43,16 +42,17 @@ from shoal.node.forecast.history import (
     values_at_steps,
     with_measurement,
 )
+from shoal.node.state_file import StateFile, Workplace
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files
-from shoal.storage.disk.generation import DataLayout, layout_of, write_atomically
-from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.disk.generation import DataLayout, layout_of
+from shoal.storage.disk.workers import run_job
 from shoal.storage.engine.readers import StoreReaders
 from shoal.storage.queries.growth import large_streams, sample_events
 from shoal.storage.tables.hash_chain import row_digest
+from shoal.system.node_files import GROWTH_FILE
 from shoal.types import RetentionPolicy
 
-GROWTH_FILE: Final = "growth.history"
 LOOK_S: Final = 60.0
 """How often an idle node looks whether a measurement is due."""
 SAVE_MS: Final = (5 * 60_000, 6 * HOUR_MS)
@@ -64,6 +64,7 @@ SAMPLED_STORES: Final = 8
 IMPORT_FACTOR: Final = 4
 """A day with this many times the usual events had an import, and is not sampled."""
 
+_JOB: Final = "the forecast of the disk's free space"
 _log: Final = logging.getLogger("shoal.node")
 
 
@@ -113,24 +114,24 @@ class _Space(NamedTuple):
     own_bytes: int
 
 
-class GrowthWatch:
+class GrowthWatch(Job):
     """The forecast of one node. `commit` brings the databases up to date, so that their size can be measured."""
 
     def __init__(
         self,
         config: Config,
         dependencies: Dependencies,
+        workplace: Workplace,
         *,
-        helper: Worker,
         readers: Mapping[str, StoreReaders],
         state: Callable[[], NodeState],
         commit: Callable[[], Awaitable[None]],
     ) -> None:
         self._config = config
-        self._path = config.data_dir / GROWTH_FILE
-        self._clock, self._files = dependencies.clock, dependencies.files
+        self._file = StateFile(workplace, GROWTH_FILE, _Saved)
+        self._clock = dependencies.clock
         self._read_spaces = partial(_read_spaces, dependencies.files, layout_of(config))
-        self._helper = helper
+        self._helper, self._failures = workplace.helper, workplace.failures
         self._readers = readers
         self._state = state
         self._commit = commit
@@ -143,16 +144,21 @@ class GrowthWatch:
         self._task: asyncio.Task[None] | None = None
         self._samples: dict[str, _Sample] = {}
         self._sampled_s = -math.inf
-        self._days: float | None = None
-        self._remedy: Callable[[], str] = str
+        self.days: float | None = None
+        self._remedy: Callable[[], advice.Remedy] = lambda: advice.WITHOUT_NAMES
 
     async def start(self) -> None:
         """Load the saved measurements, add one if it is due, and continue in the background."""
-        self._saved = await run_job(self._helper, partial(_read, self._path))
+        self._saved = (
+            await self._file.load(if_lost="there is no forecast of a full disk for two days") or _Saved()
+        )
         if self._is_due():
             with suppress(OSError):  # the next measurement reports it
                 self._measure(await run_job(self._helper, self._read_spaces))
-                await run_job(self._helper, self._writing())  # this process may end within seconds
+                self._save()
+                await run_job(
+                    self._helper, lambda: None
+                )  # wait for the file: this process may end within seconds
         self._timer = self._loop.call_later(LOOK_S, self._look)
 
     async def close(self) -> None:
@@ -168,8 +174,8 @@ class GrowthWatch:
         if self._is_unsaved or self._observed_ms - self._written_ms >= LOOK_S * 1000:
             self._save()
 
-    async def forecast(self, *, names: bool) -> tuple[float | None, list[str]]:
-        """Return the days until the disk is full, and a warning if they are few. It names streams only with `names`.
+    async def findings(self, *, names: bool) -> list[Finding]:
+        """Update `days`, the days until the disk is full, and warn if they are few.
 
         If the disk is slow to respond, the result is that of the previous call.
         """
@@ -179,24 +185,23 @@ class GrowthWatch:
                     await asyncio.wait({self._task})
                 if self._timer is not None:
                     await asyncio.wait({self._refresh()})
-        days = self._days
+        days = self.days
         if days is None or days >= advice.WARNING_DAYS:
-            return days, []
-        remedy = "With a token for all streams, `shoal doctor` shows what grows and what to do"
-        if names:
-            remedy = await asyncio.to_thread(self._remedy)
-        return days, [f"{advice.summary(days)}. {remedy}"]
+            return []
+        text, policies = await asyncio.to_thread(self._remedy) if names else advice.WITHOUT_NAMES
+        data = {"days": days, "policies": policies}
+        return [Finding("disk-filling", "warning", advice.summary(days), text, data=data)]
 
     # -- measuring -------------------------------------------------------------------------------
 
     def _look(self) -> None:
         self._timer = self._loop.call_later(LOOK_S, self._look)
-        self.measure_if_due()
+        self.committed()
         ran_ms = self._written_ms - self._started_ms
         if self._observed_ms - self._written_ms >= min(max(SAVE_MS[0], ran_ms), SAVE_MS[1]):
             self._save()
 
-    def measure_if_due(self) -> None:
+    def committed(self) -> None:
         """Begin a measurement in the background, if the last one is an hour old."""
         if self._timer is not None and self._is_due():
             self._refresh()
@@ -226,10 +231,10 @@ class GrowthWatch:
             if is_due:
                 self._measure(spaces)
             await self._estimate(spaces)
-        except (OSError, ShoalError) as error:
-            _log.warning("the forecast of the disk's free space cannot be updated now: %s", error)
-        except Exception:  # noqa: BLE001 - a node must not stop for the sake of a forecast
-            _log.exception("the forecast of the disk's free space failed")
+        except Exception as error:  # noqa: BLE001 - a node must not stop for the sake of a forecast
+            self._failures.report(_JOB, error)
+        else:
+            self._failures.clear(_JOB)
 
     def _measure(self, spaces: Mapping[str, _Space]) -> None:
         stores, saved = self._state().stores, self._saved
@@ -253,11 +258,8 @@ class GrowthWatch:
         }
 
     def _save(self) -> None:
-        self._helper.submit(self._writing())
-
-    def _writing(self) -> Callable[[], None]:
         self._written_ms, self._is_unsaved = self._observed_ms, False
-        return partial(_write, self._files, self._path, msgspec.msgpack.encode(self._saved))
+        self._file.save(self._saved)
 
     # -- estimating ------------------------------------------------------------------------------
 
@@ -272,11 +274,11 @@ class GrowthWatch:
             days = await asyncio.to_thread(_days_until_full, disk, rules)
             if days is not None or state.is_full:
                 found.append((math.inf if days is None else days, disk))
-        before, self._days = self._days, None
+        before, self.days = self.days, None
         if not found:
             return
         days, disk = min(found, key=lambda each: each[0])
-        self._days = days = 0.0 if state.is_full else days
+        self.days = days = 0.0 if state.is_full else days
         self._remedy = partial(advice.remedy, disk, rules, can_roll_up=state.can_roll_up)
         if not state.is_full and days < advice.WARNING_DAYS <= (math.inf if before is None else before):
             _log.warning("%s: `shoal doctor` shows what grows and what to do", advice.summary(days))
@@ -367,25 +369,3 @@ def _read_spaces(files: Files, layout: DataLayout) -> dict[str, _Space]:
         name = "" if first == layout.data_dir else str(first)
         spaces[name] = _Space(directories, files.free_bytes(first), own_bytes)
     return spaces
-
-
-def _read(path: Path) -> _Saved:
-    try:
-        content, digest = msgspec.msgpack.decode(path.read_bytes(), type=tuple[bytes, bytes])
-        if row_digest([content]) == digest:
-            saved: _Saved = msgspec.msgpack.decode(content, type=_Saved)
-            return saved
-        reason = "it does not match its digest"
-    except FileNotFoundError:
-        return _Saved()
-    except (OSError, ValueError) as error:
-        reason = str(error)
-    _log.warning("%s cannot be read, so there is no forecast of a full disk for two days: %s", path, reason)
-    return _Saved()
-
-
-def _write(files: Files, path: Path, content: bytes) -> None:
-    try:
-        write_atomically(files, path, msgspec.msgpack.encode((content, row_digest([content]))))
-    except OSError as error:
-        _log.warning("%s cannot be saved, so a restart loses the latest measurements: %s", path, error)

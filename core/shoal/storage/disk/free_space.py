@@ -17,6 +17,7 @@ import apsw
 from shoal.errors import DiskFull
 from shoal.storage.disk.files import NO_SPACE, Files, preallocate
 from shoal.storage.disk.workers import Worker
+from shoal.system.node_files import RESERVE_FILE
 
 RETRY_S = 2.0
 """How often to check for free space while the disk is full."""
@@ -131,16 +132,13 @@ class FreeSpace:
             _log.info("the disk has free space again: appends resume")
 
 
-NAME = "reserve"
-
-
 class Reserve:
     """A preallocated file of `size` bytes, deleted when the disk is full so that cleanup can run. Thread-safe."""
 
     def __init__(self, files: Files, data_dir: Path, size: int) -> None:
         self._files = files
         self._directory = data_dir
-        self._path = data_dir / NAME
+        self._path = data_dir / RESERVE_FILE
         self._size = size
         self._lock = threading.Lock()
         self.reusable_bytes = 0
@@ -157,7 +155,7 @@ class Reserve:
     @property
     def held(self) -> bool:
         """Whether the reserve file exists."""
-        return NAME in self._files.names(self._directory)
+        return RESERVE_FILE in self._files.names(self._directory)
 
     @property
     def free_bytes(self) -> int:

@@ -12,6 +12,8 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
+from shoal.base.findings import Finding
+from shoal.base.jobs import Job
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.free_space import FreeSpace
 from shoal.storage.disk.generation import DataLayout, next_generation
@@ -34,7 +36,7 @@ RETRY_S = 60.0
 _log = logging.getLogger("shoal.node")
 
 
-class Compaction:
+class Compaction(Job):
     """Compacts one node's databases when needed. Hold `files_lock` to keep the files from being replaced."""
 
     def __init__(
@@ -65,15 +67,21 @@ class Compaction:
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
         self._retry_timer: asyncio.TimerHandle | None = None
+        self._postponed = ""
         self._next_generation = threading.Lock()
 
     def committed(self) -> None:
         """Start a compaction if a database file contains enough unused space. Called after each SQLite commit."""
-        if self._task is not None or self._retry_timer is not None or self._stopping:
+        if self._task is not None or self._retry_timer is not None or self._stopping or self._engine.damage:
             return
         stores = tuple(self._engine.stores.values())
         if any(_is_worth_copying(store.db) for store in stores) and not needs_more_commits(self._engine):
             self._task = self._loop.create_task(self._run())
+
+    async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
+        if self._retry_timer is None:
+            return []
+        return [Finding("compaction", "info", self._postponed, "The node tries again every minute")]
 
     def stop_for_install(self) -> None:
         """Stop compacting, because a Raft snapshot is about to replace the databases. Blocks until stopped."""
@@ -108,7 +116,8 @@ class Compaction:
             async with self._files_lock:
                 await self._copy(worker)
         except CopyStopped as reason:
-            _log.info("compaction is postponed, so deleted events still take up disk space: %s", reason)
+            self._postponed = f"compaction is postponed, so deleted events still take up disk space: {reason}"
+            _log.info("%s", self._postponed)
             if not self._stopping:
                 self._retry_timer = self._loop.call_later(RETRY_S, self._try_again)
         except Exception as error:  # noqa: BLE001 - reported to the node, which stops

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
+from shoal.base.findings import Finding
 from shoal.errors import Unavailable
 from shoal.types import Event
 
@@ -40,5 +41,5 @@ class Archives(Protocol):
     async def write(self, name: str, archived: Archived) -> None:
         """Write the events durably to the archive, and read them back as a check. Raises ArchiveUnavailable."""
 
-    async def problem(self, name: str) -> str | None:
+    async def problem(self, name: str) -> Finding | None:
         """Return the reason why the archive `name` is not writable, or None if it is writable."""

@@ -8,6 +8,7 @@ from typing import Any, Protocol, TypeVar
 
 from shoal.accel.hash import xxh3_64
 from shoal.base.ids import EventIds
+from shoal.base.jobs import Failures
 from shoal.base.processes import Home, inherited_error, own
 from shoal.errors import NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
 from shoal.model.machine.commands import Append, Command, Settle, check_decodable
@@ -89,11 +90,13 @@ class StoreContext:
         parked: Callable[[], Mapping[str, int]],
         history: Callable[[], str],
         archives: Archives,
+        failures: Failures | None = None,
         clock_state: Callable[[], ClockState] = ClockState,
         damage: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self.name = name
         self.sequencer = sequencer
+        self.failures = failures or Failures()
         self.reader = reader
         self.queries = queries
         self.ids = ids

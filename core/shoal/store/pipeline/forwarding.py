@@ -284,12 +284,18 @@ def refusal(term: int, number: int, error: ShoalError) -> Refused:
 class FromFollowers:
     """Accepts the commands that followers forward, and passes each to `queue`. Errors go back through `refuse`."""
 
-    def __init__(self, consensus: Consensus, clock: Clock, queue: Callable[[Pending], None]) -> None:
+    def __init__(
+        self,
+        consensus: Consensus,
+        clock: Clock,
+        queue: Callable[[Pending], None],
+        refuse: Callable[[str, Refused], object],
+    ) -> None:
         self._consensus = consensus
         self._clock = clock
         self._queue = queue
         self._accepted = AcceptedCommands()
-        self.refuse: Callable[[str, Refused], object] = lambda _node_id, _refused: None
+        self.refuse = refuse
 
     def take(self, sender: str, forward: Forward) -> None:
         """Accept commands from a follower. Raises ValueError if the message is not valid."""

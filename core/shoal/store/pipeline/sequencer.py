@@ -94,6 +94,9 @@ class Sequencer:
         event_time: EventTime,
         forwarding: Forwarding,
         failed: Callable[[BaseException], None],
+        refuse: Callable[[str, Refused], object] = lambda _node_id, _refused: None,
+        repairs_itself: Callable[[], bool] = lambda: True,
+        is_damaged: Callable[[], bool] = lambda: False,
         loop: Loop | None = None,
     ) -> None:
         self._consensus = consensus
@@ -121,7 +124,7 @@ class Sequencer:
         self._queue = CommandQueue(
             consensus, clock, lanes, conditions, forwarding, self.decider.counters, self._wake, self.loop
         )
-        self.followers = FromFollowers(consensus, clock, self._queue_forwarded)
+        self.followers = FromFollowers(consensus, clock, self._queue_forwarded, refuse)
         """Accepts the commands that followers forward."""
         self.decider.catalog_changed = self._on_catalog
         self.catalog_changed: Callable[[CatalogCommand], None] = lambda _command: None
@@ -130,13 +133,13 @@ class Sequencer:
         """Called when the first entry of a term has been applied."""
         self.disk_full: DiskFull | None = None
         """The error with which appends are refused while the disk is full, or None if there is space."""
-        self.repairs_itself: Callable[[], bool] = lambda: True
+        self._repairs_itself = repairs_itself
         """Tells whether the node could replace damaged databases.
 
         If not, an entry's data is fetched before the entry is proposed, instead of meanwhile. An entry that is in the
         log but cannot be decided would stop such a node for good.
         """
-        self.is_damaged: Callable[[], bool] = lambda: False
+        self._is_damaged = is_damaged
 
     def _on_catalog(self, command: CatalogCommand) -> None:
         if isinstance(command, DropStore):
@@ -174,7 +177,7 @@ class Sequencer:
         if self.disk_full is not None and needs_space(command):
             self.decider.counters.refused += 1
             cause = ". A damaged node frees no space: stop it, and run `shoal salvage`"
-            raise DiskFull(self.disk_full.detail + (cause if self.is_damaged() else ""))
+            raise DiskFull(self.disk_full.detail + (cause if self._is_damaged() else ""))
 
     @property
     def waiting(self) -> int:
@@ -259,7 +262,7 @@ class Sequencer:
         proposal = make_proposal(batch, self.decider, self._clock, self._event_time)
         try:
             payload = encode(proposal)
-            needs = self.decider.needs(proposal.commands, all_heads=self.is_damaged())
+            needs = self.decider.needs(proposal.commands, all_heads=self._is_damaged())
         except Exception:  # noqa: BLE001 - a defect; `storable` finds the command that caused it
             self._propose_storable(batch, use_reserve=use_reserve)
             return
@@ -271,7 +274,7 @@ class Sequencer:
         propose = partial(
             self._consensus.propose, payload, partial(self._on_proposed, in_flight), use_reserve=use_reserve
         )
-        if needs and not self.repairs_itself():
+        if needs and not self._repairs_itself():
             self._fetcher.fetch(needs, partial(self._on_fetched_first, in_flight, propose))
             return
         propose()

@@ -34,8 +34,9 @@ class Leader:
         self.leader = "me"
         self.queued: list[Pending] = []
         self.refused: list[Refused] = []
-        self.followers = FromFollowers(self, FakeClock(), self.queued.append)
-        self.followers.refuse = lambda _node_id, refused: self.refused.append(refused)
+        self.followers = FromFollowers(
+            self, FakeClock(), self.queued.append, lambda _node_id, refused: self.refused.append(refused)
+        )
 
 
 def recording_forwarder() -> tuple[Forwarding, list[Forward]]:

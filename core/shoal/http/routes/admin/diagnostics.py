@@ -85,7 +85,7 @@ async def board(call: Call, query: NoQuery) -> web.StreamResponse:
     config, diagnostics, stats = call.context.config, call.context.diagnostics, call.context.node.stats()
     databases = sum(size for name, size in stats.items() if name.startswith("database_bytes:"))
     journal = stats.get("journal_segments", 0) * config.storage.segment_bytes
-    verified_us = call.context.node.verified_us
+    verified_us = call.context.node.jobs.verified_us
     return call.respond(
         BoardDetails(
             firmware=config.agent_socket is not None,

@@ -140,7 +140,8 @@ async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
     context = call.context
     await context.node.count_lags()
     of_features = [Source(each.metrics, await each.stats(call.access)) for each in context.reporters]
-    days, _ = await context.node.forecast(names=False)
+    await context.node.findings(names=False)
+    days = context.node.jobs.days_until_full
     render = partial(
         context.metrics.render,
         # The values are read on the event loop, so that they are consistent.
@@ -184,14 +185,13 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     view = call.context.cluster.view()
     conflict, nats = view.get("conflict", ""), msgspec.convert(view.get("nats"), NatsReplicas | None)
     reporters = call.context.reporters
-    of_archives, *of_board = await asyncio.gather(
-        call.context.node.archive_problems(), *(each.board_problems() for each in reporters)
+    of_storage, *of_board = await asyncio.gather(
+        call.context.node.findings(names=not call.access.patterns),
+        *(each.board_problems() for each in reporters),
     )
     reported = (text for each in reporters for text in each.problems(call.access))
-    erasure = of_node.get("erasure", ())
-    days, filling = await call.context.node.forecast(names=not call.access.patterns)
-    of_storage = (*call.context.problems(), *of_archives, *filling)
-    problems = (*damage, *erasure, *chain(*of_board), *of_storage, *reported)
+    days = call.context.node.jobs.days_until_full
+    problems = (*map(str, of_storage), *chain(*of_board), *call.context.problems(), *reported)
     level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
     if damage:
         level = "critical"

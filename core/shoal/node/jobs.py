@@ -1,0 +1,191 @@
+"""The list of a node's background jobs. A new job is a `shoal.base.jobs.Job`, and is added only here."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+
+from shoal.base.findings import Finding
+from shoal.base.jobs import Job
+from shoal.config import Config
+from shoal.model.machine.feature_levels import ROLL_UPS
+from shoal.node.archives import NodeArchives
+from shoal.node.clock_watch import ClockWatch
+from shoal.node.erasure import Erasure
+from shoal.node.forecast.watch import GrowthWatch, NodeState, StoreState
+from shoal.node.node_damage import NodeDamage
+from shoal.node.others import Others
+from shoal.node.scrub import Scrub
+from shoal.node.state_file import Workplace
+from shoal.node.threads import Threads
+from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.free_space import FreeSpace
+from shoal.storage.disk.generation import layout_of
+from shoal.storage.disk.workers import run_job
+from shoal.storage.engine.engine import Engine
+from shoal.storage.engine.readers import StoreReaders
+from shoal.storage.engine.writer import Writer
+from shoal.storage.eraser import Eraser
+from shoal.storage.journal.cache import JournalCache
+from shoal.storage.journal.journal import Journal
+from shoal.storage.series.summaries_db import SummariesDb
+from shoal.storage.transfer.compaction import Compaction
+from shoal.store.common.ports import Consensus
+from shoal.store.pipeline.sequencer import Sequencer
+
+
+@dataclass(frozen=True, kw_only=True)
+class Parts:
+    """The parts of a node on which its jobs work."""
+
+    config: Config
+    dependencies: Dependencies
+    workplace: Workplace
+    threads: Threads
+    consensus: Consensus
+    sequencer: Sequencer
+    journal: Journal
+    cache: JournalCache
+    engine: Engine
+    writer: Writer
+    readers: dict[str, StoreReaders]
+    summaries_db: SummariesDb
+    free_space: FreeSpace
+    damage: NodeDamage
+    files_lock: asyncio.Lock
+    """Held to keep the database files from being replaced."""
+    others: Callable[[], Others]
+    has_databases: Callable[[], bool]
+    commit: Callable[[], Awaitable[None]]
+    closes_in_order: Callable[[], bool]
+    """Whether the node is closing with sound databases that it will open again."""
+    failed: Callable[[BaseException], None]
+    """Stops the node."""
+
+
+class Jobs:
+    """Starts, asks and closes the jobs of one node, always in the order of their list."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        dependencies, engine, layout = parts.dependencies, parts.engine, layout_of(parts.config)
+        self.clock_watch = ClockWatch(dependencies.clock, parts.workplace)
+        self.archives = NodeArchives(
+            parts.config.archives, dependencies, others=parts.others, needed=self._archives_of_policies
+        )
+        self._growth = GrowthWatch(
+            parts.config,
+            dependencies,
+            parts.workplace,
+            readers=parts.readers,
+            state=self._growth_state,
+            commit=parts.commit,
+        )
+        self.compaction = Compaction(
+            dependencies.files,
+            layout,
+            engine,
+            parts.journal,
+            parts.writer,
+            parts.readers,
+            parts.free_space,
+            files_lock=parts.files_lock,
+            make_worker=partial(dependencies.workers, "copying", 1),
+            failed=parts.failed,
+        )
+        self._scrub = Scrub(
+            engine,
+            dependencies,
+            parts.workplace,
+            files_lock=parts.files_lock,
+            has_databases=parts.has_databases,
+            damaged=parts.damage.report_effect,
+        )
+        self.erasure = Erasure(
+            Eraser(dependencies.files, layout, engine),
+            engine,
+            parts.writer,
+            parts.journal,
+            parts.cache,
+            parts.consensus,
+            journal_worker=parts.threads.journal,
+            flush=parts.sequencer.decider.flush,
+            has_databases=parts.has_databases,
+            may_finish=parts.closes_in_order,
+            discard_copies=self._discard_copies,
+            release_reserve=parts.free_space.release_reserve,
+            damaged=parts.damage.report,
+            failed=parts.failed,
+        )
+        # The erasure is last, because it finishes its work at closing, and the reads of the others would block that.
+        self._all: Sequence[Job] = (
+            self.clock_watch,
+            self.archives,
+            self._growth,
+            self.compaction,
+            self._scrub,
+            self.erasure,
+        )
+        self._started: list[Job] = []
+
+    async def start(self) -> None:
+        """Start every job. Call `close` also if this fails."""
+        for job in self._all:
+            await job.start()
+            self._started.append(job)
+
+    def committed(self) -> None:
+        """Tell the jobs of a commit of the databases."""
+        for job in self._started:
+            job.committed()
+
+    async def findings(self, *, names: bool) -> list[Finding]:
+        """Return the findings and the failures of all jobs. Streams are named only with `names`."""
+        found = await asyncio.gather(*(job.findings(names=names) for job in self._started))
+        return [*chain(*found), *self._parts.workplace.failures.findings(names=names)]
+
+    async def close(self) -> None:
+        """Close the jobs that were started, even if closing one of them fails."""
+        async with AsyncExitStack() as stack:
+            while self._started:
+                stack.push_async_callback(self._started.pop().close)
+
+    @property
+    def verified_us(self) -> int | None:
+        """When the background verification last finished, or None if it never has."""
+        return self._scrub.finished_us
+
+    @property
+    def days_until_full(self) -> float | None:
+        """The days until the disk is full, as of the latest call of `findings`. None if it is not filling up."""
+        return self._growth.days
+
+    def _archives_of_policies(self) -> set[str]:
+        memories = self._parts.sequencer.decider.stores.values()
+        return {
+            each.archive for memory in memories for each in memory.state.policies if each.archive is not None
+        }
+
+    async def _discard_copies(self) -> None:
+        await run_job(self._parts.threads.summaries, self._parts.summaries_db.erase)
+        await run_job(self._parts.threads.helper, self.compaction.discard_unfinished)
+
+    def _growth_state(self) -> NodeState:
+        parts, stores = self._parts, {}
+        for name, memory in parts.sequencer.decider.stores.items():
+            if (opened := parts.engine.stores.get(name)) is not None:
+                file, state = opened.db, memory.state
+                used_bytes = file.size_bytes - file.free_bytes
+                stores[name] = StoreState(
+                    state.position, used_bytes, file.free_bytes, state.policies, state.roll_up_ms
+                )
+        return NodeState(
+            stores,
+            self.clock_watch.state(),
+            is_full=parts.sequencer.disk_full is not None,
+            can_roll_up=parts.consensus.configuration.feature_level >= ROLL_UPS,
+        )

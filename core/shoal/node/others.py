@@ -1,0 +1,27 @@
+"""What a node needs to know of the other members of its cluster, apart from the log."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from shoal.errors import NoLeader, ShoalError
+
+
+class Others:
+    """The other members. This class describes a node that has none, and each kind of cluster has a subclass."""
+
+    def feature_levels(self) -> Mapping[str, int]:
+        """Map each other member to the highest feature level that it supports, or to 0 if it has not connected."""
+        return {}
+
+    def archives(self) -> Mapping[str, tuple[str, ...] | None]:
+        """Map each other member that can lead to the names of its archives, or to None if it has not connected."""
+        return {}
+
+    def why_leaderless(self) -> ShoalError:
+        """Return the error that explains why there is no leader."""
+        return NoLeader("there is no leader: too few nodes of the cluster can reach each other")
+
+    def send(self, node_id: str, message: Any) -> None:
+        """Send a small message to a member, if it can be reached."""
