@@ -264,6 +264,7 @@ class Stores:
             readers,
             history=context.history,
             head=lambda: context.memory.state.position,
+            failures=self._failures,
             timeout_ms=settings.timeout_ms,
         )
         self._open[name] = LocalStore(context, self._summaries[name])

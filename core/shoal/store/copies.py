@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -50,6 +51,9 @@ class LocalCopies:
 
         If another store sends this store's events back, the prefix identifies them. It is replicated to all members.
         """
+        await self._documents.update(partial(self._add_prefix, prefix))
+
+    async def _add_prefix(self, prefix: str) -> None:
         known = await self._prefixes()
         if prefix not in known.value:
             await self._documents.save(

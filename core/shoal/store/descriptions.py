@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from shoal.errors import TooBusy, Unavailable
+from shoal.errors import Unavailable
 from shoal.model.descriptions import discovered, overrides
 from shoal.model.descriptions.discovered import Entry, shard_of
 from shoal.model.descriptions.index import DescriptionIndex
@@ -27,7 +27,6 @@ from shoal.store.streams.streams import LocalStreams
 
 T = TypeVar("T")
 
-_ATTEMPTS: Final = 8
 _log: Final = logging.getLogger(__name__)
 
 
@@ -101,18 +100,12 @@ class LocalDescriptions:
             )
 
     async def _changing(self, change: Callable[[], Awaitable[T]]) -> T:
-        """Run a change on the current documents, and again if another node has saved one of them meanwhile."""
-        attempts = 0
+        async def if_allowed() -> T:
+            require_level(self._context.leadership.feature_level, DESCRIPTIONS, "describing a stream")
+            return await change()
+
         async with self._lock:
-            while True:
-                await self._context.read_barrier(None)
-                require_level(self._context.leadership.feature_level, DESCRIPTIONS, "describing a stream")
-                try:
-                    return await change()
-                except TooBusy:
-                    attempts += 1
-                    if attempts == _ATTEMPTS:
-                        raise
+            return await self._documents.update(if_allowed)
 
     async def _replace(
         self, input_name: str, sources: Mapping[str, Sequence[StreamDescription]]

@@ -7,7 +7,8 @@ snapshot's metadata, which backups leave out.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
@@ -231,6 +232,9 @@ def _decode(content: bytes | None, secrets: bytes | None) -> dict[str, Item]:
     }
 
 
+ATTEMPTS: Final = 8
+"""How often a change of stored settings is tried while other changes get in between."""
+
 Decode = Callable[[bytes | None, bytes | None], T]
 """A function that builds a value from a document's content and secrets. Either argument is None if missing."""
 
@@ -268,6 +272,18 @@ class RevisedDocuments:
                 document_id, saved[0].version if saved else 0, value, decode
             )
         return found
+
+    async def update(self, change: Callable[[], Awaitable[T]]) -> T:
+        """Run `change`, which loads and saves documents, and run it again if another has saved one of them meanwhile.
+
+        Raises TooBusy after `ATTEMPTS` conflicts.
+        """
+        await self._context.read_barrier(None)
+        for _ in range(ATTEMPTS - 1):
+            with suppress(TooBusy):
+                return await change()
+            await self._context.read_barrier(None)
+        return await change()
 
     async def save(
         self,

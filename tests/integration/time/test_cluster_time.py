@@ -101,7 +101,7 @@ async def test_a_damaged_time_file_is_ignored(tmp_path: Path, monkeypatch) -> No
         await clock.keep_in(node.workplace)
         return clock
 
-    known = KnownTime(5, "a", from_operator=True, since_ms=7)
+    known = KnownTime(FakeClock().wall().epoch_us, "a", from_operator=True, since_ms=0)
     async with opened(small(tmp_path), Dependencies()) as node:
         (await started("boot"))._save(known)
         assert (await started("boot"))._known == known

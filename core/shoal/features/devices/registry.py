@@ -6,8 +6,7 @@ import asyncio
 import logging
 import re
 import secrets
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Mapping
 from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -126,8 +125,9 @@ class Registry:
 
     async def register(self, name: str, wanted: DeviceRegistration) -> None:
         """Add a device, or change its target and streams. Raises AlreadyExists, InvalidRequest."""
-        keys = Keys(bytes.fromhex(wanted.key), bytes.fromhex(wanted.salt or ""))
-        async with self._changing() as devices:
+
+        def change(devices: dict[str, Device]) -> None:
+            keys = Keys(bytes.fromhex(wanted.key), bytes.fromhex(wanted.salt or ""))
             if name not in devices and len(devices) >= DEVICES_MAX:
                 raise InvalidRequest(f"at most {DEVICES_MAX} devices can be registered: revoke one first")
             known = devices[name].keys if name in devices else None
@@ -140,18 +140,24 @@ class Registry:
                 keys = known
             devices[name] = Device(wanted.target, wanted.streams, keys)
 
+        await self._change(change)
+
     async def revoke(self, name: str) -> None:
         """Remove a device. This works even if the disk is full. Raises NotFound.
 
         The store still remembers how far it has received each of the device's logs.
         """
-        async with self._changing(urgent=True) as devices:
+
+        def change(devices: dict[str, Device]) -> None:
             _require_device(devices, name)
             del devices[name]
 
+        await self._change(change, urgent=True)
+
     async def begin_rotation(self, name: str) -> Keys:
         """Ask a device to change its key, unless a rotation is in progress. Raises NotFound."""
-        async with self._changing() as devices:
+
+        def change(devices: dict[str, Device]) -> Keys:
             device = _require_device(devices, name)
             if device.keys is None:
                 raise NotFound(
@@ -159,25 +165,33 @@ class Registry:
                 )
             keys = Keys(device.keys.key, device.keys.salt or secrets.token_bytes(SALT_BYTES))
             devices[name] = replace(device, keys=keys)
-        return keys
+            return keys
+
+        return await self._change(change)
 
     async def end_rotation(self, name: str, keys: Keys) -> None:
         """Finish a key rotation: drop the device's old key. Does nothing if its stored keys differ from `keys`."""
-        async with self._changing() as devices:
+
+        def change(devices: dict[str, Device]) -> None:
             if name in devices and devices[name].keys == keys:
                 devices[name] = replace(devices[name], keys=Keys(keys.accepted[-1]))
 
-    @asynccontextmanager
-    async def _changing(self, *, urgent: bool = False) -> AsyncIterator[dict[str, Device]]:
-        """Yield a mutable copy of the devices, and save the copy afterwards if it was changed."""
-        async with self._lock:
-            documents = self._store().documents
+        await self._change(change)
+
+    async def _change(self, change: Callable[[dict[str, Device]], T], *, urgent: bool = False) -> T:
+        """Let `change` edit a copy of the devices, and save the copy if it differs."""
+        documents = self._store().documents
+
+        async def attempt() -> T:
             before = await documents.load(DEVICE_REGISTRY, _decode)
-            devices = dict(before.value.devices)
-            yield devices
+            result = change(devices := dict(before.value.devices))
             if devices != before.value.devices or not before.value.whole:
                 await documents.save(before, *_encode(devices), urgent=urgent)
             self.on_change()
+            return result
+
+        async with self._lock:
+            return await documents.update(attempt)
 
 
 def _require_device(devices: Mapping[str, Device], name: str) -> Device:

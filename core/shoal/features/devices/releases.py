@@ -128,7 +128,8 @@ class Releases:
     async def publish(self, target: str, release: SignedRelease) -> int:
         """Offer a release, and return its version. Safe to repeat. Raises InvalidRequest, AlreadyExists."""
         new = _Latest(checked_version(target, release), release)
-        async with self._lock:
+
+        async def change() -> None:
             before = await self._latest(target)
             if new != before.value and new.version <= (last := before.value.version):
                 raise AlreadyExists(
@@ -137,14 +138,21 @@ class Releases:
             await self._add_target(target)
             if new != before.value:
                 await self._store().documents.save(before, msgspec.json.encode(new))
+
+        async with self._lock:
+            await self._store().documents.update(change)
         return new.version
 
     async def withdraw(self, target: str) -> None:
         """Stop offering a release to the devices of `target`. Works even on a full disk. Raises NotFound."""
-        async with self._lock:
+
+        async def change() -> None:
             withdrawn = _Latest(await self.require_version(target))
             before = await self._latest(target)
             await self._store().documents.save(before, msgspec.json.encode(withdrawn), urgent=True)
+
+        async with self._lock:
+            await self._store().documents.update(change)
 
     async def require_version(self, target: str) -> int:
         """Return the release version offered to the devices of `target`. Raises NotFound if there is none."""

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from shoal.errors import AlreadyExists, InvalidRequest, StorageError, TooBusy
+from shoal.errors import AlreadyExists, InvalidRequest, StorageError
 from shoal.model.encoding.names import check_event_type, check_stream_id
 from shoal.model.machine.feature_levels import DASHBOARDS, require_level
 from shoal.model.series.series import field_path
@@ -18,7 +18,6 @@ from shoal.types import Limits
 
 MAX_CHARTS: Final = 50
 _DOCUMENT: Final = "dashboard"
-_ATTEMPTS: Final = 3
 
 
 class ChartQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -63,8 +62,8 @@ async def save_charts(store: LocalStore, charts: Sequence[DashboardChart], revis
         if any(chart.query == earlier.query for earlier in charts[:index]):
             raise InvalidRequest("two charts have the same query: remove one of them", pointer=pointer)
     content = msgspec.json.encode(charts)
-    for attempt in range(1, _ATTEMPTS + 1):
-        await store.read_barrier(None)
+
+    async def change() -> None:
         require_level(store.feature_level, DASHBOARDS, "a dashboard")
         stored = await store.documents.load(_DOCUMENT, _content)
         if stored.value == content:
@@ -73,13 +72,9 @@ async def save_charts(store: LocalStore, charts: Sequence[DashboardChart], revis
             raise AlreadyExists(
                 "the dashboard has changed since you read it: read it again, and repeat your change"
             )
-        try:
-            await store.documents.save(stored, content)
-        except TooBusy:  # usually a concurrent save won, so reload the charts and try again
-            if attempt == _ATTEMPTS:
-                raise
-        else:
-            return
+        await store.documents.save(stored, content)
+
+    await store.documents.update(change)
 
 
 def _check(query: ChartQuery, limits: Limits, pointer: str) -> None:

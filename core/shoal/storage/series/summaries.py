@@ -19,7 +19,8 @@ from typing import Any, Final, Protocol
 
 import apsw
 
-from shoal.errors import ShoalError, Timeout
+from shoal.base.jobs import Failures
+from shoal.errors import DatabaseCorrupt, Timeout
 from shoal.model.series.blocks import Values
 from shoal.model.series.field_index import Indexed
 from shoal.model.series.series import Series, SeriesQuery, interpretations
@@ -60,6 +61,8 @@ BACKGROUND_STEPS: Final = 2
 BUSY_PAUSE: Final = 4
 """While appends arrive, the summary builder sleeps after each step for the step's duration times this factor."""
 
+_BUILDING: Final = "building the summaries of a series"
+_INDEXING: Final = "indexing the fields of a stream"
 _log = logging.getLogger(__name__)
 
 
@@ -92,7 +95,9 @@ class StoreSummaries:
         history: Callable[[], str],
         head: Callable[[], int],
         timeout_ms: int,
+        failures: Failures,
     ) -> None:
+        self._failures = failures
         self._db = db
         self._worker = worker
         self._readers = readers
@@ -145,13 +150,10 @@ class StoreSummaries:
                     self._waiting.setdefault(key, (view, query))
                 if self._head() != head:
                     await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
-            except (_SummariesFullError, SummariesLostError):
-                continue  # already logged; the next request for this series retries the build
-            except ShoalError as error:
-                _log.warning(
-                    "stopped building the summaries of a time series, until the series is requested again: %s",
-                    error,
-                )
+            except (_SummariesFullError, SummariesLostError, DatabaseCorrupt):
+                continue  # each is reported where it is found
+            except Exception as error:  # noqa: BLE001 - the next request for this series tries again
+                self._failures.report(_BUILDING, error)
 
     async def fields(self, view: Callable[[], ScanView], names: Sequence[str]) -> dict[str, Indexed]:
         """Return the field indexes of streams. Those that are incomplete are finished in the background."""
@@ -177,17 +179,19 @@ class StoreSummaries:
                     del self._unindexed[name]
             except SummariesLostError:
                 self._unindexed.clear()  # already logged; the next request tries again
-            except ShoalError as error:
-                _log.warning(
-                    "stopped indexing the fields of a stream, until it is requested again: %s", error
-                )
+            except Exception as error:  # noqa: BLE001 - the next request for this stream tries again
+                if not isinstance(error, DatabaseCorrupt):  # damage is a finding of its own
+                    self._failures.report(_INDEXING, error)
                 del self._unindexed[name]
             if self._head() != head:
                 await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
 
     async def _index(self, view: ScanView, names: Sequence[str], steps: int) -> dict[str, Indexed]:
         keys = {name: sha256(json.dumps([self._history(), name]).encode()).hexdigest() for name in names}
-        return await self._readers.run_briefly(self._worker, None, _index, self._db, keys, view, steps)
+        found = await self._readers.run_briefly(self._worker, None, _index, self._db, keys, view, steps)
+        if all(each.is_complete for each in found.values()):
+            self._failures.clear(_INDEXING)
+        return found
 
     def close(self) -> None:
         """Stop building."""
@@ -212,7 +216,7 @@ class StoreSummaries:
         """
         arguments = (self._db, self._key(query, view.scope), view, query, self._timeout_ms)
         try:
-            return await self._readers.run_briefly(self._worker, None, _step, *arguments)
+            found = await self._readers.run_briefly(self._worker, None, _step, *arguments)
         except _SummariesFullError:
             if not self._logged_full:
                 _log.warning(
@@ -221,6 +225,9 @@ class StoreSummaries:
                 )
             self._logged_full = True
             raise
+        if found is not None:
+            self._failures.clear(_BUILDING)
+        return found
 
 
 def _index(
