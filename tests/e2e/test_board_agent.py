@@ -92,7 +92,8 @@ async def test_an_admin_manages_the_board_through_the_store(board: Board) -> Non
         socket = paths.agent_socket.stat()
         assert (socket.st_mode & 0o777, socket.st_uid) == (0o600, os.geteuid() or STORE_USER)
         assert "Problem: No network." in await board.shoal("device", "status")
-        assert (await board.get("/v1/health"))["problems"] == ["No network."]
+        while (await board.get("/v1/health"))["problems"] != ["No network."]:  # noqa: ASYNC110 - a poll
+            await asyncio.sleep(0.1)
         assert await board.shoal("device", "logs") == "hello \\x1b[2J\n"
         assert "only app, store" in await board.shoal("device", "logs", "stor", code=4)
         await board.shoal("device", "logs", "../status.json", code=2)

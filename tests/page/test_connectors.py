@@ -2,28 +2,19 @@
 
 from __future__ import annotations
 
-import ast
-import re
 import subprocess
-from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
 from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent
-from tests.support import ROOT
 from tests.support.fixtures.page import card, check_view, confirm, fill, press
 from tests.support.processes.emulated_board import until
 from tests.support.processes.shoald import free_port, running
 from tests.support.servers.mosquitto import Mosquitto
 
 PASSWORD = "p@ss/w#rd %s?:ü"
-REWORD = """async (messages) => {
-    const { advice, PAGE_WORDS } = await import("./page/views/connector-problems.js");
-    const unused = PAGE_WORDS.filter(([pattern]) => !messages.some((each) => each.match(pattern)));
-    return [unused.map(String), messages.map((each) => advice(each).textContent)];
-}"""
 
 
 @pytest.fixture
@@ -157,25 +148,6 @@ def test_an_edit_keeps_the_login_and_the_other_options(page, visit, node, store_
     node.call("DELETE", path)
 
 
-def connector_texts() -> Iterator[str]:
-    """The strings in the source of the connectors, without docstrings."""
-    for file in (ROOT / "core/shoal/features/connectors").rglob("*.py"):
-        for parent in ast.walk(ast.parse(file.read_text("utf-8"))):
-            for each in () if isinstance(parent, ast.Expr) else ast.iter_child_nodes(parent):
-                if isinstance(each, ast.Constant) and isinstance(each.value, str):
-                    yield each.value
-
-
-def test_the_page_has_its_own_words_for_the_advice_that_the_node_gives(page, visit) -> None:
-    visit("connectors")
-    # The name of an output follows in this command.
-    messages = [re.sub(r"`shoal output replay $", r"\g<0>central`", each) for each in connector_texts()]
-    unused, shown = page.evaluate(REWORD, messages)
-    assert unused == []
-    # Only the node's health names a store, and the page shows that as the command that it is.
-    assert [each for each in shown if re.search(r" --(?!store)[a-z]", each)] == []
-
-
 @pytest.mark.parametrize("cause", ["too large", "deleted stream"])
 def test_a_button_excludes_the_topic_that_the_advice_names(
     page, visit, node, store, store_name, broker, cause
@@ -251,7 +223,7 @@ def test_an_output_is_added_and_moved_through_a_follower(page, tmp_path, broker,
         expect(card(page, "live")).to_contain_text("running")
         press(page, "Edit")
         save(page, {"Address": f"{broker.url}/site/{{stream_id}}"})
-        expect(results(page)).to_contain_text("unless you edit it to start from the beginning")
+        expect(results(page)).to_contain_text("unless it starts from the beginning")
         press(page, "Edit")
         page.get_by_label("Start from").select_option("beginning")
         save(page, {})

@@ -12,9 +12,11 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 import pytest
+from msgspec.structs import asdict
 from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent, __version__
+from shoal.base.findings import Finding
 from shoal.firmware.update import Firmware, UpdateFailure
 from shoal_device.updates.record import UpdateRecord
 from shoal_host.local.cluster_layout import Place
@@ -186,14 +188,14 @@ def test_the_board_shows_its_state_and_why_an_update_fell_back(board_after_a_fal
 
 
 def test_a_disk_that_fills_up_is_shown_above_every_view(page, visit):
-    problem = "the disk is full in about 12 days at its present growth. Run `shoal retention set '<b>-*'`"
+    problem = Finding("disk-filling", "warning", "12 days are left", "Run `shoal retention set '<b>-*'`")
 
     def filling(route):
-        route.fulfill(json=route.fetch().json() | {"days_until_full": 12.2, "problems": [problem]})
+        route.fulfill(json=route.fetch().json() | {"days_until_full": 12.2, "findings": [asdict(problem)]})
 
     page.route("**/v1/health", filling)
     visit("streams")
-    expect(page.get_by_text(problem.replace("`", ""))).to_be_visible()
+    expect(page.get_by_text(str(problem).replace("`", ""))).to_be_visible()
     expect(page.locator("#status code")).to_have_text("shoal retention set '<b>-*'")
     visit("board")
     expect(card(page, "Disk")).to_contain_text("about 12 days")
@@ -202,11 +204,10 @@ def test_a_disk_that_fills_up_is_shown_above_every_view(page, visit):
 
 def test_damage_is_shown_above_every_view(page, visit):
     def with_damage(route):
-        info = route.fetch().json()
-        info["node"]["damage"] = ["store 'main' is damaged: position 7 cannot be read. Run `shoal salvage`"]
-        route.fulfill(json=info)
+        damage = Finding("damage", "critical", "position 7 cannot be read", "Run `shoal salvage`")
+        route.fulfill(json=route.fetch().json() | {"findings": [asdict(damage)]})
 
-    page.route("**/v1/info", with_damage)
+    page.route("**/v1/health", with_damage)
     visit("streams")
     expect(page.get_by_text("position 7 cannot be read")).to_be_visible()
     page.unroute_all(behavior="wait")

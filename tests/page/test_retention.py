@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from msgspec.structs import asdict
 from playwright.sync_api import expect
 
+from shoal.base.findings import Finding
 from shoal.model.machine.retention_policies import DAY_MS
-from shoal.node.forecast import advice
 from shoal.types import RetentionPolicy
 from tests.support.farm import record
 from tests.support.fixtures.page import card, check_view, confirm, fill, follow, press
@@ -89,13 +90,14 @@ def test_the_warning_of_a_filling_disk_leads_to_the_policy_that_it_suggests(
 ) -> None:
     pattern = '-Ann\'s "shed" *'
     suggested = RetentionPolicy(pattern, pattern, 21 * DAY_MS, None, 5_000_000)
-    commands = [
-        advice._command(store_name, suggested, roll_up=True),
-        advice._command("main", RetentionPolicy("log*", "log*", DAY_MS), roll_up=False),
+    policies = [
+        asdict(suggested) | {"store": store_name, "archive": None, "roll_up_ms": HOUR_MS},
+        {"store": "main", "pattern": "log*"},
     ]
-    filling = {
-        "problems": [f"{advice.summary(12)}. To remove their older events, run {' and '.join(commands)}"]
-    }
+    finding = Finding(
+        "disk-filling", "warning", "the disk fills up", "Remove events", data={"policies": policies}
+    )
+    filling = {"findings": [asdict(finding)]}
     page.route("**/v1/health", lambda route: route.fulfill(json=route.fetch().json() | filling))
     visit("streams")
     other_store = page.get_by_role("link", name="Set retention for log*")

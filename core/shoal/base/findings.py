@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Any, Literal
 
 import msgspec
+
+from shoal.base.text import counted
 
 Level = Literal["info", "warning", "critical"]
 
@@ -25,3 +28,27 @@ class Finding(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.what}. {self.remedy}" if self.remedy else self.what
+
+    def in_store(self, store: str) -> Finding:
+        """Return this finding as one of `store`, whose names may occur in other stores too."""
+        return msgspec.structs.replace(
+            self, subject=f"{store}/{self.subject}", data=self.data | {"store": store}
+        )
+
+
+def label(store: str, noun: str, name: str) -> str:
+    """Name a part of a store, such as an alarm."""
+    return f"{noun} {name}" + ("" if store == "main" else f" of store {store}")
+
+
+def command(store: str, *words: str) -> str:
+    """Return a `shoal` command for a remedy, ready to be pasted."""
+    return f"`{shlex.join(('shoal', *words, *(() if store == 'main' else ('--store', store))))}`"
+
+
+def parked_events(store: str, owner: str, name: str, count: int) -> Finding:
+    """Report the parked events of an `owner`, which is "subscription" or "output"."""
+    why, again = (command(store, owner, verb, name) for verb in ("parked", "replay"))
+    what = f"{label(store, owner, name)} has {counted(count, 'parked event')}"
+    remedy = f"see why with {why}, correct that, and run {again}. They count until they are processed"
+    return Finding(f"{owner}-parked", "warning", what, remedy, name, {"count": count}).in_store(store)

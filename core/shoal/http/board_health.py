@@ -9,6 +9,7 @@ from typing import Final, Literal
 import msgspec
 
 from shoal.base.clock import Quality
+from shoal.base.findings import Finding
 from shoal.model.time.event_time import Disagreement
 from shoal.system.cgroups import Memory, limit_memory, limit_processors
 
@@ -100,6 +101,8 @@ class Health(msgspec.Struct, frozen=True):
     reports, trouble with NATS, why archives cannot be written, and on the leader the failing connectors. With a
     conflict or a problem, `level` is at least `elevated`. `nats` is null unless the node runs on JetStream.
 
+    `findings` has every problem and notice that the token may see, as values. `problems` has some of them as texts.
+
     `days_until_full` says when appends will be refused, by the growth of the last week and the retention policies. It
     is null if the disk is not filling up, or in the first two days. Below 30 it is also a problem.
     """
@@ -116,6 +119,7 @@ class Health(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()
     nats: NatsReplicas | None = None
     days_until_full: float | None = None
+    findings: tuple[Finding, ...] = ()
 
 
 def read_health(data_dir: Path, now_s: float) -> Health:

@@ -88,14 +88,6 @@ class Feature:
         """Return the values of the metrics that a token may see, with keys of the form `name:label:label`."""
         return {}
 
-    async def board_problems(self) -> Sequence[str]:
-        """Describe what is wrong with the machine. A health report lists this before the problems of the storage."""
-        return ()
-
-    def problems(self, _access: Access, /) -> Sequence[str]:
-        """Describe the feature's own problems that a token may see, and what to do about them."""
-        return ()
-
     async def findings(self, _access: Access, /) -> Sequence[Finding]:
         """Return the feature's problems that a token may see. Every scrape asks, so this must be cheap."""
         return ()

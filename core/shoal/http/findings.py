@@ -2,12 +2,65 @@
 
 from __future__ import annotations
 
-from shoal.base.findings import Finding
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from itertools import chain
+from typing import get_args
+
+import msgspec
+
+from shoal.base.findings import Finding, Level
+from shoal.errors import NotFound
+from shoal.http.board_health import Health, read_health
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Context
+from shoal.observe.board_findings import of_board
+from shoal.observe.cluster_findings import of_own_view
+from shoal.store.local import LocalStore
+
+_Source = Callable[[], Awaitable[Sequence[Finding]]]
+
+_log = logging.getLogger("shoal.http")
 
 
-async def collect(context: Context, access: Access) -> list[Finding]:
-    """Return the findings that a token may see."""
-    found = await context.node.findings(names=not access.patterns)
-    return found + [finding for each in context.reporters for finding in await each.findings(access)]
+async def collect(context: Context, access: Access, board: Health | None = None) -> list[Finding]:
+    """Return the findings that a token may see, the most severe first. `board` has readings that were just taken."""
+    node = context.node
+    sources: list[tuple[str, _Source]] = [
+        ("storage", partial(node.findings, names=not access.patterns)),
+        ("board", partial(_of_board, context, board)),
+        ("cluster", partial(_of_cluster, context)),
+        *(("stores", partial(_of_store, store, access)) for store in node.stores.values() if node.leads),
+        *((f"feature {type(each).__name__}", partial(each.findings, access)) for each in context.reporters),
+    ]
+    found = await asyncio.gather(*(_checked(*each) for each in sources))
+    return sorted(chain(*found), key=lambda each: -get_args(Level).index(each.level))
+
+
+async def _checked(part: str, ask: _Source) -> Sequence[Finding]:
+    """Report a part that fails, so that it cannot hide the problems of the others."""
+    try:
+        return await ask()
+    except NotFound:  # a store was dropped meanwhile
+        return ()
+    except Exception as error:  # noqa: BLE001 - it becomes a finding
+        _log.exception("the node cannot check its %s", part)
+        what = f"the node cannot check its {part} ({type(error).__name__})"  # the message may name a stream
+        return [Finding("check-failed", "warning", what, "See the reason in the node's log", part)]
+
+
+async def _of_board(context: Context, board: Health | None) -> list[Finding]:
+    board = board or await asyncio.to_thread(read_health, context.config.data_dir, time.time())
+    return [*of_board(msgspec.to_builtins(board) | {"clock": context.node.info().get("clock", {})})]
+
+
+async def _of_cluster(context: Context) -> list[Finding]:
+    return [*of_own_view(context.cluster.view()), *context.log_findings()]
+
+
+async def _of_store(store: LocalStore, access: Access) -> list[Finding]:
+    of_retention = [] if access.patterns else store.retention.findings()
+    return of_retention + await store.subscriptions.findings(access.allows_subscription)

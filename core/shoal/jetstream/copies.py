@@ -26,6 +26,7 @@ from typing import Final
 import apsw
 import msgspec
 
+from shoal.base.findings import Finding
 from shoal.base.futures import resolve, uninterrupted
 from shoal.errors import DiskFull, NoLeader, NotFound, ShoalError, StorageError, Unavailable
 from shoal.jetstream.connection import Connection
@@ -47,6 +48,10 @@ PAUSE_FACTOR: Final = 4
 """After copying the databases to NATS, the leader pauses for the copy's duration times this factor."""
 _ERASING: Final = (
     "erasure is pending: deleted data stays in NATS until two new copies of the databases are stored"
+)
+_KEEP_DATA: Final = (
+    "Keep the data directories of all nodes until the leader has stored a copy of the databases, and let nothing else "
+    "purge or expire the streams"
 )
 _FOLDER: Final = re.compile(r"([0-9]+)-[0-9a-f]{16}")
 
@@ -196,10 +201,17 @@ class Copies:
         self._erased_in_nats = 0
 
     @property
-    def problems(self) -> list[str]:
+    def findings(self) -> list[Finding]:
         """Say if NATS alone could not rebuild a node, and why the last attempt to copy the databases failed."""
         is_erasing = self._node.leads and self._erased_in_nats < self._node.jobs.erasure.erased_index
-        return [text for text in (self._danger, self._failure, _ERASING if is_erasing else "") if text]
+        found = (
+            Finding("nats-copies", "critical", self._danger, _KEEP_DATA, "missing"),
+            Finding(
+                "nats-copies", "warning", self._failure, "Correct that: the leader keeps trying", "failed"
+            ),
+            Finding("erasure", "warning", _ERASING if is_erasing else "", "Keep the leader running", "nats"),
+        )
+        return [each for each in found if each.what]
 
     async def run(self) -> None:
         """Copy the databases to NATS whenever a copy is due. Cancel and await this task before closing the node."""
@@ -278,7 +290,7 @@ class Copies:
         return self._now_s() >= self._pause_until_s and is_due(grown, size, after, idle=is_idle)
 
     async def survey(self) -> Survey:
-        """Find out what NATS holds, and update `problems`. Raises Unavailable, and NotFound if the log is missing."""
+        """Find out what NATS holds, and update `findings`. Raises Unavailable, and NotFound if the log is missing."""
         log = await stream_state(self._connection)
         copies = await recorded_copies(self._connection)
         try:
@@ -304,12 +316,9 @@ class Copies:
         if damage is None:
             self._danger = ""
             return
-        danger = (
-            f"NATS alone cannot rebuild a node, because {damage}. Keep the data directories of all nodes until "
-            "the leader has stored a copy of the databases, and let nothing else purge or expire the streams"
-        )
+        danger = f"NATS alone cannot rebuild a node, because {damage}"
         if not self._danger:
-            _log.warning("%s", danger)
+            _log.warning("%s. %s", danger, _KEEP_DATA)
         self._danger = danger
 
     async def make(self) -> Copy:

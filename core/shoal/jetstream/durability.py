@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from nats import errors
 
 from shoal.base.address import join_address
+from shoal.base.findings import Finding
 from shoal.base.text import escape_lines
 from shoal.errors import ConfigError, ShoalError, Unavailable
 from shoal.jetstream.connection import Connection, connect
@@ -34,6 +35,13 @@ _TIMEOUT_S: Final = 2.0
 _STATUS_BYTES: Final = 1024 * 1024
 
 
+def nats_error(subject: str, error: str) -> Finding:
+    """Report that NATS cannot be used, or is not safe."""
+    return Finding(
+        "nats", "critical", error, "Correct that, and check with `shoal doctor` on this node", subject
+    )
+
+
 class ServerChecks:
     """Checks that the settings of the NATS servers and streams are safe.
 
@@ -42,15 +50,16 @@ class ServerChecks:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._of_servers: list[str] = []
-        self._of_streams: list[str] = []
+        self._of_servers: list[Finding] = []
+        self._of_streams: list[Finding] = []
         self.replicas: Replicas | None = None
         """The NATS servers that store the log and the copies, or None before the first check."""
 
     @property
-    def warnings(self) -> list[str]:
-        """Return the current problems with the NATS servers and the connection. Each text includes a remedy."""
-        of_connection = filter(None, [self._connection.problem, self._connection.denial])
+    def warnings(self) -> list[Finding]:
+        """Return the current problems with the NATS servers and the connection."""
+        errors = {"connection": self._connection.problem, "permission": self._connection.denial}
+        of_connection = [nats_error(subject, text) for subject, text in errors.items() if text]
         return [*of_connection, *self._of_servers, *self._of_streams]
 
     async def start(self) -> None:
@@ -73,7 +82,7 @@ class ServerChecks:
                 try:
                     self._of_servers = self._logged(await _check_each_server(self._connection, streams))
                 except ShoalError as error:
-                    self._of_servers = self._logged([str(error)])
+                    self._of_servers = self._logged([nats_error("servers", str(error))])
 
     async def _check_streams(self) -> list[Document]:
         try:
@@ -83,7 +92,7 @@ class ServerChecks:
             if self.replicas is not None:
                 self.replicas = replace(self.replicas, margin=-1)
         except ShoalError as error:
-            self._of_streams = self._logged([str(error)])
+            self._of_streams = self._logged([nats_error("streams", str(error))])
         else:
             self._note_streams(streams)
             return streams
@@ -93,25 +102,25 @@ class ServerChecks:
         self.replicas = replicas_of(streams)
         self._of_streams = self._logged(_stream_warnings(self._connection, streams))
 
-    def _logged(self, found: list[str]) -> list[str]:
+    def _logged(self, found: list[Finding]) -> list[Finding]:
         for warning in found:
             if warning not in self.warnings:
                 _log.warning("%s", warning)
         return found
 
 
-async def check_servers(connection: Connection) -> list[str]:
+async def check_servers(connection: Connection) -> list[Finding]:
     """Check the servers and the streams once, and return the warnings. Raises ConfigError and NotFound."""
     streams = await check_streams(connection)
     return [*await _check_each_server(connection, streams), *_stream_warnings(connection, streams)]
 
 
-def _stream_warnings(connection: Connection, streams: list[Document]) -> list[str]:
+def _stream_warnings(connection: Connection, streams: list[Document]) -> list[Finding]:
     different = (text for each in streams for text in differences(connection.settings, each["config"]))
     return [*filter(None, [replicas_of(streams).warning()]), *different]
 
 
-async def _check_each_server(connection: Connection, streams: list[Document]) -> list[str]:
+async def _check_each_server(connection: Connection, streams: list[Document]) -> list[Finding]:
     """Check that the NATS servers sync each message to disk. Raises ConfigError for an unsafe server.
 
     If a server's `sync_interval` cannot be read, return a warning. The warning is omitted if the node's configuration
@@ -136,13 +145,15 @@ async def _check_each_server(connection: Connection, streams: list[Document]) ->
     if not unseen or settings.sync_interval == "always":
         return []
     reasons = "".join(f" ({each})" for each in results if isinstance(each, str))
-    warning = (
+    what = (
         f"this node cannot see whether NATS syncs each message on {', '.join(sorted(unseen))}{reasons}, "
-        "and by default NATS loses acknowledged events in a power failure. "
+        "and by default NATS loses acknowledged events in a power failure"
+    )
+    remedy = (
         "Set `sync_interval: always` on all servers, and then name their monitoring ports with --nats-monitor "
         "or declare it with SHOAL_NATS_SYNC_INTERVAL=always"
     )
-    return [escape_lines(warning)]
+    return [Finding("nats-settings", "warning", escape_lines(what), remedy, "sync")]
 
 
 def _holders(connection: Connection, streams: list[Document]) -> set[str]:

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from shoal.base.findings import Finding
 from shoal.base.text import escape_lines
 from shoal.jetstream.requirements import Document
 
@@ -24,15 +25,17 @@ class Replicas(msgspec.Struct, frozen=True):
     margin: int
     missing: tuple[str, ...] = ()
 
-    def warning(self) -> str | None:
+    def warning(self) -> Finding | None:
         """Return what the operator should know and do, or None if no server is missing."""
         if not self.missing:
             return None
         left = f"{self.margin} more may fail" if self.margin > 0 else "no further server may fail"
-        return (
+        what = (
             f"the replica of the log or its copies on the NATS server {', '.join(self.missing)} is down or behind, "
-            f"and {left}. Bring that server back, and restart no other until it has caught up"
+            f"and {left}"
         )
+        remedy = "Bring that server back, and restart no other until it has caught up"
+        return Finding("nats-replica", "warning", what, remedy)
 
 
 def replicas_of(streams: Sequence[Document]) -> Replicas:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from shoal.base.address import is_loopback
+from shoal.base.findings import Finding
 from shoal.config import NatsConfig
 from shoal.config.converters import one_line
 from shoal.errors import ConfigError
@@ -86,7 +87,7 @@ def check_stream(required: Document, replicas: int, actual: Document) -> None:
         )
 
 
-def differences(settings: NatsConfig, actual: Document) -> list[str]:
+def differences(settings: NatsConfig, actual: Document) -> list[Finding]:
     """Return a warning for each of the node's settings that the existing stream does not have.
 
     These settings are used only to create a stream, because nodes have no permission to edit one.
@@ -97,8 +98,13 @@ def differences(settings: NatsConfig, actual: Document) -> list[str]:
         ("nats.replicas", settings.replicas, actual["num_replicas"], "--replicas"),
     )
     return [
-        f"{key} is {wanted}, but the stream {name} has {found if found > 0 else 'no limit'}. "
-        f"Run `nats stream edit {name} {option} {wanted}`, or change {key}"
+        Finding(
+            "nats-settings",
+            "warning",
+            f"{key} is {wanted}, but the stream {name} has {found if found > 0 else 'no limit'}",
+            f"Run `nats stream edit {name} {option} {wanted}`, or change {key}",
+            f"{name}/{key}",
+        )
         for key, wanted, found, option in compared
         if wanted not in {None, found}
     ]

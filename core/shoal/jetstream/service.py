@@ -16,6 +16,7 @@ from typing import Any, Final, NoReturn, Self, cast
 import msgspec
 
 from shoal.base.clock import Clock
+from shoal.base.findings import Finding
 from shoal.base.futures import BackgroundTasks
 from shoal.cluster.token_sync import TokenSync
 from shoal.config import Config
@@ -33,7 +34,7 @@ from shoal.jetstream.connection import PATIENCE_S, Connection, connect
 from shoal.jetstream.copies import Copies, Copy
 from shoal.jetstream.download import NoCopy, prepare
 from shoal.jetstream.driver import FULL, JetStreamDriver
-from shoal.jetstream.durability import ServerChecks
+from shoal.jetstream.durability import ServerChecks, nats_error
 from shoal.jetstream.forwarding import CommandReceiver, CommandSender
 from shoal.jetstream.identity import open_stream
 from shoal.jetstream.peers import REMEMBERED_MS, Peers, Status
@@ -432,11 +433,12 @@ class JetStreamNode(Others):
             return NoLeader(f"the leader, {leader}, does not respond: try again")
         return None
 
-    def problems(self) -> list[str]:
+    def findings(self) -> list[Finding]:
         """Return warnings for the operator about NATS, the log, and the database copies stored in NATS."""
         obstacle = self._driver.why_unavailable() or (DiskFull(FULL) if self._driver.is_full else None)
         of_log = self._loss() or (self._lead() if obstacle is None else obstacle.detail)
-        return list(dict.fromkeys(filter(None, [of_log, *self._checks.warnings, *self._copies.problems])))
+        found = [nats_error("log", of_log), *self._checks.warnings, *self._copies.findings]
+        return [*{each.what: each for each in found if each.what}.values()]
 
     async def accept(self, node_id: str) -> None:  # noqa: ARG002 - required by ServedCluster
         """Raise InvalidRequest. In JetStream mode, moving a node to new hardware needs no approval."""

@@ -104,6 +104,7 @@ _FROM_NODE: Final = {
     "appends_waiting": Metric("gauge", "Appends waiting in the queue."),
     "writer_backlog_rows": Metric("gauge", "Rows waiting to be written to SQLite."),
     "head_position": Metric("gauge", "Position of the last event.", _STORE),
+    "problems": Metric("gauge", "Findings in the health report, by kind and level.", ("kind", "level")),
     "stores": Metric("gauge", "Number of stores on the node."),
     "is_leader": Metric("gauge", "1 if this node is the leader, otherwise 0."),
     "term": Metric("gauge", "The current Raft term."),
@@ -127,7 +128,7 @@ METRICS: Final[Mapping[str, Metric]] = merged(_FROM_TELEMETRY, _FROM_KERNEL, _FR
 _UNRESTRICTED: Final = frozenset(
     {
         *("is_leader", "term", "commit_index", "applied_index", "lag_seconds", "follower_lag_entries"),
-        *("peers_connected", "quorum_margin", "stores", "task_restarts_total"),
+        *("peers_connected", "quorum_margin", "stores", "problems", "task_restarts_total"),
         *("http_answers_total", "append_duration_seconds", "read_duration_seconds"),
         "telemetry_handlers_failed_total",
     }

@@ -21,6 +21,7 @@ import msgspec
 from shoal import telemetry
 from shoal.base.address import is_loopback, join_address, split_address
 from shoal.base.clock import Clock, SystemClock
+from shoal.base.findings import Finding
 from shoal.config import Config
 from shoal.config.settings import HTTPS_ADVICE
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
@@ -82,7 +83,7 @@ class _Mode(NamedTuple):
     sessions: Sessions
     join: Callable[[], Awaitable[None]]
     why_tokens_unavailable: Callable[[], ShoalError | None] = lambda: None
-    problems: Callable[[], Sequence[str]] = tuple
+    findings: Callable[[], Sequence[Finding]] = tuple
     may_lack_tokens: Callable[[], bool] = lambda: False
 
 
@@ -218,7 +219,7 @@ class Shoald:
                 TunnelSessions(nats.peers),
                 lambda: nats.start(self.urls[0]),
                 nats.why_tokens_unavailable,
-                nats.problems,
+                nats.findings,
             )
         self._node = await enter(await Node.open(config, dependencies=dependencies, clock=clock))
         await asyncio.to_thread(mark_standalone, config.data_dir)
@@ -286,7 +287,8 @@ class Shoald:
         from shoal.http.leader_proxy import LeaderProxy
 
         context = self._service.context
-        context.authenticator.why_unavailable, context.problems = mode.why_tokens_unavailable, mode.problems
+        context.authenticator.why_unavailable = mode.why_tokens_unavailable
+        context.log_findings = mode.findings
         context.authenticator.may_lack_tokens = mode.may_lack_tokens
         context.leader_proxy = LeaderProxy(cluster, mode.sessions)
         self._stack.push_async_callback(mode.sessions.close)

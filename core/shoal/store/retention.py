@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from shoal.base.findings import Finding, command
 from shoal.errors import DatabaseCorrupt, DiskFull, StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import check_subscription_name
 from shoal.model.machine.commands import RemoveRetention, retention_command
@@ -34,7 +35,7 @@ from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import backlogs
 from shoal.store.reads.stream_reads import live_head
-from shoal.store.series.roll_up_reports import RollUpReports, left_out_note
+from shoal.store.series.roll_up_reports import RollUpReports, blocked_note, left_out_note
 from shoal.store.series.rolling_up import try_out
 from shoal.store.streams.retention_due import may_be_due
 from shoal.store.streams.scavenging import Options, first_retained, remove_before, require_archive
@@ -53,12 +54,17 @@ MIN_FRACTION: Final = 16
 HELD_S: Final = 600.0
 """If a subscription still needs a stream's old events, retention skips that stream for this many seconds."""
 
+REVIEW_FACTOR: Final = 500
+"""Like PAUSE_FACTOR, for looking at every stream to find out what keeps its old events."""
+
 NOTES_MAX: Final = 10
 """The most streams that get their own note in a `RetentionPlan` because their old events cannot be removed."""
 SAMPLED_MAX: Final = 100
 """A plan tries out the roll-ups of at most this many streams."""
 NEARLY_DUE_MAX: Final = 4_096
 """The most streams that are shortened early, together with those that are due."""
+
+_NAMED_FIRST: Final = "Attend to the streams that are named, and look again"
 
 _log = logging.getLogger("shoal.store")
 
@@ -89,13 +95,13 @@ class _RollUpNotes:
     """Collects the notes of a plan about roll-ups. The first of `policies` is the planned one."""
 
     def __init__(
-        self, context: StoreContext, reports: RollUpReports, policies: Sequence[RetentionPolicy]
+        self, context: StoreContext, reports: RollUpReports, policies: Sequence[RetentionPolicy], trials: int
     ) -> None:
         self._context, self._reports, self._policies = context, reports, policies
         self._intervals = {**context.memory.state.roll_up_ms, policies[0].name: policies[0].roll_up_ms or 0}
-        self._notes: list[str] = []
-        self._other_interval: str | None = None
-        self._sampled = self._noted = 0
+        self._notes: list[Finding] = []
+        self._other_interval: Finding | None = None
+        self._trials, self._noted = trials, 0
 
     async def examine(self, stream_id: str) -> None:
         """Note what the stream's roll-ups leave out, and why they fail. Raises StreamNotFound, StreamTombstoned."""
@@ -103,28 +109,33 @@ class _RollUpNotes:
         if roll_up_ms is None:
             return
         if roll_up_ms != self._policies[0].roll_up_ms and self._other_interval is None:
-            self._other_interval = (
+            what = (
                 f"because of another policy, streams such as {stream_id!r} are rolled up in intervals of "
                 f"{duration(roll_up_ms)}"
             )
+            self._other_interval = self._of_policy("interval", what, "Give the policies the same interval")
         notes = [*self._reports.notes(stream_id, await live_head(self._context, stream_id))]
-        if not notes and self._sampled < SAMPLED_MAX:
-            self._sampled += 1
+        if not notes and self._trials:
+            self._trials -= 1
             try:
                 merged = await try_out(self._context, stream_id, roll_up_ms)
             except DatabaseCorrupt as error:
-                notes = [f"events of {stream_id!r} cannot be rolled up: {error.detail}"]
+                notes = [blocked_note(stream_id, error)]
             else:
                 notes = [left_out_note(stream_id, merged)] if merged.left_out else []
         self._noted += bool(notes)
         if self._noted <= NOTES_MAX:
             self._notes += notes
 
-    def notes(self) -> list[str]:
+    def notes(self) -> list[Finding]:
         """Return the notes about the examined streams."""
         more = self._noted - NOTES_MAX
-        rest = f"the roll-ups of {more:,} more streams also leave out fields or fail" if more > 0 else None
+        what = f"the roll-ups of {more:,} more streams also leave out fields or fail"
+        rest = self._of_policy("more", what, _NAMED_FIRST) if more > 0 else None
         return [*filter(None, [self._other_interval, *self._notes, rest])]
+
+    def _of_policy(self, subject: str, what: str, remedy: str) -> Finding:
+        return Finding("retention-roll-ups", "info", what, remedy, f"{self._policies[0].name}/{subject}")
 
 
 @plain_arguments(Retention)
@@ -137,7 +148,9 @@ class LocalRetention(Retention):
         self._loop = context.loop
         self._evaluation: asyncio.Task[None] | None = None
         self._job = f"the retention of store {context.name!r}"
-        self._took_s = 0.0
+        self._took_s = self._review_at_s = 0.0
+        self._noted: dict[str, builtins.list[Finding]] = {}
+        """The findings in the latest plan of each policy."""
         self._held: dict[str, float] = {}
         self._logged_wait: bool | None = None
         """Whether the clock was synchronised when `_log_wait` last logged a message.
@@ -161,10 +174,11 @@ class LocalRetention(Retention):
         named = pattern if name is None else name
         policy = with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive)
         # The removal begins as soon as the policy is stored, so a later plan could miss what is already gone.
-        plan = await self._plan(await self._checked(policy, roll_up_ms), context.steady_us())
+        plan, found = await self._plan(await self._checked(policy, roll_up_ms), context.steady_us())
         if not roll_up_ms and context.leadership.feature_level < ROLL_UPS:
             roll_up_ms = None  # There are none to end.
         await context.submit(retention_command(context.name, policy, roll_up_ms), policy.name, 0)
+        self._noted[policy.name] = found
         return plan
 
     async def preview(self, policy: RetentionPolicy, roll_up_ms: int | None) -> RetentionPlan:
@@ -173,7 +187,8 @@ class LocalRetention(Retention):
         Age counts even while the clock is not trusted, because those events go as soon as it is.
         """
         checked = await self._checked(policy, roll_up_ms)
-        return await self._plan(checked, self._context.clock_state().reading.epoch_us)
+        plan, _ = await self._plan(checked, self._context.clock_state().reading.epoch_us)
+        return plan
 
     async def _checked(self, policy: RetentionPolicy, roll_up_ms: int | None) -> RetentionPolicy:
         """Return `policy` with the roll-ups that it has once it is set. Raises InvalidRequest if it cannot be set."""
@@ -191,11 +206,26 @@ class LocalRetention(Retention):
         return with_roll_up(policy, kept_ms if roll_up_ms is None else roll_up_ms)
 
     async def get(self, name: str) -> RetentionPlan:
+        return (await self.explain(name))[0]
+
+    async def explain(self, name: str) -> tuple[RetentionPlan, builtins.list[Finding]]:
+        """Like `get`, and also return the plan's notes as findings."""
         check_subscription_name(name, self._context.limits)
-        return await self._plan(policy_named(await self.list(), name), self._context.steady_us())
+        plan, self._noted[name] = await self._plan(
+            policy_named(await self.list(), name), self._context.steady_us()
+        )
+        return plan, self._noted[name]
+
+    def findings(self) -> builtins.list[Finding]:
+        """Return what the latest plans have found, without reading anything. The node reports the archives."""
+        found = (each for policy in self._policies() for each in self._noted.get(policy.name, ()))
+        return [*{(each.kind, each.subject): each for each in found if each.kind != "archive"}.values()]
 
     async def list(self) -> builtins.list[RetentionPolicy]:
         await self._context.read_barrier(None)
+        return self._policies()
+
+    def _policies(self) -> builtins.list[RetentionPolicy]:
         state = self._context.memory.state
         return [with_roll_up(each, state.roll_up_ms.get(each.name)) for each in state.policies]
 
@@ -203,7 +233,10 @@ class LocalRetention(Retention):
         check_subscription_name(name, self._context.limits)
         await self._context.submit(RemoveRetention(self._context.name, name), name, 0)
 
-    async def _plan(self, policy: RetentionPolicy, now_us: int | None) -> RetentionPlan:
+    async def _plan(
+        self, policy: RetentionPolicy, now_us: int | None, *, thorough: bool = True
+    ) -> tuple[RetentionPlan, builtins.list[Finding]]:
+        """Only a `thorough` plan tries out roll-ups, checks the archives, and fails at a damaged stream."""
         clock, before_us = self._context.clock_state(), _expired_before_us(policy, now_us)
         streams = events = size = blocked = 0
         reason = None if policy.max_age_ms is None else waiting_reason(clock)
@@ -213,25 +246,26 @@ class LocalRetention(Retention):
             policy,
             *(each for each in self._context.memory.state.policies if each.name != policy.name),
         ]
-        roll_ups = _RollUpNotes(self._context, self._streams.roll_up_reports, policies)
-        async for found in self._surpluses(policy, before_us):
+        roll_ups = _RollUpNotes(
+            self._context, self._streams.roll_up_reports, policies, SAMPLED_MAX if thorough else 0
+        )
+        async for found in self._surpluses(policy, before_us, skip_damaged=not thorough):
             archives |= archives_of(policies, found.stream_id)
             streams += found.surplus.end > found.surplus.first
             events += found.surplus.end - found.surplus.first
             size += found.surplus.bytes
             with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
                 await roll_ups.examine(found.stream_id)
-                if reason := await self._why_kept(found, before_us):
+                if kept := await self._why_kept(found, before_us):
                     blocked += 1
                     if blocked <= NOTES_MAX:
-                        notes.append(f"old events of {found.stream_id!r} stay because {reason}")
+                        what = f"old events of {found.stream_id!r} stay because {kept[0]}"
+                        notes.append(Finding("retention-held", "warning", what, kept[1], found.stream_id))
         if blocked > NOTES_MAX:
-            notes.append(
-                f"{blocked - NOTES_MAX:,} more streams also have old events that cannot be removed yet"
-            )
-        notes += map(
-            str, filter(None, [await self._context.archives.problem(name) for name in sorted(archives)])
-        )
+            what = f"{blocked - NOTES_MAX:,} more streams also have old events that cannot be removed yet"
+            notes.append(Finding("retention-held", "warning", what, _NAMED_FIRST, f"{policy.name}/more"))
+        if thorough:
+            notes += filter(None, [await self._context.archives.problem(name) for name in sorted(archives)])
         notes += roll_ups.notes()
         plan = RetentionPlan(
             *(policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes),
@@ -241,19 +275,24 @@ class LocalRetention(Retention):
             events=events,
             bytes=size,
             age_counts=clock.steady_us is not None,
-            notes=notes,
+            notes=[*map(str, notes)],
         )
-        return with_conflicts(plan, policies)
+        return with_conflicts(plan, policies), [each.in_store(self._context.name) for each in notes]
 
-    async def _why_kept(self, found: _Found, before_us: int | None) -> str | None:
-        """Return the reason why a stream's events beyond the policy's limits cannot be removed, or None."""
+    async def _why_kept(self, found: _Found, before_us: int | None) -> tuple[str, str] | None:
+        """Return why a stream's events beyond the policy's limits cannot be removed and what to do, or None."""
         stream_id, (first, end, last, _), recent = found
         if end > first:
             unsettled = await backlogs(self._context, stream_id, first, end)
             if names := sorted(repr(each.subscription) for each in unsettled if each.held < end):
-                return f"subscriptions have not processed them: {', '.join(names)}"
+                listing = command(self._context.name, "subscription", "list")
+                remedy = f"Let them catch up, or remove those that are no longer used: see {listing}"
+                return f"subscriptions have not processed them: {', '.join(names)}", remedy
         if end < recent:
-            return "its latest snapshot does not cover them: save a newer snapshot with `shoal snapshot save`"
+            return (
+                "its latest snapshot does not cover them",
+                "Save a newer snapshot with `shoal snapshot save`",
+            )
         if before_us is not None and end < last:
             until = Exact(before_us - 1)
             later = await first_survivor(
@@ -262,8 +301,8 @@ class LocalRetention(Retention):
             if later is not None and later.version < last:
                 event = await self._streams.read_event(stream_id, end, consistency="local")
                 return (
-                    f"they come after version {end}, which is dated {event.clock_time}. To remove that "
-                    "event together with the expired events, use `shoal scavenge --before-version`"
+                    f"they come after version {end}, which is dated {event.clock_time}",
+                    "To remove that event together with the expired events, use `shoal scavenge --before-version`",
                 )
         return None
 
@@ -312,11 +351,25 @@ class LocalRetention(Retention):
         # Every node samples its clock, so that it already knows whether the clock is reliable if it becomes leader.
         context.steady_us()
         if not (context.is_open and context.leadership.serves and context.memory.state.policies):
+            self._noted, self._review_at_s = {}, 0.0
             context.failures.clear(self._job)
             self._timer = self._loop.call_later(INTERVAL_S, self._poll)
             return
-        self._evaluation = self._loop.create_task(self.enforce())
+        self._evaluation = self._loop.create_task(self._enforce_and_review())
         self._evaluation.add_done_callback(self._on_evaluated)
+
+    async def _enforce_and_review(self) -> None:
+        await self.enforce()
+        if (began_s := self._loop.time()) < self._review_at_s:
+            return
+        policies = self._policies()
+        self._noted = {each.name: self._noted.get(each.name, []) for each in policies}
+        for policy in policies:
+            with suppress(DatabaseCorrupt):  # damage is a finding of its own
+                _, self._noted[policy.name] = await self._plan(
+                    policy, self._context.steady_us(), thorough=False
+                )
+        self._review_at_s = began_s + min(PAUSE_MAX_S, REVIEW_FACTOR * (self._loop.time() - began_s))
 
     def _log_wait(self) -> None:
         """Log why the clock is not yet trusted for removing events by age. An unchanged reason is not repeated."""

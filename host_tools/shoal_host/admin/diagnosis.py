@@ -2,40 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, Literal
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any
 from urllib.parse import urlsplit
 
 from shoal.base.address import is_loopback
+from shoal.base.findings import Finding
 from shoal.config.settings import HTTPS_ADVICE
 from shoal.errors import Forbidden, ShoalError, Unauthorized
+from shoal.observe import cluster_findings
 from shoal_host.admin.cluster_client import NodeResponse, View, reported_views
 
-MAX_LAG_ENTRIES = 1_000
-"""A member that lags by more entries than this is reported."""
 _EARLY_VERSION = "0.1.0"
 """The version of all releases up to the feature level `_LAST_EARLY_LEVEL`. Their cluster status states no version."""
 _LAST_EARLY_LEVEL = 3
-_BOOTSTRAP_ADVICE = (
-    "nodes find each other on one network through a shared secret (--secret-file), or through --seed with the "
-    "peer address of another node"
-)
-
-Level = Literal["error", "warning", "info"]
+_STOP_WRITES = {"unreachable", "several-clusters", "split-brain", *cluster_findings.KINDS} - {"disk-full"}
+"""The kinds whose critical findings mean that the cluster accepts no writes. A full disk still accepts deletes."""
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """A problem or notice for the operator, with the recommended action."""
+def severity(finding: Finding) -> str:
+    """Return the level that commands print. An `error` stops all writes, or is damage that needs a salvage."""
+    if finding.level != "critical":
+        return finding.level
+    return "error" if finding.kind in _STOP_WRITES or finding.data.get("salvage") else "warning"
 
-    level: Level
-    what: str
-    remedy: str
 
-    def fields(self) -> dict[str, str]:
-        """The fields that --json prints."""
-        return {"level": self.level, "what": self.what, "do": self.remedy}
+def by_severity(findings: Iterable[Finding]) -> list[Finding]:
+    """Sort findings, the most severe first."""
+    return sorted(findings, key=lambda each: ("error", "warning", "info").index(severity(each)))
+
+
+def printed(finding: Finding) -> dict[str, str]:
+    """Return the fields that --json prints."""
+    return {"level": severity(finding), "what": finding.what, "do": finding.remedy}
 
 
 def best_view(found: Sequence[View]) -> View:
@@ -55,23 +55,22 @@ def diagnose(responses: Sequence[NodeResponse]) -> list[Finding]:
     """Return the findings for the responses of the queried nodes, the most severe first."""
     found = reported_views(responses)
     if not found:
-        return [Finding("error", str(each.error), _remedy(each.error)) for each in responses]
+        return [
+            Finding("unreachable", "critical", str(each.error), _remedy(each.error)) for each in responses
+        ]
     responses = _without_unproven_removals(responses, best_view(found))
     found = reported_views(responses)
     view = best_view(found)
     findings = [
         *_clusters(found),
-        *_conflicts(found),
         *_leaders(found),
-        *_quorum(view, {each["node_id"] for each in found}),
+        *cluster_findings.of_quorum(view, {each["node_id"] for each in found}),
         *_nats(view),
         *_down(view, responses),
         *(finding for each in found for finding in _of_node(each)),
-        *_members(view),
-        *(_non_members(view) if view["members"] else ()),
+        *cluster_findings.of_members(view),
     ]
-    order = ("error", "warning", "info")
-    return sorted(findings, key=lambda finding: order.index(finding.level))
+    return by_severity(findings)
 
 
 def plain_http(responses: Sequence[NodeResponse]) -> list[Finding]:
@@ -81,7 +80,7 @@ def plain_http(responses: Sequence[NodeResponse]) -> list[Finding]:
     """
     names = sorted({view["node_id"] for view in reported_views(responses) if _serves_plain_http(view)})
     what = f"clients of {', '.join(names)} use plain HTTP, so tokens and events are not encrypted"
-    return [Finding("warning", what, HTTPS_ADVICE)] if names else []
+    return [Finding("plain-http", "warning", what, HTTPS_ADVICE)] if names else []
 
 
 def _serves_plain_http(view: View) -> bool:
@@ -95,7 +94,7 @@ def _serves_plain_http(view: View) -> bool:
 
 def accepts_writes(findings: Iterable[Finding]) -> bool:
     """Return True if no finding is an error. The cluster then accepts writes and has no split brain."""
-    return all(finding.level != "error" for finding in findings)
+    return all(severity(finding) != "error" for finding in findings)
 
 
 def _without_unproven_removals(responses: Sequence[NodeResponse], best: View) -> list[NodeResponse]:
@@ -125,7 +124,8 @@ def _clusters(found: Sequence[View]) -> Iterator[Finding]:
     ids = sorted({view["cluster_id"] for view in found})
     if len(ids) > 1:
         yield Finding(
-            "error",
+            "several-clusters",
+            "critical",
             f"the queried nodes belong to {len(ids)} clusters: {', '.join(ids)}",
             "specify only nodes that belong to the same cluster",
         )
@@ -137,7 +137,8 @@ def _leaders(found: Sequence[View]) -> Iterator[Finding]:
         return
     leaders_text = " and ".join(f"{node_id} leads in term {term}" for term, node_id in leaders)
     yield Finding(
-        "error",
+        "split-brain",
+        "critical",
         f"split brain: {leaders_text}",
         "check again in a few seconds: a leader that was cut off notices and steps down. If both remain, somebody ran "
         "`shoal cluster recover` while other nodes were alive, and each group may have events that the other lacks: "
@@ -145,57 +146,11 @@ def _leaders(found: Sequence[View]) -> Iterator[Finding]:
     )
 
 
-def _conflicts(found: Sequence[View]) -> Iterator[Finding]:
-    """Yield a finding for each node that reports an identity conflict. Nodes on old releases never report one."""
-    for view in found:
-        what, _, remedy = view.get("conflict", "").partition(". ")
-        if what:
-            yield Finding("warning" if view["members"] else "error", what, remedy)
-
-
-def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
-    quorum = view["quorum"]
-    voting = [m for m in view["members"] if m["role"] != "learner"]
-    if not view["members"]:
-        yield Finding("error", view["status"] or "no cluster has formed yet", _BOOTSTRAP_ADVICE)
-    elif quorum["margin"] < 0 and on_jetstream(view):
-        yield Finding("error", "the log in JetStream cannot be written", view["status"])
-    elif quorum["margin"] < 0:
-        missing = [m["id"] for m in voting if not m["alive"]]
-        down, running = ", ".join(missing), ", ".join(name for name in missing if name in responding)
-        remedy = (
-            view["status"] or f"start {down}; only if they are permanently lost, run shoal cluster recover"
-        )
-        yield Finding(
-            "error",
-            f"no quorum: {quorum['alive']} of {len(voting)} voters are alive and {quorum['size']} are needed; nothing "
-            f"can be written. Unreachable: {down}",
-            f"check the network between the nodes, since these are still running: {running}"
-            if running
-            else remedy,
-        )
-    elif view["leader"] is None:
-        remedy = view["status"] or "wait a second or two: an election is in progress"
-        yield Finding("error", "there is no leader", remedy)
-    elif quorum["margin"] == 0 and len(voting) > 1:
-        what = "no node may fail now: after one more failure, nothing can be written"
-        yield Finding("warning", what, _how_to_gain_a_voter(view["members"]))
-
-
-def _how_to_gain_a_voter(members: Sequence[dict[str, Any]]) -> str:
-    if not all(m["alive"] for m in members if m["role"] != "learner"):
-        return "bring back the node that is down"
-    if learner := next((m["id"] for m in members if m["role"] == "learner" and m["alive"]), None):
-        return (
-            f"wait until {learner} has caught up and votes, or promote it if it was added with --role learner"
-        )
-    return "add a node: shoal cluster add NODE, with --role witness if it should never lead"
-
-
 def _nats(view: View) -> Iterator[Finding]:
     """Yield a finding if a NATS server that stores the log is missing. Nodes on old releases never report one."""
     if (nats := view.get("nats")) and nats["missing"]:
         yield Finding(
+            "nats-replica",
             "warning",
             f"the NATS server {', '.join(nats['missing'])} is down or behind",
             "bring it back, and restart no other NATS server until it has caught up",
@@ -211,6 +166,7 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
             if on_jetstream(view):
                 gone = "; a node that was thrown away leaves the list by itself"
             yield Finding(
+                "member-down",
                 "warning",
                 f"{name} is down: neither {view['node_id']} nor this machine can reach it",
                 f"check that the board has power and that shoald is running{gone}",
@@ -219,6 +175,7 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
             status = responding[name]["status"]
             where = " ".join(member["addresses"]) or "its peer address"
             yield Finding(
+                "member-down",
                 "warning",
                 f"{view['node_id']} cannot reach {name}, although this machine can",
                 f"{name} reports: {status}" if status else f"check the network between them, at {where}",
@@ -231,13 +188,14 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
         is_silent = each.error.facts.get("connection") in ("refused", "failed")
         if is_silent and view["leader"] and each.url not in listed:
             yield Finding(
+                "unreachable",
                 "warning",
                 f"{str(each.error).partition('; ')[0]}, and no member is listed with this address",
                 "if its node was removed from the cluster, take the address out of SHOAL_URL or --url; otherwise "
                 "check the address and that node",
             )
         else:
-            yield Finding("warning", f"{each.url}: {each.error}", _remedy(each.error))
+            yield Finding("unreachable", "warning", f"{each.url}: {each.error}", _remedy(each.error))
 
 
 def _remedy(error: ShoalError | None) -> str:
@@ -252,59 +210,26 @@ def _was_wiped(view: View, name: str) -> bool:
 
 def _of_node(view: View) -> Iterator[Finding]:
     name = view["node_id"]
-    if view["disk_full"]:
-        yield Finding(
-            "warning",
-            f"the disk of {name} is full: it refuses appends",
-            f"free some space on {name}, or delete streams permanently (--hard); reads still work",
-        )
+    yield from cluster_findings.of_node(view)
     if view["removed"]:
-        yield Finding("warning", f"{name}: {view['status']}", f"wipe {name} and add it again, or turn it off")
+        yield Finding(
+            "member-removed",
+            "warning",
+            f"{name}: {view['status']}",
+            f"wipe {name} and add it again, or turn it off",
+        )
     elif view.get("unproven"):
         yield Finding(
+            "member-removed",
             "warning",
             f"{name}: {view['status']}",
             "start the members that are down, update those that run an earlier release, and check again with the "
             "--url of every node",
         )
     elif view["status"] and view["members"] and view["leader"] is not None:
-        yield Finding("info", f"{name}: {view['status']}", "no action is needed unless this persists")
-
-
-def _members(view: View) -> Iterator[Finding]:
-    for member in view["members"]:
-        if member["role"] == "learner" and member["alive"]:
-            yield Finding(
-                "info",
-                f"{member['id']} is a learner and does not vote",
-                f"wait: it votes when it has caught up. If it was added with --role learner, run shoal cluster promote "
-                f"{member['id']}",
-            )
-        if (member["lag"] or 0) > MAX_LAG_ENTRIES and member["alive"]:
-            yield Finding(
-                "warning",
-                f"{member['id']} is {member['lag']:,} entries behind",
-                "wait, or check its disk and network",
-            )
-
-
-def _non_members(view: View) -> Iterator[Finding]:
-    members = {member["id"] for member in view["members"]}
-    for peer in view["met"]:
-        name = peer["id"]
-        if peer["empty"] and name in members:
-            what = f"{name} was wiped and waits to be added again"
-            yield Finding("warning", what, f"shoal cluster add {name}")
-        elif peer["empty"]:
-            yield Finding("info", f"{name} waits to be added", f"shoal cluster add {name}")
-        elif view["role"] == "leader":  # the members that any other node knows may be outdated
-            where = " ".join(peer["addresses"])
-            who = f"a second node named {name}, at {where}," if name in members else name
-            yield Finding(
-                "warning",
-                f"{who} holds data of this cluster and is not a member of it",
-                "turn it off, and keep its data, which may hold events that the cluster lacks",
-            )
+        yield Finding(
+            "member-status", "info", f"{name}: {view['status']}", "no action is needed unless this persists"
+        )
 
 
 def release_of(view: View) -> tuple[str, int]:

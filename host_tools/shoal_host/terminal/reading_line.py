@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import ceil
-from typing import Any, Final
+from typing import Any
 
+from shoal.base.text import human_bytes
 from shoal.types import Event
 from shoal_host.terminal.output import local_time
-
-_UNITS: Final = ("B", "kB", "MB", "GB", "TB")
 
 
 def reading_line(event: Event) -> str:
@@ -27,14 +26,6 @@ def reading_line(event: Event) -> str:
         _with(data, "processes", "{} processes"),
     )
     return "  ".join(part for part in parts if part)
-
-
-def human_bytes(count: float) -> str:
-    """Format `count` bytes in the largest unit for which the number is at least 1."""
-    power = 0
-    while count >= 1000 and power < len(_UNITS) - 1:
-        count, power = count / 1000, power + 1
-    return f"{count:.0f} {_UNITS[power]}" if power == 0 or count >= 10 else f"{count:.1f} {_UNITS[power]}"
 
 
 def _with(data: Mapping[str, Any], key: str, form: str) -> str:

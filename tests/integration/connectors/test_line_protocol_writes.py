@@ -189,7 +189,7 @@ async def test_a_limited_token_sees_only_the_mistakes_in_its_streams(tmp_path: P
 
 
 def reported(noted: Mistakes, now_ms: int) -> list[str]:
-    return noted.problems(lambda _: True, {"main"}, now_ms)
+    return [*map(str, noted.findings(lambda _: True, {"main"}, now_ms))]
 
 
 def test_reports_end_an_hour_after_the_senders_were_told_apart_or_stopped() -> None:

@@ -220,10 +220,10 @@ async def test_a_damaged_cache_is_reported_and_never_replaces_the_log(
         monkeypatch.setattr(copies_module, "POLL_S", 0)
         copies = log.copies(leader)
         running = asyncio.ensure_future(copies.run())
-        await until(lambda: copies.problems, poll_s=0.002)
+        await until(lambda: copies.findings, poll_s=0.002)
         running.cancel()
         await asyncio.wait({running})
-        assert "the log keeps growing" in copies.problems[0]
+        assert "the log keeps growing" in copies.findings[0].what
         assert await recorded_copies(log.connection) == []
 
 

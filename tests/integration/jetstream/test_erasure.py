@@ -46,11 +46,11 @@ async def test_the_leader_replaces_both_copies_and_purges_the_log(
             assert holders(tmp_path) == []
             for _ in range(2):
                 assert await is_in_nats(log)
-                assert "erasure is pending" in copies.problems[0]
+                assert "erasure is pending" in copies.findings[0].what
                 assert await copies.poll()
             assert not await is_in_nats(log)
             assert not await copies.poll()
-            assert copies.problems == []
+            assert copies.findings == []
         for name in ("a", "new"):
             async with log.node(name) as node:
                 assert len(await node.store("main").streams.read("kept")) == 15

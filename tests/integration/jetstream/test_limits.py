@@ -85,12 +85,12 @@ async def test_a_setting_that_the_stream_lacks_is_reported_with_a_command_that_a
     await cluster.start("n1", **{"nats.stream_bytes": 2**21})
     await cluster.stop("n1")
     only = await cluster.start("n1", **{"nats.stream_bytes": 2**22})
-    assert len(only.node.problems()) == 2
-    for problem in only.node.problems():
+    assert len(only.node.findings()) == 2
+    for problem in map(str, only.node.findings()):
         *_, name, option, value = problem.split("`")[1].split()
         assert option == "--max-bytes"
         await edit_stream(only.node._connection, name, max_bytes=int(value))
-    await until(lambda: not only.node.problems(), poll_s=0.01)
+    await until(lambda: not only.node.findings(), poll_s=0.01)
 
 
 @pytest.mark.parametrize("with_leader", [False, True])
@@ -132,7 +132,7 @@ async def test_a_full_log_serves_local_reads_and_backups_and_no_revoked_token(
 
     connection = stale.node._connection
     await edit_stream(connection, connection.names.stream, max_bytes=-1)
-    await until(lambda: not stale.node.why_unavailable() and not stale.node.problems(), poll_s=0.01)
+    await until(lambda: not stale.node.why_unavailable() and not stale.node.findings(), poll_s=0.01)
     await stale.append(1, **admin)
 
 
@@ -143,7 +143,7 @@ async def test_health_and_status_show_how_many_nats_servers_may_fail(tmp_path):
     with nats_servers(tmp_path / "nats", 3) as nats:
         async with jetstream_cluster(tmp_path, nats.urls) as cluster:
             only = await cluster.start("n1")
-            await until(lambda: not only.node.problems(), poll_s=0.01)
+            await until(lambda: not only.node.findings(), poll_s=0.01)
             assert "NATS servers: 3, 1 may fail" in await status()
             names = only.node._connection.names
             leaders = [
@@ -159,4 +159,4 @@ async def test_health_and_status_show_how_many_nats_servers_may_fail(tmp_path):
             assert f"warning: the NATS server {lost.name} is down" in shown
             await asyncio.to_thread(shutil.rmtree, lost.directory / "store")
             lost.start()
-            await until(lambda: not only.node.problems(), poll_s=0.01)
+            await until(lambda: not only.node.findings(), poll_s=0.01)

@@ -149,7 +149,7 @@ async def test_a_node_that_returns_to_a_forked_log_keeps_its_events_and_halts_th
     assert await returned.data("local") == [0, 1]
 
     await cluster.stop("n1")
-    assert LOST in fork.node.problems()[0]  # the node may only be restarting
+    assert LOST in fork.node.findings()[0].what  # the node may only be restarting
     monkeypatch.setattr(peers, "LISTED_MS", 500)
     await until(lambda: fork.node.why_unavailable() is None, poll_s=0.01)
     assert await fork.data() == [0, *"abcdef"]

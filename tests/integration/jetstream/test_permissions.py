@@ -170,7 +170,7 @@ async def test_each_variant_of_the_manual_works_and_causes_no_error_in_nats(
             second = await cluster.start("n2")
             await second.append(3)
             assert await second.data() == [0, 1, 2, 3]
-            assert first.node.problems() == second.node.problems() == []
+            assert first.node.findings() == second.node.findings() == []
         for server in servers:
             assert "[ERR]" not in server.log.read_text()
 

@@ -74,7 +74,7 @@ async def test_a_removal_is_reported_until_a_new_copy_repairs_it(cluster, monkey
         await remove(what, leader.node._connection)
         await leader.until_reported("no space for the temporary copy")
         assert DANGER in str((await leader.http.call("GET", "/v1/health")).json["problems"])
-    await until(lambda: not leader.node.problems(), poll_s=0.01)
+    await until(lambda: not leader.node.findings(), poll_s=0.01)
     await cluster.stop("n1")
     assert await (await cluster.start("new")).data() == values
 

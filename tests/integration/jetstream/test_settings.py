@@ -153,10 +153,10 @@ async def test_there_is_a_warning_until_syncing_is_seen_or_declared(
                 await ensure_streams(connection)
                 checks = ServerChecks(connection)
                 await checks.start()
-                assert ["sync_interval: always" in text for text in checks.warnings] == [True] * warns, (
-                    settings
-                )
-                assert caplog.messages == checks.warnings
+                assert ["sync_interval: always" in each.remedy for each in checks.warnings] == [
+                    True
+                ] * warns, settings
+                assert caplog.messages == [*map(str, checks.warnings)]
 
 
 async def test_a_setting_that_is_changed_later_is_a_warning_until_it_is_corrected() -> None:

@@ -13,7 +13,6 @@ from shoal.node.node import Dependencies, Node
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, Event
-from shoal_host.commands.cluster.doctor import event_times
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.fixtures.nodes import events, opened, small
 
@@ -61,7 +60,7 @@ async def test_health_and_doctor_report_that_clocks_disagree(tmp_path: Path) -> 
         async def clock_health() -> tuple[Any, list[str]]:
             await node.append("s", 1)
             health = (await node.call("GET", "/v1/health")).json
-            return health["clock"], [advice for *_, advice in event_times(health)]
+            return health["clock"], [each["remedy"] for each in health["findings"] if each["kind"] == "clock"]
 
         assert await clock_health() == ({"quality": "ntp", "disagreement": None}, [])
         clock.set_wall(START_US)

@@ -40,6 +40,7 @@ class MemoryNode:
         self._clock = clock
         self.clock = SharedClock(clock, "memory")
         self._limits = limits
+        self.leads = True
         self.jobs = SimpleNamespace(verified_us=None, days_until_full=None)
         self.feature_level = MemoryFeatureLevel()
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()

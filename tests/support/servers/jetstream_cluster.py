@@ -39,8 +39,8 @@ class Replica(NamedTuple):
 
     async def until_reported(self, text: str) -> str:
         """Wait until the node reports a problem that contains `text`, and return that problem."""
-        await until(lambda: text in "".join(self.node.problems()), poll_s=0.005)
-        return next(problem for problem in self.node.problems() if text in problem)
+        await until(lambda: text in "".join(map(str, self.node.findings())), poll_s=0.005)
+        return next(problem for problem in map(str, self.node.findings()) if text in problem)
 
 
 class JetStreamCluster:

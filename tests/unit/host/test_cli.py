@@ -20,6 +20,7 @@ import msgspec
 import pytest
 
 from shoal import errors
+from shoal.base.text import human_bytes
 from shoal.peers.known_peers import KnownPeer, save_peers
 from shoal.types import Event, NewEvent
 from shoal_host.arguments.options import Target
@@ -30,7 +31,7 @@ from shoal_host.local.node import ProcessExited, require_free
 from shoal_host.terminal.exits import exit_code, one_line
 from shoal_host.terminal.output import print_json
 from shoal_host.terminal.progress import ProgressBar
-from shoal_host.terminal.reading_line import human_bytes, reading_line
+from shoal_host.terminal.reading_line import reading_line
 from tests.support.fixtures.cli import COMMANDS, Recorder, run
 
 

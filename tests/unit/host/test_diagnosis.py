@@ -8,7 +8,7 @@ import pytest
 
 from shoal.errors import Forbidden, ShoalError, Unauthorized, Unreachable
 from shoal_host.admin.cluster_client import NodeResponse
-from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, member_rows, plain_http
+from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, member_rows, plain_http, severity
 
 
 def member(name: str, role: str = "follower", *, alive: bool = True, lag: int | None = 0) -> dict[str, Any]:
@@ -52,7 +52,7 @@ def responses(*found: dict[str, Any]) -> list[NodeResponse]:
 
 
 def findings(*found: dict[str, Any]) -> list[tuple[str, str, str]]:
-    return [(each.level, each.what, each.remedy) for each in diagnose(responses(*found))]
+    return [(severity(each), each.what, each.remedy) for each in diagnose(responses(*found))]
 
 
 def test_a_healthy_cluster_has_no_findings() -> None:
@@ -62,7 +62,7 @@ def test_a_healthy_cluster_has_no_findings() -> None:
 def test_two_leaders_are_a_split_brain() -> None:
     found = responses(view(), view("n3", role="leader", leader="n3", term=5))
     finding = diagnose(found)[0]
-    assert (finding.level, finding.what) == (
+    assert (severity(finding), finding.what) == (
         "error",
         "split brain: n1 leads in term 3 and n3 leads in term 5",
     )

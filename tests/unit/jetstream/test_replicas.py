@@ -35,7 +35,7 @@ def test_a_server_counts_while_it_keeps_up_with_both_streams(third: dict[str, ob
 
 def test_a_single_server_a_removed_one_and_a_stream_without_a_leader() -> None:
     assert replicas_of([stream(1)]) == Replicas(1, 0)
-    assert "1 more may fail" in replicas_of([stream(5, WELL, WELL, WELL)]).warning()
+    assert "1 more may fail" in replicas_of([stream(5, WELL, WELL, WELL)]).warning().what
     assert replicas_of([stream(3, WELL, WELL, leader="")]).margin == -1
 
 

@@ -11,6 +11,7 @@ from uuid import uuid4
 
 import msgspec
 
+from shoal.base.findings import Finding
 from shoal.base.polling import sleep_in_step
 from shoal.errors import NotFound, ShoalError
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
@@ -27,7 +28,7 @@ from shoal.features.alarms.rules import (
     describe,
 )
 from shoal.features.alarms.state import MAX_WAITING, AlarmState, Notice, Status
-from shoal.features.alarms.views import Alarm, AlarmTest, Firing, More, Notification
+from shoal.features.alarms.views import Alarm, AlarmTest, Firing, More, Notification, of_alarm
 from shoal.outbound.marked_ids import marked_id
 from shoal.outbound.urls import hide_secrets
 from shoal.types import timestamp
@@ -102,6 +103,11 @@ class RunningAlarm:
             more,
             past=self.state.past,
         )
+
+    def findings(self) -> list[Finding]:
+        """Say if the alarm fires, cannot notify, or may fail to fire."""
+        misses_values = self._error is not None or self._probe.evaluator.full
+        return [*of_alarm(self._store.name, msgspec.to_builtins(self.view()), misses_values=misses_values)]
 
     def _warning(self) -> str | None:
         if self._error is not None:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
 from shoal.base.clock import Clock
+from shoal.base.findings import Finding
 from shoal.base.futures import cancel_and_wait
 from shoal.errors import InvalidRequest, NotFound
 from shoal.features.alarms.fields import FieldCache
@@ -60,6 +61,11 @@ class StoreAlarms:
         """Stop evaluating and delivering."""
         self._closed = True
         await cancel_and_wait(*self._tasks.values())  # `_ended` reports errors
+
+    def findings(self) -> Iterator[Finding]:
+        """Yield the findings of all alarms."""
+        for name in sorted(self._alarms):
+            yield from self._alarms[name].findings()
 
     def list(self) -> AlarmList:
         """Return all alarms.

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
 import msgspec
 
+from shoal.base.findings import Finding, Level, command, label
 from shoal.features.alarms.rules import AlarmCondition
 from shoal.features.alarms.state import Notice, PastIncident
 from shoal.outbound.views import TargetResult
+
+_SUBJECTS_NAMED: Final = 3
 
 
 class Firing(msgspec.Struct, frozen=True):
@@ -70,3 +76,23 @@ class Notification(Notice, frozen=True):
     alarm: str
     description: str
     text: str
+
+
+def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> Iterator[Finding]:
+    """Rate an alarm as the API lists it. Most warnings say that it has seen no value yet, which is no fault."""
+    name, details = alarm["name"], command(store, "alarm", "list")
+
+    def finding(kind: str, level: Level, what: str, remedy: str) -> Finding:
+        return Finding(kind, level, f"{label(store, 'alarm', name)} {what}", remedy, name).in_store(store)
+
+    if alarm["firing"]:
+        shown = [each["message"] for each in alarm["firing"][:_SUBJECTS_NAMED]]
+        more = len(alarm["firing"]) - len(shown) + (alarm.get("more") or {"count": 0})["count"]
+        what = f"is firing: {'; '.join(shown)}{f'; and {more:,} more' if more else ''}"
+        yield finding("alarm-firing", "warning", what, f"remove the cause; {details} shows the rule")
+    if alarm["delivery_error"] is not None:
+        remedy = f"correct the target, and try it with {command(store, 'alarm', 'test', name)}"
+        yield finding("alarm-undelivered", "warning", f"cannot notify {alarm['delivery_error']}", remedy)
+    if warning := alarm.get("warning"):
+        level: Level = "warning" if misses_values else "info"
+        yield finding("alarm-blind", level, f"may not fire: {warning}", f"check its rule with {details}")

@@ -11,22 +11,25 @@ import msgspec
 from aiohttp import web
 from yarl import URL
 
+from shoal.base.findings import Finding
 from shoal.errors import Unavailable
 from shoal.features.board_agent.definitions import PREFIX
 from shoal.firmware.device import DeviceStatus
+from shoal.observe.released_texts import of_text
 
 _HEALTH_S: Final = 1
 
 
-async def board_problems(socket: Path | None) -> tuple[str, ...]:
-    """Returns the problems that the board's agent reports. An agent that does not respond is itself a problem."""
-    if socket is None:
-        return ()
+async def board_findings(socket: Path) -> list[Finding]:
+    """Return the problems that the board's agent reports. An agent that does not respond is itself a problem."""
     try:
         response = await request_agent(socket, "GET", PREFIX, {}, b"", _HEALTH_S)
-        return msgspec.json.decode(response.text or "", type=DeviceStatus).system.problems
+        system = msgspec.json.decode(response.text or "", type=DeviceStatus).system
     except (Unavailable, msgspec.DecodeError):
-        return ("The board's agent does not report its status, so this list may be incomplete.",)
+        what = "The board's agent does not report its status, so this list may be incomplete"
+        return [Finding("board", "warning", what, "Restart the board if this persists", "agent")]
+    needs_repair = system.repair or system.data in {"read-only", "missing"}
+    return [of_text("board", "critical" if needs_repair else "warning", each) for each in system.problems]
 
 
 async def request_agent(

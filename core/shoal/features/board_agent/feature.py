@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from typing import Final
 
 from aiohttp import web
 
+from shoal.base.findings import Finding
 from shoal.errors import NotFound
 from shoal.features.board_agent import agent_proxy
 from shoal.features.board_agent.definitions import PREFIX, ROUTES
 from shoal.firmware.device import SLOWEST_RESPONSE_S
 from shoal.http.feature import Feature
-from shoal.http.protocol.context import Call
+from shoal.http.protocol.auth import Access
+from shoal.http.protocol.context import Call, Context
 from shoal.http.protocol.routing import request_target
 
 _READ_S: Final = 20
+_REMEMBERED_S: Final = 2
 
 
 async def forward_to_agent(call: Call, _query: object) -> web.StreamResponse:
@@ -38,5 +42,16 @@ class BoardAgent(Feature):
     routes = tuple(replace(route, handler=forward_to_agent) for route in ROUTES)
     section = "operating"
 
-    async def board_problems(self) -> tuple[str, ...]:
-        return await agent_proxy.board_problems(self.context.config.agent_socket)
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._asking = asyncio.Lock()
+        self._found: list[Finding] = []
+        self._ask_at_s = 0.0
+
+    async def findings(self, _access: Access) -> list[Finding]:
+        socket, now_s = self.context.config.agent_socket, asyncio.get_running_loop().time
+        async with self._asking:
+            if socket is not None and now_s() >= self._ask_at_s:
+                self._found = await agent_proxy.board_findings(socket)
+                self._ask_at_s = now_s() + _REMEMBERED_S
+        return self._found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from shoal.base.findings import Finding
 from shoal.features.connectors.influx.api import InfluxApi
 from shoal.features.connectors.influx.openapi import PATHS
 from shoal.features.connectors.metrics import METRICS
@@ -38,9 +39,9 @@ class Connectors(Feature):
             values |= await connectors.stats()
         return values
 
-    def problems(self, access: Access) -> list[str]:
-        of_connectors = [text for connectors in self._visible(access) for text in connectors.problems()]
-        return of_connectors + self._influx.problems(access)
+    async def findings(self, access: Access) -> list[Finding]:
+        found = [each for connectors in self._visible(access) for each in await connectors.findings()]
+        return found + self._influx.findings(access)
 
     def _visible(self, access: Access) -> list[StoreConnectors]:
         """Return the connectors that this node runs, or an empty list if the token is limited to some streams."""

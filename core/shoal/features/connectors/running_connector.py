@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import asdict, replace
 
 from shoal.base.backoff import backoff
+from shoal.base.findings import Finding
 from shoal.errors import ShoalError, Unavailable
 from shoal.features.connectors.advice import warnings_about
 from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError, Gathering
@@ -20,20 +21,23 @@ from shoal.features.connectors.definitions import (
     DISCOVERED,
     Definition,
     InputDefinition,
+    Kind,
     OutputDefinition,
     destination,
 )
 from shoal.features.connectors.outputs.changes import carry_over
-from shoal.features.connectors.views import Counts, Input, Output, Status
+from shoal.features.connectors.views import Counts, Input, Output, Status, of_connector
 from shoal.outbound.attempt import reason_for
 from shoal.outbound.urls import hide_secrets, lacks_secrets
 
 REMOTE_TIMEOUT_S: Final = 10.0
 """How long testing or removing a connector waits for the remote system."""
 STATUS_S: Final = 2.0
+RECOUNT_MS: Final = 5_000
+RECOUNT_WAIT_S: Final = 0.5
 RETRY_FIRST_S: Final = 1.0
 RETRY_MAX_S: Final = 30.0
-NOT_RESTORED: Final = "backups omit the credentials: set it again with the full URL"
+NOT_RESTORED: Final = "backups omit the credentials: set it again with the full URL and login"
 
 _log = logging.getLogger("shoal.connectors")
 
@@ -63,6 +67,7 @@ class RunningConnector:
         self._created: Connector | None = None
         self._creating = asyncio.Lock()
         self._counts = Counts()
+        self._recount_at_ms = 0
         self._task: asyncio.Task[None] | None = None
 
     async def connector(self) -> Connector:
@@ -114,15 +119,25 @@ class RunningConnector:
             "If this is another broker, the messages that wait at the former one stay there."
         )
 
-    async def status(self) -> Status:
+    async def status(self, wait_s: float | None = None) -> Status:
         """The connector's state. While the store cannot be read, the counts are the last known ones."""
         # `_run_repeatedly` reports these errors, so ignore them here.
         with suppress(ShoalError, TimeoutError, ImportError):
-            async with asyncio.timeout(STATUS_S):
+            async with asyncio.timeout(wait_s or STATUS_S):
                 self._counts = await (await self.connector()).status()
         safe = self.activity.safe
         refusals = [replace(each, reason=safe(each.reason)) for each in self._counts.refusals]
         return self.activity.status(replace(self._counts, refusals=refusals))
+
+    async def findings(self, kind: Kind) -> list[Finding]:
+        """Rate the connector's present state, and counts that are about `RECOUNT_MS` old at most."""
+        context = self._context
+        if (now_ms := context.clock.monotonic_ms()) >= self._recount_at_ms:
+            self._recount_at_ms = now_ms + RECOUNT_MS
+            await self.status(RECOUNT_WAIT_S)
+        status = asdict(self.activity.status(self._counts))
+        status["warnings"] = [*self._counts.warnings, *warnings_about(self.definition)]
+        return [*of_connector(context.store.name, kind, context.name, status)]
 
     async def view(self) -> Input | Output:
         """Return the connector's definition and status for API responses, with the URL's secrets hidden."""

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from shoal.base.clock import Clock
+from shoal.base.findings import Finding, label
 from shoal.base.polling import sleep_in_step
 from shoal.errors import InvalidRequest, NotFound
 from shoal.features.connectors.connector import Activity, ConnectorContext
@@ -140,15 +141,12 @@ class StoreConnectors:
             self.get(kind, name)
             await self._replace(f"{kind}/{name}", None)
 
-    def problems(self) -> list[str]:
-        """Describe each failing connector in two sentences: what is wrong, and what to do."""
-        store = "" if self._store.name == "main" else f" --store {self._store.name}"
-        return [
-            f"{each.activity.label} is failing: {str(each.activity.error).replace('. ', '; ').rstrip('.')}. "
-            f"Check it with `shoal {stored.kind} test {stored.name}{store}`"
-            for stored, each in self._connectors.values()
-            if each.activity.state == "failing"
-        ]
+    async def findings(self) -> list[Finding]:
+        """Return the findings of all connectors."""
+        found = await asyncio.gather(
+            *(each.findings(stored.kind) for stored, each in self._connectors.values())
+        )
+        return [finding for each in found for finding in each]
 
     async def stats(self) -> dict[str, float]:
         """Return the metrics of all connectors, with keys of the form `name:store:connector`."""
@@ -199,10 +197,11 @@ class StoreConnectors:
         from shoal.features.connectors.running_connector import RunningConnector
 
         server, store = server_of(definition.url, stored.kind), self._store
-        label = f"{stored.kind} {stored.name}" + ("" if store.name == "main" else f" of store {store.name}")
         # Without a password, the user is a token. Only in PostgreSQL is it the name of a role, which errors must show.
         token = "" if definition.url.startswith("postgres") else server.user
-        activity = Activity(label, self._clock, server.password or token, server.user)
+        activity = Activity(
+            label(store.name, stored.kind, stored.name), self._clock, server.password or token, server.user
+        )
         save = partial(self._save_progress, key, stored)
         context = ConnectorContext(
             stored.name, stored.id, store, self._clock, activity, bytes(stored.saved), save

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from collections.abc import Iterator, Mapping
+from typing import Any, Literal
 
 import msgspec
 
+from shoal.base.findings import Finding, Level, command, label
+from shoal.base.text import counted
 from shoal.features.connectors.definitions import InputDefinition, OutputDefinition
 
 
-class Refusal(msgspec.Struct, frozen=True):
+class Refusal(msgspec.Struct, frozen=True, omit_defaults=True):
     """A message that an input could not store, or an event that an output parked.
 
-    `subject` is the message's topic or the event's id.
+    `subject` is the message's topic or the event's id. `excludable` is true if excluding that topic ends the losses.
     """
 
     subject: str
     reason: str
+    excludable: bool = False
 
 
 class Discovered(msgspec.Struct, frozen=True):
@@ -93,3 +97,23 @@ class OutputList(msgspec.Struct, frozen=True):
     """All outputs, sorted by name."""
 
     outputs: list[Output]
+
+
+def of_connector(store: str, noun: str, name: str, status: Mapping[str, Any]) -> Iterator[Finding]:
+    """Rate the `status` that the API lists for an "input" or an "output". Its subscription reports parked events."""
+
+    def finding(kind: str, level: Level, what: str, remedy: str) -> Finding:
+        return Finding(kind, level, f"{label(store, noun, name)} {what}", remedy, f"{noun}/{name}").in_store(
+            store
+        )
+
+    reasons = f"see the reasons with {command(store, noun, 'list')}"
+    if status["state"] == "failing":
+        what, test = f"is failing: {status['last_error']}".rstrip("."), command(store, noun, "test", name)
+        yield finding("connector-failing", "warning", what, f"Check it with {test}")
+    # This total never falls, so as a warning it would hide every later one from a script.
+    if lost := status.get("lost"):
+        unit = "message" if noun == "input" else "event"
+        yield finding("connector-lost", "info", f"has lost {counted(lost, unit)} so far", reasons)
+    if warnings := status.get("warnings"):
+        yield finding("connector-warning", "info", f"warns: {'; '.join(warnings)}", reasons)

@@ -55,6 +55,10 @@ class Access:
         """Whether the token grants this stream."""
         return not self.patterns or any(matches(stream_id) for matches in _predicates(self.patterns))
 
+    def allows_subscription(self, kind: str, selector: object) -> bool:
+        """Whether the token grants every stream from which such a subscription can deliver events."""
+        return not self.patterns or (kind == "stream" and isinstance(selector, str) and self.allows(selector))
+
     def check(self, stream_id: str) -> None:
         """Raises Forbidden if the token does not grant this stream."""
         if self.patterns and not self.allows(stream_id):

@@ -164,8 +164,6 @@ class Reporter(Protocol):
     def metrics(self) -> Mapping[str, Metric]: ...
     async def stats(self, access: Access, /) -> Mapping[str, float]: ...
     async def findings(self, access: Access, /) -> Sequence[Finding]: ...
-    async def board_problems(self) -> Sequence[str]: ...
-    def problems(self, access: Access, /) -> Sequence[str]: ...
 
 
 class BackupSource(Protocol):
@@ -294,8 +292,8 @@ class Context:
         self.parts = Parts()
         self.reporters: Sequence[Reporter] = ()
         self.peers: Callable[[], list[dict[str, Any]]] = list
-        self.problems: Callable[[], Sequence[str]] = tuple
-        """Returns the current problems with the storage of the replicated log, for `GET /v1/health`."""
+        self.log_findings: Callable[[], Sequence[Finding]] = tuple
+        """Returns the current problems with the storage of the replicated log."""
         self.before_transfer: list[Callable[[], Awaitable[None]]] = []
         """What the leader finishes before it follows a request to transfer leadership. Each step takes only seconds."""
         self.diagnostics = Diagnostics()

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta
 
 from shoal.base.clock import WallReading
+from shoal.base.findings import Finding
 
 HOUR_MS: Final = 3_600_000
 STEADY_MS: Final = 24 * HOUR_MS
@@ -55,20 +56,20 @@ class ClockState(NamedTuple):
     since_us: int = 0
 
 
-def waiting_reason(clock: ClockState) -> str | None:
+def waiting_reason(clock: ClockState) -> Finding | None:
     """Return why removing events by age must wait for a reliable clock, or None if it need not wait."""
     if clock.steady_us is not None:
         return None
     if clock.reading.quality != "ntp":
-        return (
-            "removal by age is waiting because the board's clock is not synchronised. Synchronise it (chrony, "
-            "systemd-timesyncd), or limit the size as well (--max-bytes)"
-        )
+        what = "removal by age is waiting because the board's clock is not synchronised"
+        remedy = "Synchronise it (chrony, systemd-timesyncd), or limit the size as well (--max-bytes)"
+        return Finding("retention-clock", "warning", what, remedy)
     hours, minutes = divmod(-(-clock.wait_ms // 60_000), 60)
-    return (
+    what = (
         f"removal by age begins in {hours} h {minutes} min of running time, when the board's clock has been "
         "synchronised for 24 hours without a jump"
     )
+    return Finding("retention-clock", "info", what, "Keep the board running")
 
 
 class SteadyTime:

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from shoal.base.findings import Finding
 from shoal.errors import ShoalError
 from shoal.model.machine.commands import Append, ProposedEvent, Write
 from shoal.model.machine.head import Head
@@ -34,17 +35,25 @@ class _Recorded(NamedTuple):
     recreated_from: int
     fields: frozenset[int]
     at_ms: int
-    note: str
+    note: Finding
 
 
-def left_out_note(stream_id: str, merged: Merged) -> str:
-    """Return the sentence that names the fields which `merged` leaves out."""
+def left_out_note(stream_id: str, merged: Merged) -> Finding:
+    """Name the fields which `merged` leaves out."""
     names = ", ".join(repr(name[:NAME_CHARACTERS]) for name in merged.left_out[:FIELDS_NAMED])
     more = merged.left_out_count - FIELDS_NAMED
-    return (
-        f"the roll-ups of {stream_id!r} have no room for {names}{f' and {more:,} more' if more > 0 else ''}: "
-        "to keep these fields, use an archive, or send them to another stream"
+    what = (
+        f"the roll-ups of {stream_id!r} have no room for {names}{f' and {more:,} more' if more > 0 else ''}"
     )
+    remedy = "To keep these fields, use an archive, or send them to another stream"
+    return Finding("retention-roll-ups", "info", what, remedy, stream_id)
+
+
+def blocked_note(stream_id: str, error: ShoalError) -> Finding:
+    """Say why a stream's old events cannot be rolled up."""
+    what = f"old events of {stream_id!r} stay because they cannot be rolled up: {error.detail}"
+    remedy = "Remove the cause, or remove them without roll-ups with `shoal scavenge --force`"
+    return Finding("retention-roll-ups", "warning", what, remedy, f"{stream_id}/blocked")
 
 
 class RollUpReports:
@@ -53,9 +62,9 @@ class RollUpReports:
     def __init__(self, context: StoreContext) -> None:
         self._context = context
         self._recorded: dict[str, _Recorded] = {}
-        self._blocked: dict[str, str] = {}
+        self._blocked: dict[str, Finding] = {}
 
-    def notes(self, stream_id: str, head: Head) -> Iterator[str]:
+    def notes(self, stream_id: str, head: Head) -> Iterator[Finding]:
         """Yield what the latest removals from the stream have reported."""
         if stream_id in self._blocked:
             yield self._blocked[stream_id]
@@ -101,7 +110,7 @@ class RollUpReports:
 
     def blocked(self, stream_id: str, error: ShoalError) -> None:
         """Note why the stream's old events cannot be rolled up, and log that unless it is known."""
-        note = f"old events of {stream_id!r} stay because they cannot be rolled up: {error.detail}"
+        note = blocked_note(stream_id, error)
         if stream_id not in self._blocked and len(self._blocked) < STREAMS_REMEMBERED:
             _log.warning("store %s: %s", self._context.name, note)
         _remember(self._blocked, stream_id, note)

@@ -219,7 +219,7 @@ class _Removal:
 
     def _note_left_out(self, merged: Merged) -> None:
         if merged.left_out:
-            self.notes.setdefault(LEFT_OUT, left_out_note(self._stream_id, merged))
+            self.notes.setdefault(LEFT_OUT, str(left_out_note(self._stream_id, merged)))
 
     async def _current_head(self) -> Head:
         head = await live_head(self._context, self._stream_id)

@@ -31,7 +31,9 @@ from shoal_host.admin.diagnosis import (
     member_rows,
     on_jetstream,
     plain_http,
+    printed,
     release_of,
+    severity,
 )
 from shoal_host.arguments.options import NAME, Target, examples, target_options
 from shoal_host.commands.cluster.cluster_time import time
@@ -81,13 +83,13 @@ def status(*, target: Target, as_json: bool) -> None:
     with exiting_with(0 if good else UNAVAILABLE):
         if as_json:
             nodes = [_node_fields(each) for each in responses]
-            fields = [finding.fields() for finding in findings]
+            fields = [printed(finding) for finding in findings]
             print_json({"ok": good, "cluster": view, "boards": nodes, "findings": fields})
         else:
             print_table(_COLUMNS, member_rows(view, found))
             click.echo(one_line(_summary(view)))
             for finding in findings:
-                click.echo(one_line(f"{finding.level}: {finding.what}. To do: {finding.remedy}"))
+                click.echo(one_line(f"{severity(finding)}: {finding.what}. To do: {finding.remedy}"))
 
 
 def _node_fields(response: NodeResponse) -> dict[str, Any]:

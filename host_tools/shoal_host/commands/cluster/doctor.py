@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
@@ -13,7 +13,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 import click
 import msgspec
 
+from shoal.base.findings import Finding
 from shoal.errors import ConfigError, NotFound, ShoalError
+from shoal.observe import cluster_findings
+from shoal.observe.released_texts import IN_PROBLEMS, in_health, of_text
 from shoal_host.admin.cluster_client import (
     ClusterClient,
     NodeResponse,
@@ -22,7 +25,7 @@ from shoal_host.admin.cluster_client import (
     open_cluster,
     reported_views,
 )
-from shoal_host.admin.diagnosis import diagnose, plain_http
+from shoal_host.admin.diagnosis import diagnose, plain_http, severity
 from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.terminal.exits import ERROR, advice, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_table
@@ -171,11 +174,8 @@ async def _nats(settings: Config) -> list[Check]:
         remedy = "check cluster_id; the first node to start creates the stream"
         return [Check("NATS", "warning", str(error), remedy)]
     except ShoalError as error:
-        what, _, remedy = str(error).partition(". ")
-        return [Check("NATS", "FAILS", what, remedy or "correct that key")]
-    return health_problems("NATS", {"problems": warnings}) or [
-        Check("NATS", "ok", "servers and streams are safe")
-    ]
+        return [Check("NATS", "FAILS", str(error), "correct that, and run this command again")]
+    return _rows("NATS", warnings) or [Check("NATS", "ok", "servers and streams are safe")]
 
 
 # -- each node ----------------------------------------------------------------------------------
@@ -201,11 +201,9 @@ async def _check_node(client: ClusterClient, url: str) -> list[Check]:
         return [Check(f"address {url}", "FAILS", str(error), "check the host and the port")]
     rows.append(Check("token", "ok", "it is accepted"))
     rows.append(_disk(health))
-    rows += event_times(health)
-    if what_and_todo := health.get("conflict"):
-        what, _, remedy = what_and_todo.partition(". ")
-        rows.append(Check("identity", "FAILS", what, remedy))
-    rows += health_problems("health", health)
+    if health.get("conflict"):
+        rows.append(_row("identity", of_text("identity-conflict", "critical", health["conflict"])))
+    rows += _rows("health", (each for each in in_health(health) if each.kind != "disk-low"))
     rows += await check_clock(client, url, reply.headers.get("Date", ""), sent_s)
     try:
         await client.get(url, "/readyz")
@@ -226,19 +224,27 @@ async def _check_member(client: ClusterClient, url: str) -> list[Check]:
     """Report the health problems of another cluster member, for example a leader whose archive is full."""
     step = f"health of {url}"
     try:
-        return health_problems(step, msgspec.json.decode((await client.get(url, "/v1/health")).body))
+        return _rows(step, in_health(msgspec.json.decode((await client.get(url, "/v1/health")).body)))
     except ShoalError as error:
         return [Check(step, "warning", str(error), advice(error) or "see the log of that node")]
 
 
-def health_problems(step: str, health: dict[str, Any]) -> list[Check]:
-    """Split each problem that a node reports into what is wrong and what to do."""
-    parts = (problem.partition(". ") for problem in health.get("problems", ()))
-    # Of a node's problems, only damage that it cannot repair by itself is critical.
-    return [
-        Check(step, "FAILS" if "`shoal salvage" in remedy else "warning", what, remedy)
-        for what, _, remedy in parts
-    ]
+def _rows(step: str, findings: Iterable[Finding]) -> list[Check]:
+    """Return a row for each of a node's findings, except those that the step "quorum" shows."""
+    return [_row(step, each) for each in findings if each.kind not in cluster_findings.KINDS]
+
+
+def _row(step: str, finding: Finding) -> Check:
+    step, what, remedy = (
+        "events" if finding.kind == "clock" else step,
+        one_line(finding.what),
+        one_line(finding.remedy),
+    )
+    if severity(finding) == "error":
+        return Check(step, "FAILS", what, remedy)
+    return Check(
+        step, "ok" if finding.level == "info" and finding.kind not in IN_PROBLEMS else "warning", what, remedy
+    )
 
 
 def acceleration(info: dict[str, Any]) -> Check:
@@ -263,23 +269,6 @@ def _disk(health: dict[str, Any]) -> Check:
     if disk["level"] == "ok":
         return Check("disk", "ok", seen)
     return Check("disk", "warning", seen, "free some space: a full disk refuses appends; reads still work")
-
-
-def event_times(health: dict[str, Any]) -> Iterator[Check]:
-    """Warn if a node reports that its event timestamps disagree with its clock."""
-    match health.get("clock"):
-        case {"disagreement": "order-ahead"}:
-            seen = (
-                "a clock was once ahead, so new events get future timestamps, which keep all events in order"
-            )
-            remedy = (
-                "use `clock_time`, which says when an event happened; `shoal cluster time` can correct it"
-            )
-            yield Check("events", "warning", seen, remedy)
-        case {"disagreement": "clock-not-believed"}:
-            seen = "the node does not trust its clock, so it gives new events a different time than the clock shows"
-            remedy = "synchronise its clock (chrony, systemd-timesyncd), or run shoal cluster time --now"
-            yield Check("events", "warning", seen, remedy)
 
 
 async def check_clock(client: ClusterClient, url: str, date: str, here_s: float) -> list[Check]:
@@ -398,12 +387,6 @@ def _quorum(responses: Sequence[NodeResponse]) -> Iterator[Check]:
     if all(each.view is None for each in responses):
         return
     findings = [finding for finding in diagnose(responses) if finding.level != "info"]
-    for finding in findings:
-        yield Check(
-            "quorum",
-            "FAILS" if finding.level == "error" else "warning",
-            one_line(finding.what),
-            one_line(finding.remedy),
-        )
+    yield from (_row("quorum", each) for each in findings)
     if not findings:
         yield Check("quorum", "ok", "the cluster accepts writes")

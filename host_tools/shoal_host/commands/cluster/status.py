@@ -13,7 +13,7 @@ import click
 
 from shoal.errors import ShoalError, Unavailable
 from shoal_host.admin.cluster_client import ClusterClient, View, reported_views, with_cluster
-from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, on_jetstream, release_of
+from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, on_jetstream, printed, release_of
 from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.commands.cluster.status_problems import find_problems, find_unchecked, listed
 from shoal_host.commands.cluster.status_screen import screen
@@ -36,7 +36,7 @@ def status(*, target: Target, as_json: bool) -> None:
     if no node responds or the cluster accepts no writes, and 7 if a node has damaged data. Notes do not change it.
 
     With --json it prints one document: {"ok", "node", "cluster", "disk", "store", "connectors", "alarms",
-    "problems": [{"level", "what", "do"}], "notes", "not_checked": [{"what", "why"}]}. What is unknown is null.
+    "problems": [{"level", "what", "do", "kind"}], "notes", "not_checked": [{"what", "why"}]}. What is unknown is null.
     """
     survey = with_cluster(target, lambda client: _ask(client, target.store))
     report = report_of(survey)
@@ -69,7 +69,7 @@ def _exit_code(survey: Survey, report: dict[str, Any]) -> int:
 def report_of(survey: Survey) -> dict[str, Any]:
     """Return the document that --json prints."""
     view, findings = best_view(reported_views(survey.responses)), find_problems(survey)
-    problems = [each.fields() for each in findings if each.level != "info"]
+    problems = [printed(each) | {"kind": each.kind} for each in findings if each.level != "info"]
     name, counts, alarms = survey.asked["node_id"], survey.parts["counts"], listed(survey, "alarms")
     role = next((each["role"] for each in view["members"] if each["id"] == name), survey.asked["role"])
     return {
@@ -82,7 +82,7 @@ def report_of(survey: Survey) -> dict[str, Any]:
         "connectors": _connectors(survey),
         "alarms": alarms and [{"name": each["name"], "firing": bool(each["firing"])} for each in alarms],
         "problems": problems,
-        "notes": [each.fields() for each in findings if each.level == "info"],
+        "notes": [printed(each) | {"kind": each.kind} for each in findings if each.level == "info"],
         "not_checked": find_unchecked(survey),
     }
 

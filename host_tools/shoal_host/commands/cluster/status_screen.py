@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import click
 
-from shoal_host.commands.cluster.status_problems import counted, named
+from shoal.base.text import counted, human_bytes
+from shoal_host.commands.cluster.status_problems import named
 from shoal_host.terminal.exits import one_line
-from shoal_host.terminal.reading_line import human_bytes
 
 _LINES: Final = 22
 """With the command and the next prompt, this fills a terminal of 24 lines."""

@@ -9,6 +9,7 @@ from typing import BinaryIO
 import click
 
 from shoal.errors import DatabaseCorrupt, NoLeader, NoQuorum, NotFound, ShoalError, Timeout, Unreachable
+from shoal.observe.released_texts import in_health
 from shoal_host.admin.cluster_client import ClusterClient, decode_response, open_cluster
 from shoal_host.arguments.options import Target, examples, former_option, target_options
 from shoal_host.terminal.atomic_file import new_file, unwritable
@@ -61,7 +62,7 @@ async def _reported_damage(client: ClusterClient) -> str:
             health = decode_response((await client.get(url, "/v1/health")).body, "level", url)
         except ShoalError:
             continue  # the caller reports the broken connection
-        if damage := [each for each in health.get("problems", ()) if "`shoal salvage" in each]:
+        if damage := [str(each) for each in in_health(health) if each.data.get("salvage")]:
             return ". ".join(damage)
     return ""
 

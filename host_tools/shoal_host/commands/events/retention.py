@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from shoal.base.text import human_bytes
 from shoal.errors import DatabaseCorrupt, NotFound, Unavailable
 from shoal.model.machine.retention_policies import DAY_MS, overrules, with_archive, with_roll_up
 from shoal.store.api import Store
@@ -17,7 +18,6 @@ from shoal_host.arguments.options import NAME, Target, examples, target_options,
 from shoal_host.terminal.exits import Failure, visible
 from shoal_host.terminal.output import note, print_json, print_result, print_table
 from shoal_host.terminal.prompts import ask_yes_no
-from shoal_host.terminal.reading_line import human_bytes
 
 archive_option = click.option(
     "--archive",

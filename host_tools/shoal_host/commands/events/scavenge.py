@@ -9,6 +9,7 @@ from functools import partial
 
 import click
 
+from shoal.base.text import human_bytes
 from shoal.errors import NotFound, StreamNotFound, StreamTombstoned
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.api import Store
@@ -21,7 +22,6 @@ from shoal_host.arguments.times import When
 from shoal_host.commands.events.retention import archive_option
 from shoal_host.terminal.exits import ERROR, visible
 from shoal_host.terminal.output import note, print_json
-from shoal_host.terminal.reading_line import human_bytes
 
 _MAX_STREAMS_NAMED = 5
 """The maximum number of streams to name when explaining why events were not removed."""

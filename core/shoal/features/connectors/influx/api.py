@@ -17,6 +17,7 @@ from urllib.parse import parse_qsl
 import msgspec
 from aiohttp import web
 
+from shoal.base.findings import Finding
 from shoal.config import DEFAULT_STORE, valid_store_name
 from shoal.errors import (
     EventDeleted,
@@ -195,9 +196,9 @@ class InfluxApi:
         ):
             self._warn("%s (last written from %s, logged once a minute)", mixed, request.remote)
 
-    def problems(self, access: Access) -> list[str]:
+    def findings(self, access: Access) -> list[Finding]:
         """Describe the senders' current mistakes in the streams that a token may see."""
-        return self._mistakes.problems(access.allows, self._context.node.stores, self._now_ms())
+        return self._mistakes.findings(access.allows, self._context.node.stores, self._now_ms())
 
     def _warn(self, message: str, *arguments: object) -> None:
         """Log a warning, unless the same kind of warning was logged within the last minute."""

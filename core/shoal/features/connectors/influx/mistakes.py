@@ -6,6 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable
 from typing import Final, TypeVar
 
+from shoal.base.findings import Finding
 from shoal.config import DEFAULT_STORE, valid_store_name
 
 REMEMBERED_STREAMS: Final = 10_000
@@ -67,7 +68,7 @@ class Mistakes:
                     _remember(turns, name, now_ms, _DATABASES)
                 _remember(self._mixed, stream_id, turns, REPORTED_STREAMS)
                 mixed = stream_id, before
-        return None if mixed is None else _describe_mixed([mixed[0]], {mixed[1], database})
+        return None if mixed is None else str(_describe_mixed([mixed[0]], {mixed[1], database}))
 
     def note_times(
         self, store: str, stream_ids: Iterable[str], dated_1970: Collection[str], now_ms: int
@@ -79,7 +80,7 @@ class Mistakes:
             else:
                 self._dated_1970.pop((store, stream_id), None)
 
-    def problems(self, allows: Callable[[str], bool], stores: Container[str], now_ms: int) -> list[str]:
+    def findings(self, allows: Callable[[str], bool], stores: Container[str], now_ms: int) -> list[Finding]:
         """Describe the current mistakes in the streams that a token `allows`, each kind once and with its remedy."""
         mixed: dict[str, set[str]] = {}
         for stream_id, turns in self._mixed.items():
@@ -97,7 +98,8 @@ class Mistakes:
         )
         found = [_describe_mixed(sorted(mixed), mixed[min(mixed)])] if mixed else []
         if dated:
-            found.append(f"points in line protocol are dated 1970 in {_streams(dated)}. {REMEDY_FOR_1970}")
+            what = f"points in line protocol are dated 1970 in {_streams(dated)}"
+            found.append(Finding("line-protocol", "warning", what, REMEDY_FOR_1970, "dated-1970"))
         return found
 
 
@@ -121,7 +123,7 @@ def _streams(stream_ids: list[str]) -> str:
     return f"the stream {stream_ids[0]!r}" + (f" and {more} more" if more else "")
 
 
-def _describe_mixed(stream_ids: list[str], databases: set[str]) -> str:
+def _describe_mixed(stream_ids: list[str], databases: set[str]) -> Finding:
     names = sorted(databases)
     commands = [
         f"`PUT /v1/stores/{name}`" for name in names if name != DEFAULT_STORE and valid_store_name(name)
@@ -131,7 +133,8 @@ def _describe_mixed(stream_ids: list[str], databases: set[str]) -> str:
         if commands
         else "Add"
     )
-    return (
+    what = (
         f"points for the databases {' and '.join(map(repr, names))} are mixed in {_streams(stream_ids)} of the "
-        f"store {DEFAULT_STORE!r}. {create} a tag that tells the senders apart"
+        f"store {DEFAULT_STORE!r}"
     )
+    return Finding("line-protocol", "warning", what, f"{create} a tag that tells the senders apart", "mixed")

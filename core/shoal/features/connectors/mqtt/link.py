@@ -165,4 +165,4 @@ def remedy_for(error: Exception) -> str:
         "Not authorized",
         "Bad user name or password",
     }
-    return "; check the user and the password in the URL" if refused else ""
+    return "; check the user and the password" if refused else ""

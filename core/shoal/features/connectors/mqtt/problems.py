@@ -41,7 +41,7 @@ class Problems:
 
     def lose(self, topic: bytes, reason: str) -> None:
         """Record that a message could not be stored."""
-        self._add(self._refusal(topic, reason))
+        self._add(msgspec.structs.replace(self._refusal(topic, reason), excludable=True))
         self._lost += 1
         self._unsaved = True
 

@@ -67,7 +67,10 @@ async def carry_over(
     else:
         said = f"It continues after position {reached}, and skips no waiting event."
         if moved and reached:
-            said += " The new destination gets no earlier events, unless you set --from beginning."
+            said += (
+                " The new destination gets no earlier events, unless it starts from the beginning "
+                "(--from beginning)."
+            )
         if first_parked is not None:
-            said += f" Its parked events stay parked: send them with `shoal output replay {name}`."
+            said += f" Its parked events stay parked: send them again (`shoal output replay {name}`)."
     return msgspec.json.encode(changed), said

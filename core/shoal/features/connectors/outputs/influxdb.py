@@ -40,8 +40,8 @@ Each conflict costs another request. A batch with more conflicts is split in hal
 _MAX_CONFLICTS_OF_EVENT: Final = 250
 """An event with more conflicts is parked, because its requests might never fit into the timeout."""
 _TOO_OLD: Final = (
-    "the event is older than InfluxDB's retention policy allows; lengthen the retention and run "
-    "`shoal output replay`, or dismiss such events with `shoal output skip`"
+    "the event is older than InfluxDB's retention policy allows; lengthen the retention and send the parked events "
+    "again (`shoal output replay`), or give them up (`shoal output skip`)"
 )
 _VALUES: Final = {"float": "numbers", "string": "texts", "boolean": "booleans"}
 
@@ -141,7 +141,7 @@ class Influxdb:
             self._warn(
                 f'{_VALUES[kind]} of the field "{name}" are written to "{new}" where InfluxDB already has another type '
                 f'in "{measurement}". Query both fields, and give events with different types of value different '
-                "event types (see --type-template for an input)"
+                "event types (--type-template of an input)"
             )
         return [points] if names else []
 

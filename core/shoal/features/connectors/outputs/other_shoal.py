@@ -30,7 +30,7 @@ DENIED_STREAMS: Final = 1_000
 _NOT_SHOAL: Final = "the server does not respond like a shoal node: check the scheme, the host and the port"
 _NO_PLACEHOLDERS: Final = (
     "the event was lost to damage. The target cannot hold a placeholder, and has stored an ordinary event of the type "
-    "$lost instead. Run `shoal output skip` to dismiss this"
+    "$lost instead. To dismiss this, give up the parked events (`shoal output skip`)"
 )
 
 
@@ -156,7 +156,11 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
     if isinstance(error, Unauthorized | Forbidden):
         text = f"the target refused the token ({detail}): set the output again with a token that may append"
         by_stream = from_shoal and isinstance(error, Forbidden)
-        return Suspect(f"{text}, or with a --prefix that fits its streams") if by_stream else WrongSetup(text)
+        return (
+            Suspect(f"{text}, or with a prefix (--prefix) that fits its streams")
+            if by_stream
+            else WrongSetup(text)
+        )
     if (
         status >= HTTPStatus.INTERNAL_SERVER_ERROR
         or status in {408, 409, 429}

@@ -117,8 +117,8 @@ class Postgresql:
             # Without a schema in the table's name, PostgreSQL takes the first one that the user may use.
             schema = quoted(table.schema or await connection.fetchval("SELECT current_schema()") or "public")
             grant = f"run GRANT USAGE, CREATE ON SCHEMA {schema} TO {user}"
-            create = f"correct --table, or run CREATE SCHEMA {schema} AUTHORIZATION {user}"
-            unusable = f"name a schema with --table SCHEMA.NAME, or {grant}"
+            create = f"correct the table (--table), or run CREATE SCHEMA {schema} AUTHORIZATION {user}"
+            unusable = f"name the table with its schema (--table SCHEMA.NAME), or {grant}"
             with _translated_errors({DENIED: grant, NO_SCHEMA: create if table.schema else unusable}):
                 await connection.execute(table.create)
         elif missing := missing_columns(found):

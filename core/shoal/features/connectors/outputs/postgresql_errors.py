@@ -14,7 +14,7 @@ from shoal.features.connectors.outputs.target import Outage, Suspect, WrongSetup
 
 DENIED: Final = "42501"
 NO_SCHEMA: Final = "3F000"
-OTHER_TABLE: Final = "change the table, or name another one with --table"
+OTHER_TABLE: Final = "change the table, or name another one (--table)"
 
 _OTHER_ENCODING: Final = (
     "the database's encoding is the cause, so set the output to a database made with "
@@ -23,7 +23,7 @@ _OTHER_ENCODING: Final = (
 _REMEDIES: Final = {
     "25006": "use the address of the primary if this is a standby, or else turn default_transaction_read_only off",
     "28000": "check the user and sslmode in the URL, give the role LOGIN, and allow this node in pg_hba.conf",
-    "28P01": "correct the user and the password in the URL",
+    "28P01": "correct the user and the password",
     "42P10": f"the table needs PRIMARY KEY ({KEY}); {OTHER_TABLE}",
     "53100": "free some space on the database server's disk",
     "XX001": "the database is damaged, so see the server's log",

@@ -1,14 +1,15 @@
-// Polls the cluster, the clock, damage, the disk, the alarms and the connectors, and shows warnings above every view.
+// Polls the cluster, the clock, the findings, the alarms and the connectors, and shows warnings above every view.
 
 import { hasGlobalRole, inStore, queryString, request, session } from "./api.js";
 import { h, patch } from "./dom.js";
 import { count, duration, offset } from "./format.js";
 import { repeat } from "./polling.js";
-import { address, link, report, stack, text, warning } from "./widgets.js";
+import { address, finding, link, stack, text, warning } from "./widgets.js";
 
 const NO_RESPONSE = "The node does not respond, so this page may be out of date. It keeps trying.";
 const SLOW_MS = 1400;
 const SHOWN_ALARMS = 3;
+const IN_CLUSTER_WARNINGS = ["no-cluster", "no-quorum", "no-leader", "identity-conflict", "disk-full"];
 
 /** The cluster, the alarms and the offset of the node's clock. Each update dispatches an event. */
 export const status = Object.assign(new EventTarget(), { cluster: null, alarms: [], aheadMs: 0 });
@@ -19,8 +20,7 @@ export const nodeNowMs = () => Date.now() + status.aheadMs;
 export function watchStatus(parent) {
 	watch(parent, 500, clusterWarnings);
 	watch(parent, 30_000, clockWarning);
-	if (hasGlobalRole("read")) watch(parent, 5000, damageWarnings);
-	watch(parent, 60_000, diskWarning);
+	watch(parent, 5000, urgentFindings);
 	if (hasGlobalRole("read")) watch(parent, 3000, alarmWarnings);
 	if (hasGlobalRole("read")) watch(parent, 5000, connectorWarnings);
 }
@@ -82,31 +82,19 @@ async function clockWarning() {
 	);
 }
 
-async function damageWarnings() {
-	const { node } = await request("GET", "v1/info");
-	return (node.damage ?? []).map((problem) => warning("Critical: ", report(problem)));
+async function urgentFindings() {
+	const { findings } = await request("GET", "v1/health");
+	return findings.map((each) => {
+		if (each.kind === "disk-filling")
+			return warning(link("board", {}, "Disk"), ": ", finding(each), retentionLinks(each.data.policies ?? []));
+		const isUrgent = each.level === "critical" && !IN_CLUSTER_WARNINGS.includes(each.kind);
+		return isUrgent && warning("Critical: ", finding(each));
+	});
 }
 
-/** The node's warning that its disk is filling up, if there is one. */
-export async function fillingProblem() {
-	const { problems } = await request("GET", "v1/health");
-	return problems.find((problem) => problem.startsWith("the disk is full"));
-}
-
-async function diskWarning() {
-	const found = await fillingProblem();
-	if (found === undefined) return null;
-	return warning(link("board", {}, "Disk"), ": ", report(found), await retentionLinks(found));
-}
-
-/** For admins, a link to each policy that `problem` suggests, or else to the list of policies. */
-async function retentionLinks(problem) {
+/** For admins, a link to each `suggested` policy, or else to the list of policies. */
+function retentionLinks(suggested) {
 	if (!hasGlobalRole("admin")) return null;
-	// If the module cannot be loaded, the warning must still appear.
-	const suggested = await import("./views/retention-amounts.js").then(
-		(module) => module.suggestedPolicies(problem),
-		() => [],
-	);
 	const links = suggested.map(({ store, pattern }) => {
 		const href = (store === session.store ? "" : queryString({ store })) + address("retention", { suggested: pattern });
 		return h("a", { href }, "Set retention for ", text(pattern));

@@ -21,7 +21,8 @@ export const problem = (error) => h("p", { class: "notice warning", role: "alert
 const withCode = (sentence) => sentence.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
 
 /** A problem that the node reports about itself. Its commands are shown as code. */
-export const report = (message) => h("bdi", {}, withCode(visible(message, 2000)));
+export const finding = ({ what, remedy }) =>
+	h("bdi", {}, withCode(visible(remedy ? `${what}. ${remedy}` : what, 2000)));
 
 /** A help text. Text between backticks is shown as code. */
 export function hint(...content) {

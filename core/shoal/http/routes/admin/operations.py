@@ -6,8 +6,8 @@ import asyncio
 import math
 import platform
 import time
+from collections import Counter
 from functools import partial
-from itertools import chain
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -18,11 +18,13 @@ import shoal
 from shoal.accel.native import Implementation, implementations
 from shoal.errors import NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
 from shoal.http.board_health import BoardClock, Health, NatsReplicas, read_health
+from shoal.http.findings import collect
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.observe.metrics import Source
+from shoal.observe.released_texts import as_problems
 from shoal.types import JSON, Limits
 
 
@@ -140,12 +142,14 @@ async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
     context = call.context
     await context.node.count_lags()
     of_features = [Source(each.metrics, await each.stats(call.access)) for each in context.reporters]
-    await context.node.findings(names=False)
+    # One series always exists, so that a node without problems differs from one without this metric.
+    problems = Counter({"problems:damage:critical": 0})
+    problems.update(f"problems:{each.kind}:{each.level}" for each in await collect(context, call.access))
     days = context.node.jobs.days_until_full
     render = partial(
         context.metrics.render,
         # The values are read on the event loop, so that they are consistent.
-        {**context.stats(), "disk_full_in_seconds": math.inf if days is None else days * 86_400},
+        {**context.stats(), **problems, "disk_full_in_seconds": math.inf if days is None else days * 86_400},
         *of_features,
         open_metrics=call.media == negotiation.OPEN_METRICS,
         names=not call.access.patterns,
@@ -179,21 +183,15 @@ async def info(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with memory, disk, load, temperatures and clock of the board."""
-    of_node = call.context.node.info()
-    clock, damage = BoardClock(**of_node.get("clock", {})), of_node.get("damage", ())
-    found = await asyncio.to_thread(read_health, call.context.config.data_dir, time.time())
-    view = call.context.cluster.view()
+    context = call.context
+    clock = BoardClock(**context.node.info().get("clock", {}))
+    found = await asyncio.to_thread(read_health, context.config.data_dir, time.time())
+    view = context.cluster.view()
     conflict, nats = view.get("conflict", ""), msgspec.convert(view.get("nats"), NatsReplicas | None)
-    reporters = call.context.reporters
-    of_storage, *of_board = await asyncio.gather(
-        call.context.node.findings(names=not call.access.patterns),
-        *(each.board_problems() for each in reporters),
-    )
-    reported = (text for each in reporters for text in each.problems(call.access))
-    days = call.context.node.jobs.days_until_full
-    problems = (*map(str, of_storage), *chain(*of_board), *call.context.problems(), *reported)
+    findings = await collect(context, call.access, found)
+    problems = as_problems(findings)
     level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
-    if damage:
+    if any(each.kind == "damage" for each in findings):
         level = "critical"
     return call.respond(
         msgspec.structs.replace(
@@ -203,7 +201,8 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
             conflict=conflict,
             problems=problems,
             nats=nats,
-            days_until_full=days,
+            days_until_full=context.node.jobs.days_until_full,
+            findings=tuple(findings),
         )
     )
 

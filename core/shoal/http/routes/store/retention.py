@@ -8,6 +8,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from shoal.base.findings import Finding
 from shoal.errors import NotFound
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery, Pattern, ReadQuery
@@ -58,6 +59,12 @@ class PolicyList(msgspec.Struct, frozen=True):
     roll_ups: dict[str, int]
 
 
+class ExplainedPlan(RetentionPlan, frozen=True, kw_only=True):
+    """A retention policy and the effect of enforcing it now. `findings` has the `notes` as values."""
+
+    findings: list[Finding]
+
+
 _ONE: Final = "/retention/{name}"
 _PLAN: Final = Response("The policy, and what it would remove now", RetentionPlan)
 
@@ -99,10 +106,19 @@ async def preview(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(plan)
 
 
-@ROUTES.add("GET", _ONE, "admin", "Get a retention policy", _PLAN, problems=(NotFound,), by_leader=True)
+@ROUTES.add(
+    "GET",
+    _ONE,
+    "admin",
+    "Get a retention policy",
+    Response("The policy, and what it would remove now", ExplainedPlan),
+    problems=(NotFound,),
+    by_leader=True,
+)
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with a policy, including what the policy would remove now."""
-    return call.respond_with_data(await call.store.retention.get(call.ids["name"]))
+    plan, findings = await call.store.retention.explain(call.ids["name"])
+    return call.respond_with_data(ExplainedPlan(**msgspec.structs.asdict(plan), findings=findings))
 
 
 @ROUTES.add("GET", "/retention", "admin", "List retention policies", Response("The policies", PolicyList))

@@ -59,7 +59,7 @@ ROUTES: Final = RouteTable(problems=(NotFound,))
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with all subscriptions that the token may use."""
     found = await call.store.subscriptions.list()
-    own = [bodies.stored(each) for each in found if _is_own(call.access, each.type, each.selector)]
+    own = [bodies.stored(each) for each in found if call.access.allows_subscription(each.type, each.selector)]
     return call.respond_with_data(bodies.SubscriptionList(own))
 
 
@@ -407,17 +407,12 @@ async def wait(call: Call, query: NoQuery) -> web.StreamResponse:
 async def own_names(call: Call) -> set[str]:
     """The names of the subscriptions that the token may use."""
     found = await call.store.subscriptions.list()
-    return {each.name for each in found if _is_own(call.access, each.type, each.selector)}
-
-
-def _is_own(access: Access, kind: str, selector: Any) -> bool:
-    """Whether the token may access every stream from which this subscription can deliver events."""
-    return not access.patterns or (kind == "stream" and isinstance(selector, str) and access.allows(selector))
+    return {each.name for each in found if call.access.allows_subscription(each.type, each.selector)}
 
 
 def _check_own(access: Access, kind: str, selector: Any) -> None:
     """Raises Forbidden if the token may not use a subscription with this definition."""
-    if not _is_own(access, kind, selector):
+    if not access.allows_subscription(kind, selector):
         raise Forbidden(
             f"the token is for the streams {', '.join(access.patterns)}: it may use only subscriptions of type "
             "'stream' that select those streams"

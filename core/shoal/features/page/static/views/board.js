@@ -11,12 +11,12 @@ import {
 	card,
 	cards,
 	facts,
+	finding,
 	heading,
 	hint,
 	link,
 	notice,
 	problem,
-	report,
 	stack,
 	text,
 	time,
@@ -48,7 +48,7 @@ export function boardView(_parameters, signal) {
 		const firmware = board?.firmware && hasGlobalRole("admin") && (await get("v1/device").then(firmwareCard, problem));
 		return [
 			stack(
-				health.problems.map((each) => warning(report(each))),
+				health.findings.map((each) => (each.level === "info" ? notice : warning)(finding(each))),
 				firmware,
 			),
 			cards(

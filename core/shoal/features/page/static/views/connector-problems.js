@@ -6,36 +6,15 @@ import { FieldError, field, openDialog } from "../forms.js";
 import { button, notice, row, text, time, warning } from "../widgets.js";
 import { change } from "./connector-changes.js";
 
-// The node words its advice for the command line. A test compares these patterns with its messages.
-export const PAGE_WORDS = [
-	[/set --from beginning/g, "edit it to start from the beginning"],
-	[/set the input again and add --topic/g, "edit the input, and add the topic"],
-	[/with --table SCHEMA.NAME/g, "in the option “Table”, as SCHEMA.NAME"],
-	[/--table/g, "the option “Table”"],
-	[/a --prefix/g, "a prefix"],
-	[/--type-template/g, "the option “Event type”"],
-	[/Run `shoal output skip`/g, "Press “Give up parked events”"],
-	[/`shoal output skip`/g, "“Give up parked events”"],
-	[/`shoal output replay[^`]*`/g, "“Send parked events again”"],
-	[/the password in the URL/g, "the password"],
-	[/set it again with the full URL/g, "edit it, and type the login again"],
-];
-
-/** A message of the node, with the page's controls in the place of commands and their options. */
-export function advice(message) {
-	return text(
-		PAGE_WORDS.reduce((result, [pattern, words]) => result.replace(pattern, words), message),
-		600,
-	);
-}
+/** A message of the node. Its words suit both the page and the command line. */
+export const advice = (message) => text(message, 600);
 
 export const discovered = ({ devices, topics }) => `${count(devices, "device")} with ${count(topics, "topic")}`;
 
 /** The error, refusals and warnings of a connector. Without `onSaved`, the user may not change it. */
 export function connectorProblems(kind, { name, exclude, status }, onSaved) {
 	const error = status.last_error && [advice(status.last_error), h("br"), time(status.last_error_at)];
-	function refusal({ subject, reason }) {
-		const excludable = kind === "input" && reason.includes("exclude the topic");
+	function refusal({ subject, reason, excludable }) {
 		if (excludable && exclude.includes(subject))
 			return notice(text(subject, 200), " had a problem, and is excluded now.");
 		return [

@@ -1,4 +1,4 @@
-// The limits of a retention policy in words and units, and the policies that a warning suggests.
+// The limits of a retention policy in words and units.
 
 import { count } from "../format.js";
 
@@ -35,25 +35,4 @@ export function described(policy) {
 		roll_up_ms && `roll-ups of ${age(roll_up_ms)}`,
 	];
 	return `'${name}' (${parts.filter(Boolean).join(", ")})`;
-}
-
-/** The policies of the commands in a warning about the disk, each with its store. shoal.node.forecast.advice writes them. */
-export function suggestedPolicies(problem) {
-	const unquoted = (word) => word.replace(/'([^']*)'|"(')"/g, "$1$2");
-	return [...problem.matchAll(/`shoal retention set ([^`]+)`/g)].map(([, command]) => {
-		const words = command.match(/(?:'[^']*'|"'"|[^ '])+/g).map(unquoted);
-		const pattern = words[0].startsWith("--") ? words.pop() : words.shift();
-		const option = (name) => (words.includes(name) ? words[words.indexOf(name) + 1] : null);
-		const maxAge = option("--max-age");
-		return {
-			store: option("--store") ?? "main",
-			name: pattern,
-			pattern,
-			max_age_ms: maxAge && Math.round(Number.parseFloat(maxAge) * (maxAge.endsWith("d") ? AGES_MS.day : 1000)),
-			max_count: Number(option("--max-count")) || null,
-			max_bytes: Number(option("--max-bytes")) || null,
-			archive: option("--archive"),
-			roll_up_ms: option("--roll-up") && AGES_MS.hour,
-		};
-	});
 }

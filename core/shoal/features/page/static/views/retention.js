@@ -5,18 +5,8 @@ import { h, patch } from "../dom.js";
 import { bytes, count } from "../format.js";
 import { confirmButton, field, form, labelled, openDialog, select } from "../forms.js";
 import { region } from "../polling.js";
-import { fillingProblem } from "../status.js";
 import { address, button, card, cards, facts, heading, hint, notice, problem, row, text, warning } from "../widgets.js";
-import {
-	AGES_MS,
-	age,
-	described,
-	inUnits,
-	limits,
-	plural,
-	SIZES_BYTES,
-	suggestedPolicies,
-} from "./retention-amounts.js";
+import { AGES_MS, age, described, inUnits, limits, plural, SIZES_BYTES } from "./retention-amounts.js";
 
 export const hasStyleSheet = true;
 
@@ -50,7 +40,10 @@ export async function retentionView(parameters) {
 	return policyForm({ ...suggested, roll_up_ms: existing?.roll_up_ms ?? suggested.roll_up_ms }, existing, canRollUp);
 }
 
-const readSuggestions = async () => suggestedPolicies((await fillingProblem()) ?? "");
+async function readSuggestions() {
+	const { findings } = await request("GET", "v1/health");
+	return findings.find(({ kind }) => kind === "disk-filling")?.data.policies ?? [];
+}
 
 function policyList(remark) {
 	const list = region(async () => {
@@ -116,7 +109,7 @@ function warnings(plan, policies) {
 			(other) => `this policy overrules ${other}: it can remove events that the other policy keeps`,
 		),
 		...named(plan.overruled_by).map((other) => `this policy is overruled by ${other}, which can remove events earlier`),
-		...(plan.notes ?? []).map((note) => note.replace(" (--max-bytes)", "")), // the form has a field for the size
+		...(plan.notes ?? []),
 	].map((each) => warning(sentence(each)));
 }
 

@@ -1,0 +1,122 @@
+"""Finds problems in the body of `GET /v1/cluster`. A node rates its own, and commands compare those of all nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Mapping, Sequence
+from typing import Any
+
+from shoal.base.findings import Finding
+from shoal.observe.released_texts import of_text
+
+View = Mapping[str, Any]
+
+KINDS = {
+    *("no-cluster", "no-quorum", "no-leader", "no-margin", "identity-conflict", "disk-full"),
+    *("member-down", "member-removed", "member-learning", "member-behind", "non-member"),
+}
+"""The kinds of `of_own_view`."""
+MAX_LAG_ENTRIES = 1_000
+"""A member that lags by more entries than this is reported."""
+_BOOTSTRAP_ADVICE = (
+    "nodes find each other on one network through a shared secret (--secret-file), or through --seed with the "
+    "peer address of another node"
+)
+
+
+def of_own_view(view: View) -> Iterator[Finding]:
+    """Yield what a node can tell without asking the others."""
+    yield from of_node(view)
+    if view["removed"]:
+        remedy = "keep its data until `shoal cluster status` with the --url of every node confirms that"
+        yield Finding("member-removed", "warning", f"{view['node_id']} is no longer a member", remedy)
+        return
+    yield from of_quorum(view)
+    for name in (each["id"] for each in view["members"] if not each["alive"]):
+        remedy = "check that the board has power and a network, and that shoald is running"
+        yield Finding("member-down", "warning", f"{name} does not respond", remedy, name)
+    yield from of_members(view)
+
+
+def of_node(view: View) -> Iterator[Finding]:
+    """Yield the identity conflict and the full disk of the node that reported `view`."""
+    name = view["node_id"]
+    if conflict := view.get("conflict"):
+        yield of_text("identity-conflict", "warning" if view["members"] else "critical", conflict, name)
+    if view["disk_full"]:
+        remedy = f"free some space on {name}, or delete streams permanently (--hard); reads still work"
+        yield Finding(
+            "disk-full", "critical", f"the disk of {name} is full: it refuses appends", remedy, name
+        )
+
+
+def of_quorum(view: View, responding: Container[str] = ()) -> Iterator[Finding]:
+    """Say if writes are impossible or at risk. `responding` has the nodes that are known to run."""
+    quorum = view["quorum"]
+    voting = [m for m in view["members"] if m["role"] != "learner"]
+    if not view["members"]:
+        yield Finding(
+            "no-cluster", "critical", view["status"] or "no cluster has formed yet", _BOOTSTRAP_ADVICE
+        )
+    elif quorum["margin"] < 0 and view.get("mode") == "jetstream":
+        yield Finding("no-quorum", "critical", "the log in JetStream cannot be written", view["status"])
+    elif quorum["margin"] < 0:
+        missing = [m["id"] for m in voting if not m["alive"]]
+        down, running = ", ".join(missing), ", ".join(name for name in missing if name in responding)
+        remedy = (
+            view["status"] or f"start {down}; only if they are permanently lost, run shoal cluster recover"
+        )
+        yield Finding(
+            "no-quorum",
+            "critical",
+            f"no quorum: {quorum['alive']} of {len(voting)} voters are alive and {quorum['size']} are needed; nothing "
+            f"can be written. Unreachable: {down}",
+            f"check the network between the nodes, since these are still running: {running}"
+            if running
+            else remedy,
+        )
+    elif view["leader"] is None:
+        remedy = view["status"] or "wait a second or two: an election is in progress"
+        yield Finding("no-leader", "critical", "there is no leader", remedy)
+    elif quorum["margin"] == 0 and len(voting) > 1:
+        what = "no node may fail now: after one more failure, nothing can be written"
+        yield Finding("no-margin", "warning", what, _how_to_gain_a_voter(view["members"]))
+
+
+def _how_to_gain_a_voter(members: Sequence[dict[str, Any]]) -> str:
+    if not all(m["alive"] for m in members if m["role"] != "learner"):
+        return "bring back the node that is down"
+    if learner := next((m["id"] for m in members if m["role"] == "learner" and m["alive"]), None):
+        return (
+            f"wait until {learner} has caught up and votes, or promote it if it was added with --role learner"
+        )
+    return "add a node: shoal cluster add NODE, with --role witness if it should never lead"
+
+
+def of_members(view: View) -> Iterator[Finding]:
+    """Yield the members that are not up to date, and the nodes that are no members."""
+    members = {member["id"]: member for member in view["members"]}
+    for name, member in members.items():
+        if member["role"] == "learner" and member["alive"]:
+            remedy = (
+                "wait: it votes when it has caught up. If it was added with --role learner, run shoal cluster promote "
+                f"{name}"
+            )
+            yield Finding("member-learning", "info", f"{name} is a learner and does not vote", remedy, name)
+        if (member["lag"] or 0) > MAX_LAG_ENTRIES and member["alive"]:
+            what = f"{name} is {member['lag']:,} entries behind"
+            yield Finding("member-behind", "warning", what, "wait, or check its disk and network", name)
+    for peer in view["met"] if members else ():
+        name = peer["id"]
+        if peer["empty"] and name in members:
+            what = f"{name} was wiped and waits to be added again"
+            yield Finding("non-member", "warning", what, f"shoal cluster add {name}", name)
+        elif peer["empty"]:
+            yield Finding(
+                "non-member", "info", f"{name} waits to be added", f"shoal cluster add {name}", name
+            )
+        elif view["role"] == "leader":  # the members that any other node knows may be outdated
+            where = " ".join(peer["addresses"])
+            who = f"a second node named {name}, at {where}," if name in members else name
+            what = f"{who} holds data of this cluster and is not a member of it"
+            remedy = "turn it off, and keep its data, which may hold events that the cluster lacks"
+            yield Finding("non-member", "warning", what, remedy, name)

@@ -1,0 +1,75 @@
+"""Converts between findings and the sentences that released nodes and firmware report. Nothing else parses them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from shoal.base.findings import Finding, Level
+from shoal.observe.board_findings import of_board
+
+IN_PROBLEMS: Final = (
+    *("damage", "erasure", "board", "nats", "nats-replica", "nats-settings", "nats-copies", "archive"),
+    *("disk-filling", "connector-failing", "line-protocol", "job-failed"),
+)
+"""The kinds in the health's `problems`, in order. Released commands find the others by themselves."""
+
+_FIRST_SENTENCE: Final = re.compile(r"""((?:(?<!\w)'[^']*'|"[^"]*"|(?!\. ).)*+)\. (.*)""", re.DOTALL)
+"""A full stop within a quoted name ends no sentence."""
+_FAILING: Final = re.compile(r"((?:in|out)put) (\S+)(?: of store (\S+))? is failing: ")
+_NOTES: Final[dict[str, tuple[str, Level]]] = {
+    "removal by age begins in": ("retention-clock", "info"),
+    "removal by age": ("retention-clock", "warning"),
+    "because of another policy": ("retention-roll-ups", "info"),
+    "the roll-ups of": ("retention-roll-ups", "info"),
+    "The archive": ("archive", "warning"),
+    "": ("retention-held", "warning"),
+}
+"""Rates the notes of a retention plan by their beginnings."""
+
+
+def as_problems(findings: Sequence[Finding]) -> tuple[str, ...]:
+    """Return the field `problems` of the health."""
+    return tuple(str(each) for kind in IN_PROBLEMS for each in findings if each.kind == kind)
+
+
+def of_text(kind: str, level: Level, text: str, subject: str | None = None) -> Finding:
+    """Split a text whose first sentence says what is wrong. By default, that sentence is the subject too."""
+    what, remedy = found.groups() if (found := _FIRST_SENTENCE.match(text)) else (text, "")
+    return Finding(kind, level, what, remedy, what if subject is None else subject)
+
+
+def in_health(health: Mapping[str, Any]) -> list[Finding]:
+    """Return the findings in the health of a node of any release."""
+    if "findings" in health:
+        return msgspec.convert(health["findings"], list[Finding])
+    return [*map(_of_problem, health.get("problems", ())), *of_board(health)]
+
+
+def _of_problem(text: str) -> Finding:
+    if failing := _FAILING.match(text):
+        noun, name, store = failing.groups("main")
+        return of_text("connector-failing", "warning", text, f"{noun}/{name}").in_store(store)
+    if "`shoal salvage" in text.partition(". ")[2]:
+        return msgspec.structs.replace(of_text("damage", "critical", text), data={"salvage": True})
+    if text.endswith("erasing it is in progress"):
+        return of_text("erasure", "info", text)
+    return of_text("nats-replica" if text.startswith("the replica of the log") else "other", "warning", text)
+
+
+def in_plan(plan: Mapping[str, Any]) -> list[Finding]:
+    """Return the findings in a retention plan from a node of any release."""
+    if "findings" in plan:
+        return msgspec.convert(plan["findings"], list[Finding])
+    return [
+        next(of_text(*rating, note) for start, rating in _NOTES.items() if note.startswith(start))
+        for note in plan.get("notes", ())
+    ]
+
+
+def misses_values(warning: str | None) -> bool:
+    """Return whether an alarm's `warning` reports a fault."""
+    return (warning or "").startswith(("cannot be evaluated", "follows "))
