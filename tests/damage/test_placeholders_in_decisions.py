@@ -303,7 +303,9 @@ async def test_a_release_decodes_placeholders_but_refuses_to_hold_them(
         or "later release" in refusal
     )
     if commit == "99698b2":
-        reading = f"from shoal.export_file import Reader; list(Reader(open({str(tmp_path / 'all.jsonl')!r}, 'rb')))"
+        reading = (
+            f"from shoal.export_file import Reader; list(Reader(open({str(tmp_path / 'all.jsonl')!r}, 'rb')))"
+        )
         assert "line 5 is not valid" in (await asyncio.to_thread(run, "-c", reading)).stderr
 
 

@@ -17,13 +17,14 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from shoal.model.series.latest import StreamSearch
-from shoal.model.series.series import Fields, SeriesQuery, field_path, number_at
+from shoal.model.series.series import Fields, SeriesQuery, field_path
 from shoal.model.time.corrections import Correction
 from shoal.store.common.pages import following
 from shoal.store.common.ports import Relation, Scope
 from shoal.testing.power_cut import scratch_root
 from shoal.types import CBOR, Event, NewEvent, timestamp
 from tests.support.fixtures.nodes import commit, opened, small
+from tests.support.series_oracle import number_at
 
 NUMBERS = [0, -3, 7, 0.1 + 0.2, -1e300, 2**70, Decimal("1.25"), {"$sum": 4}, {"$sum": -0.5}]
 WRITTEN = [True, False, "5", " -21.5\n", "1e3", {"$sum": "1"}, {"$sum": True}]

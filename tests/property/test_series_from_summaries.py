@@ -19,13 +19,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shoal.model.series.series import Fields, SeriesQuery, summary_of
+from shoal.model.series.series import Fields, SeriesQuery
 from shoal.model.time.corrections import Correction
 from shoal.storage.series import series_chunks, summaries, summaries_db
 from shoal.store.common.ports import Scope
 from shoal.testing.power_cut import scratch_root
 from shoal.types import ANY_VERSION, CBOR, Event, NewEvent, timestamp
 from tests.support.fixtures.nodes import commit, opened, small
+from tests.support.series_oracle import summary_of
 
 STREAMS = ["a1", "a2", "b"]
 ODD = [None, True, "ON", "é", "2.5", {"$sum": 3}, {"$sum": {"$sum": 3}}, [1], {"v": 1}, 10**400]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import compress
 from typing import Any, NamedTuple
 
@@ -27,12 +27,6 @@ class Values(NamedTuple):
     values: Sequence[Any]
     minima: Sequence[Any]
     maxima: Sequence[Any]
-
-    @classmethod
-    def of(cls, events: Iterable[Summary]) -> Values:
-        """Collect the summaries of single events."""
-        rows = sorted((*each.last, each.minimum, each.maximum) for each in events)
-        return cls(*zip(*rows, strict=True)) if rows else cls((), (), (), (), ())
 
     def from_position(self, position: int) -> Values:
         """Return the values of the events at `position` and after it."""

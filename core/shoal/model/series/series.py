@@ -242,26 +242,6 @@ def is_index(step: str) -> bool:
     return _INDEX.fullmatch(step) is not None
 
 
-def summary_of(data: Any, fields: Fields, clock_us: int, position: int) -> Summary | None:
-    """The summary of one event, or None if its data has no value in the field."""
-    if fields.states:
-        state = state_in(value_at(data, fields.value))
-        return None if state is None else Summary(state, state, Value(clock_us, position, state), 1, 0.0)
-    paths = (fields.value, fields.minimum, fields.maximum)
-    value, minimum, maximum = (None if path is None else number_at(data, path) for path in paths)
-    if value is None:
-        return None
-    last = Value(clock_us, position, value)
-    return Summary(
-        value if minimum is None else minimum, value if maximum is None else maximum, last, 1, value
-    )
-
-
-def number_at(data: Any, path: FieldPath) -> float | None:
-    """The number at a path in the data of an event, or None if there is none. See `number_in`."""
-    return number_in(value_at(data, path))
-
-
 def value_at(data: Any, path: FieldPath) -> Any:
     """Return the value at `path` in an event's data, or None if there is none.
 

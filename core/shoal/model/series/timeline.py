@@ -73,29 +73,27 @@ class Timeline:
         self.events_from_us: float = -math.inf
         """No event of the series is earlier. `series` sets this before it takes the first roll-up."""
 
-    def add(self, summaries: Iterable[Summary]) -> None:
-        """Add summaries that each lie within one interval. They do not count towards an increase."""
-        for summary in summaries:
-            self._add(summary.last.clock_us, summary)
-
     def series(
         self,
         rolled_up: Iterable[RolledUp],
         cached: Sequence[Cached],
-        loose: Sequence[Values],
+        loose: Iterable[Values],
         *,
         sampled: bool,
     ) -> Series:
         """Add these values, and return the result. For an increase, `rolled_up` must be sorted by `first_us`."""
         for blocks, load in cached:
-            self.add(blocks.summaries(self.intervals, load))
+            self._add_all(blocks.summaries(self.intervals, load))
+        firsts_us = [*chain.from_iterable(each.blocks.first_us[:1] for each in cached)]
+        kept = []
         for values in loose:
-            self.add(values.summaries(self.intervals))
-        firsts_us = chain(*(each.blocks.first_us[:1] for each in cached), *(each.times_us for each in loose))
+            self._add_all(values.summaries(self.intervals))
+            firsts_us += values.times_us[:1]
+            if self._query.increase and values.values:  # Only an increase needs all readings at once.
+                kept.append(Cached(Blocks.of([values]), [values].__getitem__))
         self.events_from_us = min(firsts_us, default=math.inf)
         placed = filter(None, map(self._place, rolled_up))
         if self._query.increase and not sampled:
-            kept = (Cached(Blocks.of([each]), [each].__getitem__) for each in loose if each.values)
             sources = (
                 (_Readings(each.first_us, each.summary.last, each.run, None) for each in placed),
                 *map(self._readings, chain(cached, kept)),
@@ -120,6 +118,10 @@ class Timeline:
         if not self._interval.has(time_us):
             self._interval = self.intervals.around(max(time_us, self.intervals.span.since_us))
         return self._interval
+
+    def _add_all(self, summaries: Iterable[Summary]) -> None:
+        for summary in summaries:
+            self._add(summary.last.clock_us, summary)
 
     def _add(self, time_us: int, summary: Summary) -> None:
         start_us = self.around(time_us).since_us

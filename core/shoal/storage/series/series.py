@@ -1,13 +1,11 @@
 """Computes a time series.
 
-SQLite aggregates the stored JSON events. Python aggregates CBOR events, and the newest events, which are still in
-memory.
+SQLite extracts the fields, and `Timeline` aggregates them.
 """
 
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Iterator
 from itertools import chain, islice, product
 from typing import Any, Final, NamedTuple
@@ -18,19 +16,13 @@ from shoal.model.rows import CONTENT_TYPE, DATA, POSITION
 from shoal.model.series.blocks import Values, sorted_values
 from shoal.model.series.series import (
     FIELD_BYTES,
-    NUMBER_CHARACTERS,
-    STATE_CHARACTERS,
     FieldPath,
     Fields,
-    Intervals,
     Series,
     SeriesQuery,
-    Summary,
-    Value,
     interpretations,
     is_index,
     numeric_fields,
-    summary_of,
     value_at,
 )
 from shoal.model.time.timestamps import ALWAYS, Span, happened
@@ -40,13 +32,13 @@ from shoal.storage.series.series_roll_ups import RollUpReader, without_removed
 from shoal.store.common.ports import ScanView
 from shoal.types import CBOR, decode_payload
 
-_INFINITY: Final = "9e999"
 SUGGESTED_FIELDS: Final = 20
 SUGGESTING_BYTES: Final = 64 * 1024
 """The largest payload that is searched for field names to suggest when a series is empty.
 
 A larger payload would take too long to search.
 """
+BATCH_EVENTS: Final = 8_192
 BATCH_BYTES: Final = 4 * 1024 * 1024
 _NESTED_CHARACTERS: Final = 512
 """The length limit for JSON arrays and objects that the series query returns.
@@ -77,17 +69,12 @@ def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> S
     timeline = roll_ups.timeline(_span(connection, events, view, query, roll_ups))
     if query.span(ALWAYS).has(until_us := timeline.intervals.span.until_us):
         arguments["until_us"] = until_us
-    loose = [tail_values(view, query.fields)]
-    if query.every is None and not query.increase:
-        timeline.add(_grouped_json(connection, events, query.fields, timeline.intervals))
-        timeline.add(_decoded(connection, events, query.fields))
-    else:
-        # SQL knows neither the calendar nor the rule of a counter.
-        for batch in _batches(connection, sorted(positions)):
-            read, _ = read_fields(
-                connection, condition, arguments | {"positions": json.dumps(batch)}, query.fields
-            )
-            loose.append(sorted_values(read, states=query.fields.states))
+
+    def values_of(batch: list[int]) -> Values:
+        read, _ = read_fields(connection, condition, arguments, batch, query.fields)
+        return sorted_values(read, states=query.fields.states)
+
+    loose = chain([tail_values(view, query.fields)], map(values_of, _batches(connection, sorted(positions))))
     found = roll_ups.completed(timeline.series(roll_ups.parts(timeline), (), loose, sampled=sampled))
     if found.points or found.roll_up_us:
         return found
@@ -96,7 +83,7 @@ def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> S
 
 def _batches(connection: apsw.Connection, positions: list[int]) -> Iterator[list[int]]:
     """Divide events into batches whose fields are small enough to hold in memory."""
-    if len(positions) > 1 and cost_of(connection, positions) > BATCH_BYTES:
+    if len(positions) > BATCH_EVENTS or (len(positions) > 1 and cost_of(connection, positions) > BATCH_BYTES):
         yield from _batches(connection, positions[: len(positions) // 2])
         yield from _batches(connection, positions[len(positions) // 2 :])
     else:
@@ -105,11 +92,14 @@ def _batches(connection: apsw.Connection, positions: list[int]) -> Iterator[list
 
 def tail_values(view: ScanView, fields: Fields) -> Values:
     """Return the values of the recent events that are only in memory."""
-    found = (
-        summary_of(decode_payload(row[DATA], row[CONTENT_TYPE]), fields, happened(row), row[POSITION])
-        for row in view.tail
-    )
-    return Values.of(filter(None, found))
+    columns: tuple[list[Any], ...] = [], [], []
+    for row in view.tail:
+        data = decode_payload(row[DATA], row[CONTENT_TYPE])
+        for column, path in zip(columns, fields[:3], strict=True):
+            if path is not None:
+                column.append(value_at(data, path))
+    found = Values([*map(happened, view.tail)], [row[POSITION] for row in view.tail], *columns)
+    return sorted_values(found, states=fields.states)
 
 
 def _explained(
@@ -143,67 +133,17 @@ def _span(
     return Span(min(times, default=0), max(times, default=0))
 
 
-def _decoded(connection: apsw.Connection, events: _Events, fields: Fields) -> Iterator[Summary]:
-    """Decode the events in CBOR, which SQL cannot aggregate, and yield a one-event summary for each."""
-    stored = connection.execute(
-        f"SELECT e.data, e.content_type, {events.time}, e.position FROM {events.source} "  # noqa: S608 - constants
-        f"AND e.content_type = '{CBOR}'",
-        events.arguments,
-    )
-    for data, content_type, clock_us, position in stored:
-        summary = summary_of(decode_payload(data, content_type), fields, clock_us, position)
-        if summary is not None:
-            yield summary
-
-
-def _grouped_json(
-    connection: apsw.Connection, events: _Events, fields: Fields, intervals: Intervals
-) -> Iterator[Summary]:
-    """Yield one summary per time interval of the events with JSON data, computed in SQLite."""
-    named = {"value": fields.value, "minimum": fields.minimum, "maximum": fields.maximum}
-    value_in = _state_in if fields.states else _number_in
-    paths = {name: json_paths(name, path) for name, path in named.items()}
-    texts = ", ".join(f"{text_at(each)} AS {name}" for name, each in paths.items())
-    numbers = ", ".join(f"{value_in(name)} AS {name}" for name in paths)
-    # OFFSET keeps SQLite from merging the subqueries, which would repeat the JSON extraction at each use of a value.
-    # SQL's max() cannot compare tuples, so the `last` column encodes (time, position, value) as sortable text.
-    sql = f"""
-        WITH texts AS (
-            SELECT {events.time} - :start_us AS offset_us, e.position, {texts}
-            FROM {events.source} AND e.content_type IS NULL LIMIT -1 OFFSET 0
-        ), numbers AS (SELECT offset_us, position, {numbers} FROM texts LIMIT -1 OFFSET 0)
-        SELECT min(ifnull(minimum, value)), max(ifnull(maximum, value)), count(*), total(value),
-            max(printf('%019d %019d %s', offset_us, position, {"value" if fields.states else "quote(value)"}))
-        FROM numbers WHERE value IS NOT NULL GROUP BY min(offset_us / :length_us, :points - 1)
-    """  # noqa: S608 - constants
-    start_us = intervals.whole.since_us
-    arguments = events.arguments | {
-        "start_us": start_us,
-        "length_us": intervals.length_us,
-        "points": intervals.points,
-    }
-    for each in paths.values():
-        arguments |= each
-    for minimum, maximum, count, total, last in connection.execute(sql, arguments):
-        offset_us, position, text = last.split(" ", 2)
-        value = Value(start_us + int(offset_us), int(position), text if fields.states else float(text))
-        # SQLite returns NULL instead of NaN, which a sum can become after an overflow.
-        yield Summary(
-            minimum, maximum, value, count, 0.0 if fields.states else math.nan if total is None else total
-        )
-
-
 def read_fields(
-    connection: apsw.Connection, condition: str, arguments: dict[str, Any], fields: Fields
+    connection: apsw.Connection, condition: str, arguments: dict[str, Any], listed: list[int], fields: Fields
 ) -> tuple[Values, dict[str, int]]:
-    """Read the raw values of `fields` from the selected events, in no particular order.
+    """Read the raw values of `fields` from the `listed` events that meet `condition`, in no particular order.
 
     Also return the lowest selected version of each stream.
     """
     named = {"value": fields.value, "minimum": fields.minimum, "maximum": fields.maximum}
-    paths = {name: json_paths(name, path) for name, path in named.items() if path is not None}
+    paths = {name: _json_paths(name, path) for name, path in named.items() if path is not None}
     texts = ", ".join(
-        f"iif(e.content_type IS NULL, {text_at(each)}, NULL) AS {name}" for name, each in paths.items()
+        f"iif(e.content_type IS NULL, {_text_at(each)}, NULL) AS {name}" for name, each in paths.items()
     )
     lists = ", ".join(
         f"'[' || ifnull(group_concat(iif({name} IS NULL OR ({name} GLOB '[[{{]*' "
@@ -221,6 +161,7 @@ def read_fields(
             json_group_array(position) FILTER (WHERE content_type = '{CBOR}'), {lists}
         FROM found
     """  # noqa: S608 - constants
+    arguments = arguments | {"positions": json.dumps(listed)}
     row = connection.execute(sql, arguments | dict(chain.from_iterable(map(dict.items, paths.values())))).get
     versions, times_us, positions, in_cbor = map(json.loads, row[:4])
     columns = dict(zip(paths, map(_parsed, row[4:]), strict=True))
@@ -239,13 +180,11 @@ def _parsed(text: str) -> list[Any]:
     return [value_at(item, ()) for item in items] if "{" in text else items
 
 
-def json_paths(name: str, path: FieldPath | None) -> dict[str, str]:
+def _json_paths(name: str, path: FieldPath) -> dict[str, str]:
     """Return the possible SQLite JSON paths for `path`, as named SQL arguments.
 
     There can be several, because a number in `path` may be an object key or an array index.
     """
-    if path is None:
-        return {}
     tried = chain.from_iterable(product(*map(_json_steps, steps)) for steps in interpretations(path))
     return {f"{name}_{index}": "$" + "".join(each) for index, each in enumerate(tried)}
 
@@ -254,56 +193,7 @@ def _json_steps(step: str) -> tuple[str, ...]:
     return (f'."{step}"', f"[{step}]") if is_index(step) else (f".{json.dumps(step)}",)
 
 
-def text_at(paths: dict[str, str]) -> str:
+def _text_at(paths: dict[str, str]) -> str:
     """Return SQL for the JSON text at the first of the paths that exists in an event's data."""
     tried = ", ".join(f"nullif(CAST(e.data AS TEXT) -> :{name}, 'null')" for name in paths)
-    return f"coalesce({tried}, NULL)" if paths else "NULL"
-
-
-def _state_in(text: str) -> str:
-    """Return SQL that converts the JSON expression `text` to a text value such as `ON`, or to NULL.
-
-    This is the SQL equivalent of `state_in`.
-    """
-    plain = f"iif({text} >= '{{' AND json_remove({text}, '$.$sum') = '{{}}', {text} -> '$.$sum', {text})"
-    return (
-        f"(SELECT CASE WHEN plain IN ('true', 'false') THEN plain WHEN plain < '#' "  # noqa: S608 - constants
-        f"AND length(plain ->> '$') BETWEEN 1 AND {STATE_CHARACTERS} AND NOT instr(plain ->> '$', char(0)) "
-        f"THEN plain ->> '$' END FROM (SELECT {plain} AS plain))"
-    )
-
-
-def _number_in(text: str) -> str:
-    """Return SQL that converts the JSON expression `text` to a number, as `number_at` does.
-
-    The JSON may be a plain value, or an increment `{"$sum": n}`, which yields n. The SQL yields NULL if the value does
-    not represent a number.
-    """
-    summed = f"({text} -> '$.$sum')"
-    number = (
-        f"CASE WHEN {text} < '{{' THEN {_digits(text)} "
-        f"WHEN {summed} IS NOT NULL AND json_remove({text}, '$.$sum') = '{{}}' THEN {_digits(summed)} END"
-    )
-    return f"nullif(nullif(CAST({number} AS REAL), {_INFINITY}), -{_INFINITY})"
-
-
-def _digits(text: str) -> str:
-    """Return SQL that extracts the numeric text from the JSON expression `text`, or yields NULL if there is none.
-
-    Numbers, booleans and numeric strings are accepted, as in `shoal.model.series.series.number_in`.
-    """
-    # Match decimals with GLOB, because SQLite has no regular expressions and a Python function would acquire the GIL
-    # for each row.
-    decimal = (
-        "(ltrim(word, '+-') GLOB '[0-9]*' OR ltrim(word, '+-') GLOB '.[0-9]*') AND word GLOB '*[0-9.]' "
-        "AND word NOT GLOB '*[^0-9.eE+-]*' AND word NOT GLOB '*[^eE][+-]*' "
-        "AND word NOT GLOB '*[.eE]*.*' AND word NOT GLOB '*[eE]*[eE]*'"
-    )
-    # The first character gives the JSON type, and testing it is much faster than json_type(). Strings that contain NUL
-    # are rejected, because GLOB would ignore everything after the NUL.
-    return (
-        f"CASE WHEN {text} BETWEEN '-' AND ':' THEN {text} WHEN {text} = 'true' THEN 1 WHEN {text} = 'false' THEN 0 "  # noqa: S608 - constants
-        f"WHEN {text} < '#' AND length({text} ->> '$') <= {NUMBER_CHARACTERS} AND NOT instr({text}, '\\u0000') THEN "
-        f"(SELECT word FROM (SELECT trim({text} ->> '$', char(9, 10, 13, 32)) AS word LIMIT -1 OFFSET 0) "
-        f"WHERE {decimal}) END"
-    )
+    return f"coalesce({tried}, NULL)"

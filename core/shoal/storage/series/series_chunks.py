@@ -87,9 +87,7 @@ def read_chunk(connection: apsw.Connection, view: ScanView, query: SeriesQuery, 
     while len(positions) > 1 and (cost := cost_of(connection, positions)) > CHUNK_BYTES:
         positions, is_cut = positions[: max(1, int(0.9 * len(positions) * CHUNK_BYTES / cost))], True
     condition, arguments = matching(connection, view, query._replace(since_us=None, until_us=None))
-    found, versions = read_fields(
-        connection, condition, arguments | {"positions": json.dumps(positions)}, query.fields
-    )
+    found, versions = read_fields(connection, condition, arguments, positions, query.fields)
     values = sorted_values(found, states=query.fields.states)
     anchor = max(positions, default=0)
     chunk = Chunk(

@@ -18,10 +18,11 @@ from shoal.model.series.increase import Run
 from shoal.model.series.roll_ups import Reader, RollUp, check, column, field_names, intervals
 from shoal.model.series.roll_ups_fields import NUMBER_FIELDS
 from shoal.model.series.roll_ups_merge import REPORTED_FIELDS, drop_before, merge, touched
-from shoal.model.series.series import Fields, Summary, Value, field_path, summary_of
+from shoal.model.series.series import Fields, Summary, Value, field_path
 from shoal.model.time.timestamps import happened
 from shoal.types import decode_payload
 from tests.support.roll_up_events import HOUR_US, event, rolled_up
+from tests.support.series_oracle import summary_of
 
 PATHS = ["a", "b", "c", "n.x", "/n/x", "/n.x", "list.1", "0", "a.$sum", "/", "/s~1~0", "missing"]
 

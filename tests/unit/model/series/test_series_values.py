@@ -6,7 +6,8 @@ from decimal import Decimal
 
 import pytest
 
-from shoal.model.series.series import Summary, Value, field_path, number_at, number_in
+from shoal.model.series.series import Summary, Value, field_path, number_in
+from tests.support.series_oracle import number_at
 
 
 @pytest.mark.parametrize(
