@@ -87,6 +87,28 @@ def test_a_tile_leads_with_what_the_sensor_is_for(page, visit, store) -> None:
     check_view(page, "tiles")
 
 
+def test_only_the_tile_of_a_damaged_stream_says_so(page, visit, node, store_name) -> None:
+    def as_damaged(route) -> None:
+        document = route.fetch().json()
+        document["streams"][0] |= {"incomplete": "damaged", "fields": [], "epoch_us": 0, "first_epoch_us": 0}
+        route.fulfill(json=document)
+
+    record_rooms(node, store_name, 3)
+    page.route("**/latest?*", as_damaged)
+    visit("now")
+    expect(page.locator(".tile:visible")).to_have_count(3)
+    expect(page.get_by_text("Damaged events are left out")).to_be_visible()
+    page.unroute_all(behavior="wait")
+
+
+def test_a_chart_of_several_streams_names_the_damaged_one(page, visit, node, store_name) -> None:
+    record_rooms(node, store_name, 2)
+    page.route("**/series?*", lambda route: route.fulfill(json=route.fetch().json() | {"damaged": ["<b>"]}))
+    visit("chart?stream_pattern=*&field=celsius")
+    expect(page.get_by_text("Left out because of damage: <b>")).to_be_visible()
+    page.unroute_all(behavior="wait")
+
+
 def test_indexing_is_mentioned_once_until_it_ends(page, visit, node, store_name) -> None:
     def as_indexing(route) -> None:
         document = route.fetch().json()

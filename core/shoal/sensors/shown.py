@@ -59,6 +59,7 @@ class ShownStream(LatestStream, frozen=True, kw_only=True):
     `omitted_fields` appears if the list `fields` was shortened, and is the number of fields that it lacks. Ask with
     `stream` to get them all. `incomplete` appears if the stream may have further fields: it is `indexing` while the
     node still reads the stream's older events, and `too_many_fields` if there are more than the node keeps track of.
+    It is `damaged` if events were left out because of damage. If no recent event can be read, the times are 0.
     """
 
     fields: list[ShownField]  # type: ignore[assignment]  # the list is never changed

@@ -15,6 +15,10 @@ import apsw
 from shoal.model.reads.query import BOARD_READINGS, BOARD_STREAMS, hides_board_readings, items_of, scope_of
 from shoal.model.rows import POSITION, Row
 from shoal.model.time.timestamps import Span, span_of
+from shoal.storage.extents import (
+    about_stream,
+    reads,
+)
 from shoal.storage.tables.time_index import CLOCK_US, HAPPENED_US, has_times
 from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds, ScanView
@@ -158,6 +162,7 @@ def select(
     return f"{sql} ORDER BY {driver} {in_order(bounds)} LIMIT ?", (*arguments, *extra, bounds.limit)
 
 
+@reads(about_stream)
 def version_after(connection: apsw.Connection, stream_id: str, position: int) -> int | None:
     """Return the version of the stream's first event after `position`, or None if the stream is unknown.
 

@@ -105,6 +105,16 @@ async def test_a_late_value_becomes_the_latest_when_the_newer_ones_are_removed(t
         assert values(await newest(node)) == {"rare": 2, "n": 0}
 
 
+async def test_a_time_correction_reaches_the_cached_time_of_a_rare_field(tmp_path: Path) -> None:
+    async with opened(small(tmp_path)) as node:
+        await record(node, {"rare": 1}, *[{"n": 0}] * 40)
+        await commit(node)
+        before = {each.field: each.epoch_us for each in (await newest(node)).fields}
+        await node.store("main").corrections.add(Correction("boot", 1, 41, -(10**9)))
+        await commit(node)
+        assert {each.field: each.epoch_us + 10**9 for each in (await newest(node)).fields} == before
+
+
 async def test_an_erasure_removes_the_cached_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(erasure, "GATHER_S", 0.01)
     async with opened(small(tmp_path)) as node:

@@ -14,10 +14,13 @@ import msgspec
 from shoal.errors import InvalidRequest
 from shoal.model.series.field_index import LEAVES, FieldIndex, FieldKey, Sample
 from shoal.model.series.series import FieldPath, field_name, field_path, is_index, leaves, number_in, state_in
+from shoal.types import timestamp
 
 _DAY_US: Final = 86_400_000_000
 _STATE_WORDS: Final = frozenset({"on", "off", "open", "closed", "online", "offline", "true", "false"})
 _ID_OR_TIME: Final = re.compile(r"\d\d")
+
+Incomplete = Literal["indexing", "too_many_fields", "damaged"]
 
 
 class StreamSearch(NamedTuple):
@@ -59,7 +62,12 @@ class LatestStream(msgspec.Struct, frozen=True):
     fields: list[LatestField]
     sampled: bool = False
     lost: int | msgspec.UnsetType = msgspec.UNSET
-    incomplete: Literal["indexing", "too_many_fields"] | msgspec.UnsetType = msgspec.UNSET
+    incomplete: Incomplete | msgspec.UnsetType = msgspec.UNSET
+
+
+def unreadable_stream(stream_id: str, version: int) -> LatestStream:
+    """Return a stream whose newest events are damaged, so that neither values nor times are known."""
+    return LatestStream(stream_id, version, timestamp(0), 0, 0, [], incomplete="damaged")
 
 
 def latest_fields(

@@ -28,7 +28,7 @@ from shoal.errors import DatabaseCorrupt, NotFound, ShoalError, ShuttingDown, Ti
 from shoal.model.machine.sizes import row_bytes
 from shoal.storage.disk.workers import Submits, Worker, run_job
 from shoal.storage.engine.damage import Damage, Kind, is_corrupt
-from shoal.storage.engine.damaged_reads import OF_VERSIONS, Part, Unreadable, read_checked
+from shoal.storage.engine.damaged_reads import Part, Unreadable, read_checked
 from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.soundness import Misleading
 from shoal.storage.engine.sql_view import fetch_one
@@ -146,10 +146,7 @@ class StoreReaders:
                 return await _charged(self._run, self._checked(query), tried)
             except DatabaseCorrupt as error:
                 bounds = _bounds_in(tried)
-                if (
-                    bounds is None
-                    or (shorter := _before_damage(bounds, error, of_versions=query in OF_VERSIONS)) is None
-                ):
+                if bounds is None or (shorter := _before_damage(bounds, error)) is None:
                     raise
                 tried = [shorter if each is bounds else each for each in tried]
 
@@ -354,12 +351,13 @@ def _bounds_in(arguments: Sequence[Any]) -> Bounds | None:
     return next((each for each in arguments if isinstance(each, Bounds)), None)
 
 
-def _before_damage(bounds: Bounds, error: DatabaseCorrupt, *, of_versions: bool) -> Bounds | None:
+def _before_damage(bounds: Bounds, error: DatabaseCorrupt) -> Bounds | None:
     """Return narrower bounds with which a failed read may end before the damage, or None if it is to fail."""
     if not bounds.until_damage:
         return None
     first = error.facts.get("first_position", 0)
-    if not of_versions and bounds.low < first <= bounds.high:
+    # A read of one stream is limited by versions, and would take lower bounds for the stream's end.
+    if "stream_id" not in error.facts and bounds.low < first <= bounds.high:
         return bounds._replace(high=first - 1)
     # Even a read that ends before the damage may look at the following row, unless its limit is reached.
     return bounds._replace(limit=bounds.limit // 2) if bounds.limit > 1 else None

@@ -9,6 +9,10 @@ from shoal.model.machine.stored_ids import StoredId
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.storage.engine.soundness import check_head
 from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.extents import (
+    Extent,
+    reads,
+)
 from shoal.storage.queries import queries
 from shoal.store.common.ports import Need, ReadSet
 from shoal.types import MAX_VERSION, Query
@@ -57,6 +61,12 @@ def _revision(connection: apsw.Connection, document_id: str) -> int:
     return max(queries.snapshot_sizes(connection, document_id), default=0)
 
 
+def _of_need(_found: ReadSet | None, need: Need) -> Extent:
+    streams = {*need.heads, *need.ids}
+    return Extent(streams.pop() if len(streams) == 1 else None)
+
+
+@reads(_of_need)
 def fetch_one(connection: apsw.Connection, need: Need) -> ReadSet:
     """Read the data that `need` lists from one store. `connection` must give all reads the same consistent view."""
     found = ReadSet()

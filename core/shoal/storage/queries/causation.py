@@ -15,12 +15,30 @@ import apsw
 from shoal.base.ids import pack
 from shoal.model.reads.related_ids import related_ids
 from shoal.model.rows import EVENT_ID, METADATA, METADATA_TYPE, POSITION, STREAM_ID, Row
+from shoal.storage.extents import (
+    Extent,
+    no_payloads,
+    only_sound,
+    reads,
+    sound_rows,
+)
 from shoal.storage.filters import JOINS, READABLE, VISIBLE, fields, visible_arguments
 from shoal.storage.queries.placeholders import placeholders_in
 from shoal.storage.tables.related_index import index_key, unindexed_through
 from shoal.store.common.ports import Bounds, ScanView
 
 _BUCKETS: Final = 16_384
+
+
+@reads(no_payloads)
+def _search(connection: apsw.Connection, sql: str, bindings: Any) -> apsw.Cursor:
+    """Run a statement that only finds the positions of events, which `sound_rows` then reads."""
+    return connection.execute(sql, bindings)
+
+
+@reads(lambda found, *_: Extent(rows=found or ()))
+def _placeholders(connection: apsw.Connection, view: ScanView, bounds: Bounds) -> list[Row]:
+    return [*placeholders_in(connection, view, bounds)]
 
 
 class StoreLookups:
@@ -30,8 +48,9 @@ class StoreLookups:
     """
 
     def __init__(self, connection: apsw.Connection, view: ScanView) -> None:
-        self._execute = connection.execute
-        self._placeholders = partial(placeholders_in, connection, view)
+        self._execute = partial(_search, connection)
+        self._rows = partial(sound_rows, connection)
+        self._placeholders = partial(_placeholders, connection, view)
         self._base = view.base
         self._visible = visible_arguments(view) | {"base": view.base}
         self._unindexed = min(unindexed_through(connection), view.base)
@@ -55,7 +74,7 @@ class StoreLookups:
             "AND e.event_id = :id" if stream_id is None else "AND e.event_id = :id AND s.name = :stream"
         )
         arguments = self._visible | {"id": packed, "stream": stream_id}
-        rows: list[Any] = self._execute(f"{self._select} {condition} LIMIT 2", arguments).fetchall()
+        rows = self._rows(f"{self._select} {condition} LIMIT 2", arguments)
         self._last_found = {row[POSITION]: row for row in rows}  # saves `row_at` a statement
         stored = [*self._last_found]
         if len(stored) > 1:
@@ -76,17 +95,16 @@ class StoreLookups:
 
     def placeholders(self, low: int, high: int, count: int) -> list[Row]:
         """Return the first `count` placeholders of lost events from position `low` to `high`."""
-        return [*self._placeholders(Bounds(low, high, "forward", count, 0))]
+        return self._placeholders(Bounds(low, high, "forward", count, 0))
 
     def _rows_at(self, positions: Iterable[int]) -> Iterator[Row]:
         for position in positions:
             if position in self._tail:
                 yield self._tail[position]
             else:
-                rows: list[Any] = self._execute(
-                    f"{self._select} AND e.position = :at", self._visible | {"at": position}
-                ).fetchall()
-                yield from rows
+                yield from [
+                    *self._rows(f"{self._select} AND e.position = :at", self._visible | {"at": position})
+                ]
 
     def _candidates(self, key: str, value: str, low: int, high: int) -> Iterator[int]:
         others = [at for at in self._not_indexed.get(hash((key, value)) % _BUCKETS, ()) if low <= at <= high]
@@ -116,6 +134,7 @@ class StoreLookups:
         return buckets
 
 
+@reads(only_sound)
 def causation_lookups(connection: apsw.Connection, view: ScanView) -> StoreLookups:
     """Return the lookups by event id and by related id. They are valid until the query ends."""
     return StoreLookups(connection, view)

@@ -8,6 +8,11 @@ from typing import Final
 
 import apsw
 
+from shoal.storage.extents import (
+    no_payloads,
+    reads,
+)
+
 _COUNTS: Final = """
     SELECT count(*), ifnull(sum(version + 1 - visible_from), 0) FROM stream
     WHERE version >= visible_from AND NOT tombstoned AND substr(name, 1, 1) <> '$'
@@ -15,6 +20,7 @@ _COUNTS: Final = """
 """
 
 
+@reads(no_payloads)
 def count_readable(connection: apsw.Connection, without: Sequence[str]) -> tuple[int, int]:
     """Return the numbers of readable streams and of their events, without system streams and those in `without`."""
     streams, events = connection.execute(_COUNTS, (json.dumps(without),)).get

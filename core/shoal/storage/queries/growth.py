@@ -9,6 +9,10 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from shoal.model.machine.sizes import EVENT_ROW_BYTES
+from shoal.storage.extents import (
+    no_payloads,
+    reads,
+)
 
 LARGE_BYTES: Final = 4096
 """A stream with events of this size can fill a disk although it has too few of them to appear in a sample."""
@@ -62,6 +66,7 @@ class LargeStream(NamedTuple):
     is_cut: bool
 
 
+@reads(no_payloads)
 def sample_events(
     connection: apsw.Connection, groups: Sequence[Sequence[int]]
 ) -> list[list[SampledEvent | None]]:
@@ -82,6 +87,7 @@ def sample_events(
     return [[sampled(position) for position in group] for group in groups]
 
 
+@reads(no_payloads)
 def large_streams(connection: apsw.Connection, heads: Sequence[tuple[int, int]]) -> list[LargeStream]:
     """Count the events of streams whose last event is large. `heads` pairs times with the store's last position."""
     found, since = [], min(head for _, head in heads)

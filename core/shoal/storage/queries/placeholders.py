@@ -20,6 +20,10 @@ import apsw
 from shoal.model.lost import LOST_STREAM, LOST_TYPE
 from shoal.model.reads.query import scope_of, scoped
 from shoal.model.rows import POSITION, Row
+from shoal.storage.extents import (
+    no_payloads,
+    reads,
+)
 from shoal.storage.filters import JOINS, READABLE, VISIBLE, fields, glob, globs, in_order
 from shoal.store.common.ports import Bounds, ScanView
 from shoal.types import LOST_MARK, MAX_VERSION, EventFilter
@@ -96,6 +100,7 @@ def placeholders_in(connection: apsw.Connection, view: ScanView, bounds: Bounds)
     return placeholders(connection, _selection_of(view), bounds, view.hidden)
 
 
+@reads(no_payloads)
 def count_placeholders(
     connection: apsw.Connection, view: ScanView, stream_id: str | None, pattern: str | None
 ) -> int:

@@ -13,6 +13,10 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from shoal.model.reads.query import scope_of
+from shoal.storage.extents import (
+    no_payloads,
+    reads,
+)
 from shoal.storage.filters import glob
 from shoal.storage.queries.placeholders import has_placeholders
 from shoal.store.common.ports import Bounds
@@ -65,6 +69,7 @@ def places_of(connection: apsw.Connection, selection: EventFilter, bounds: Bound
         return everywhere
 
 
+@reads(no_payloads)
 def first_possible(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> int:
     """Return the first position of a forward read that can match `selection`, or the position after `bounds`."""
     if has_placeholders(connection):  # a lost event could have been in any stream

@@ -24,6 +24,15 @@ from shoal.model.machine.stored_ids import StoredId, stored_id_of
 from shoal.model.reads.query import items_of, scope_of
 from shoal.model.rows import EVENT_ID, POSITION, STREAM_ID, VERSION, Row
 from shoal.model.time.timestamps import Span, span_of
+from shoal.storage.extents import (
+    Extent,
+    about_stream,
+    no_payloads,
+    only_sound,
+    reads,
+    search,
+    sound_rows,
+)
 from shoal.storage.filters import (
     JOINS,
     READABLE,
@@ -83,6 +92,7 @@ PAYLOAD_BYTES = 2_048
 """The largest payload that `joined_payloads` includes. This bounds the size of the concatenated result."""
 
 
+@reads(about_stream)
 def head(connection: apsw.Connection, stream_id: str) -> Head | None:
     """Return a stream's head as stored in the file, or None if the stream is unknown."""
     found = connection.execute(
@@ -109,6 +119,7 @@ def greatest_uuid(connection: apsw.Connection) -> bytes:
     return found if isinstance(found, bytes) else b""
 
 
+@reads(only_sound)
 def stored_ids(
     connection: apsw.Connection, stream_id: str, event_ids: Sequence[bytes | str]
 ) -> dict[bytes | str, StoredId]:
@@ -122,7 +133,8 @@ def stored_ids(
         some = event_ids[start : start + IDS_AT_ONCE]
         # Pad with NULL to a power of two, so that a few prepared statements cover every count.
         size = 1 << (len(some) - 1).bit_length()
-        rows = connection.execute(
+        rows = sound_rows(
+            connection,
             f"SELECT ?, {fields(connection)} FROM event e INDEXED BY event_by_id JOIN type t ON t.id = e.type "  # noqa: S608
             f"WHERE e.stream=? AND e.event_id IN ({','.join('?' * size)})",
             (stream_id, number, *some, *[None] * (size - len(some))),
@@ -157,6 +169,14 @@ def streams_that_may_have(
     return found
 
 
+def _page_of_stream(rows: list[Row] | None, stream_id: str, low: int, high: int, bounds: Bounds) -> Extent:
+    backward = bounds.direction == "backward"
+    if rows:
+        low, high = (rows[-1][VERSION], high) if backward else (low, rows[-1][VERSION])
+    return Extent(stream_id, (low, high), backward=backward, rows=rows or ())
+
+
+@reads(_page_of_stream)
 def stream_rows(
     connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds
 ) -> list[Row]:
@@ -178,6 +198,22 @@ def _stream_rows(
     return take(rows, bounds.max_bytes)
 
 
+def _page_within(
+    found: tuple[list[Row], int | None] | None,
+    stream_id: str,
+    low: int,
+    high: int,
+    bounds: Bounds,
+    span: Span,
+) -> Extent:
+    rows, following = found or ([], None)
+    backward = bounds.direction == "backward"
+    if following is not None:
+        low, high = (following + 1, high) if backward else (low, following - 1)
+    return Extent(stream_id, (low, high), span=span, backward=backward, rows=rows)
+
+
+@reads(_page_within)
 def stream_rows_within(
     connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds, span: Span
 ) -> tuple[list[Row], int | None]:
@@ -209,7 +245,7 @@ def stream_rows_within(
 
     rows, reached = read_within(connection, span, bounds, read)
     if has_placeholders(connection):
-        part = _searched(bounds, reached)
+        part = bounds.through(reached)
         lost = placeholders(connection, EventFilter(system=True), part, stream_id=stream_id)
         rows, reached = page_of(
             merged(rows, (row for row in lost if low <= row[VERSION] <= high), part), part
@@ -220,6 +256,7 @@ def stream_rows_within(
     return rows, following if low <= following <= high else None
 
 
+@reads(lambda _, stream_id, low, high, span: Extent(stream_id, (low, high), span=span))
 def joined_payloads(
     connection: apsw.Connection, stream_id: str, low: int, high: int, span: Span | None
 ) -> list[bytes] | None:
@@ -242,6 +279,7 @@ def joined_payloads(
     return joined.split(b"\0") if count == high - low + 1 else None
 
 
+@reads(lambda _, stream_id, low, high: Extent(stream_id, (low, high)))
 def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) -> Removable:
     """Summarise a stream's events with versions `low` to `high`, before they are removed.
 
@@ -272,6 +310,7 @@ def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) 
     return Removable(sum(size for *_, size in types), removed)
 
 
+@reads(lambda found, selection, bounds: search(found, bounds, span_of(selection)))
 def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
     """Return the matching readable events in the requested order, and the last position that was scanned.
 
@@ -284,13 +323,8 @@ def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Boun
     )
     if not has_placeholders(connection):
         return rows, reached
-    part = _searched(bounds, reached)
+    part = bounds.through(reached)
     return page_of(merged(rows, placeholders(connection, selection, part), part), part)
-
-
-def _searched(bounds: Bounds, reached: int) -> Bounds:
-    """Return the part of `bounds` that a read has covered when it stops at the position `reached`."""
-    return bounds._replace(low=reached) if bounds.direction == "backward" else bounds._replace(high=reached)
 
 
 def _rows_in(
@@ -345,6 +379,7 @@ def _event_rows(
     return page_of(rows, bounds)
 
 
+@reads(lambda hit, _query, low, high, *_: Extent(positions=(low, hit.position if hit else high)))
 def first_match(
     connection: apsw.Connection,
     query: Query,
@@ -420,6 +455,7 @@ def _first_in(
     return best
 
 
+@reads(lambda found, *_: Extent(rows=found or ()))
 def events_of_id(
     connection: apsw.Connection, event_id: bytes | str, stream_id: str | None, patterns: Sequence[str] = ()
 ) -> list[Row]:
@@ -439,6 +475,7 @@ def events_of_id(
     return found
 
 
+@reads(no_payloads)
 def streams(
     connection: apsw.Connection,
     prefix: str,
@@ -464,6 +501,7 @@ def streams(
     return [StreamInfo(name, version) for name, version in rows]
 
 
+@reads(lambda found, stream_id, *_, **__: Extent(stream_id, snapshots=found or ()))
 def snapshots(
     connection: apsw.Connection,
     stream_id: str,
@@ -487,6 +525,7 @@ def snapshots(
     return [Snapshot(*row) for row in connection.execute(sql, arguments)]
 
 
+@reads(about_stream)
 def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int]:
     """Map the version of each of the stream's current snapshots to its size, in ascending order.
 
@@ -503,6 +542,7 @@ def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int
     return dict(rows)
 
 
+@reads(lambda found, stream_id, _: Extent(stream_id, snapshots=[found] if found else ()))
 def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) -> Snapshot | None:
     """Return the latest usable snapshot of the stream whose version is at most `last`.
 
@@ -521,6 +561,7 @@ def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) ->
     return None if row is None else Snapshot(*row)
 
 
+@reads(lambda found, *_: Extent(rows=[each[0] for each in found[0]] if found else ()))
 def parked_rows(
     connection: apsw.Connection, name: str, after: int, count: int, max_bytes: int
 ) -> tuple[list[tuple[Row, str, int, bool]], bool]:
@@ -540,6 +581,7 @@ def parked_rows(
     return parked, full or len(taken) == count
 
 
+@reads(no_payloads)
 def parked_positions(
     connection: apsw.Connection, name: str, after: int, count: int, through: int = MAX_VERSION
 ) -> list[int]:
@@ -547,6 +589,7 @@ def parked_positions(
     return [*parked_in_range(connection, name, after, through, count)]
 
 
+@reads(no_payloads)
 def parked_in_range(
     connection: apsw.Connection, name: str, after: int, through: int, count: int
 ) -> dict[int, str]:
@@ -562,6 +605,7 @@ def parked_in_range(
     return dict(rows)
 
 
+@reads(no_payloads)
 def parked_before(connection: apsw.Connection, name: str, position: int) -> int | None:
     """Return the position of the earliest parked event in the same stream as the parked event at `position`.
 
@@ -575,6 +619,7 @@ def parked_before(connection: apsw.Connection, name: str, position: int) -> int 
     return first
 
 
+@reads(no_payloads)
 def replaying(connection: apsw.Connection, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
     """Return the parked events after position `after` that are being replayed, as (position, stream, failure count)."""
     rows: list[tuple[int, str, int]] = [
@@ -587,11 +632,13 @@ def replaying(connection: apsw.Connection, name: str, after: int, count: int) ->
     return rows
 
 
+@reads(no_payloads)
 def parked_count(connection: apsw.Connection, name: str) -> int:
     """How many events a subscription has parked."""
     return int(connection.execute("SELECT count(*) FROM parked WHERE subscription = ?", (name,)).get)
 
 
+@reads(no_payloads)
 def parked_below(connection: apsw.Connection, name: str, stream_id: str, end: int) -> int:
     """Count the events of a stream, with versions below `end`, that the subscription `name` has parked."""
     count: int = connection.execute(
@@ -602,12 +649,14 @@ def parked_below(connection: apsw.Connection, name: str, stream_id: str, end: in
     return count
 
 
+@reads(no_payloads)
 def parked_streams(connection: apsw.Connection, name: str) -> dict[str, int]:
     """Map each stream to the number of its events that subscription `name` has parked."""
     rows = connection.execute("SELECT stream FROM parked WHERE subscription = ?", (name,))
     return Counter(stream for (stream,) in rows)
 
 
+@reads(lambda found, *_: Extent(rows=found[0] if found else ()))
 def events_at(
     connection: apsw.Connection, positions: Iterable[int], max_bytes: int
 ) -> tuple[list[Row], int | None]:
@@ -633,6 +682,7 @@ _NOT_HIDDEN = (
 )
 
 
+@reads(no_payloads)
 def matching_positions(
     connection: apsw.Connection, selector: Selector, bounds: Bounds, hidden: Mapping[str, int]
 ) -> list[int]:

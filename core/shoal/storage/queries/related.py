@@ -14,6 +14,11 @@ import apsw
 
 from shoal.model.reads.related_ids import KEYS
 from shoal.model.rows import METADATA, METADATA_TYPE, POSITION, Row
+from shoal.storage.extents import (
+    reads,
+    search,
+    sound_rows,
+)
 from shoal.storage.filters import (
     COST,
     JOINS,
@@ -38,6 +43,7 @@ _WITH_METADATA: Final = "e.position BETWEEN :low AND :high AND e.metadata IS NOT
 _IN_SCOPE: Final = f"(:globs = '[]' OR (SELECT {in_scope(':globs')} FROM stream s WHERE s.id = e.stream))"  # noqa: S608 - constants
 
 
+@reads(lambda found, _view, _relation, bounds: search(found, bounds))
 def related_rows(
     connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
 ) -> tuple[list[Row], int]:
@@ -65,13 +71,13 @@ def _indexed_rows(
 
     For a long id, the result may include unrelated rows.
     """
-    rows: Iterable[Row] = connection.execute(
+    return sound_rows(
+        connection,
         f"SELECT s.name, {fields(connection)} FROM related r CROSS JOIN event e ON e.position = r.position {JOINS} "  # noqa: S608 - constants
         f"WHERE r.id = :id AND r.position BETWEEN :low AND :high AND {VISIBLE} ORDER BY r.position {in_order(bounds)}",
         {"id": index_key(*relation), "low": bounds.low, "high": min(bounds.high, view.base)}
         | visible_arguments(view),
     )
-    return rows
 
 
 def _limited(connection: apsw.Connection, view: ScanView, bounds: Bounds) -> Bounds:
@@ -94,7 +100,8 @@ def _likely_rows(
     connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
 ) -> Iterable[Row]:
     """Return the rows whose metadata may match `relation`. CBOR metadata can give false positives."""
-    rows: Iterable[Row] = connection.execute(
+    return sound_rows(
+        connection,
         f"SELECT s.name, {fields(connection)} FROM event e NOT INDEXED {JOINS} WHERE {_WITH_METADATA} "  # noqa: S608 - constants
         f"AND CASE WHEN NOT {_IN_SCOPE} THEN 0 "
         "WHEN e.metadata_type IS NULL THEN CAST(e.metadata AS TEXT) ->> :key = :value "
@@ -103,7 +110,6 @@ def _likely_rows(
         | relation._asdict()
         | visible_arguments(view),
     )
-    return rows
 
 
 def _is_related(row: Row, relation: Relation) -> bool:

@@ -10,6 +10,10 @@ from typing import Final, NamedTuple
 import apsw
 
 from shoal.model.series.field_index import FieldIndex, Indexed, Sample
+from shoal.storage.extents import (
+    altered_ranges,
+    is_altered,
+)
 from shoal.storage.filters import happened_at, scalar
 from shoal.storage.tables.schema import CORRECTIONS
 from shoal.storage.tables.time_index import CLOCK_US
@@ -40,7 +44,7 @@ def update(
     for name, first, last, chain in _extents(connection, view, known):
         index = known[name]
         is_current = index and index.high <= last and (index.chain, index.corrections) == (chain, corrections)
-        if not (index and is_current and index.remove_before(first)):
+        if not (index and is_current and not _has_altered(index) and index.remove_before(first)):
             index = FieldIndex(first, last + 1, last, corrections=corrections)
         indexes[name], lasts[name] = index, last
     costs: Counter[str] = Counter()
@@ -53,6 +57,12 @@ def update(
         name: Indexed(index, costs[name], _gap(name, index, lasts[name]) is None)
         for name, index in indexes.items()
     }
+
+
+def _has_altered(index: FieldIndex) -> bool:
+    return bool(altered_ranges()) and any(
+        is_altered(one.position) for _, kept in index.samples() for one in kept
+    )
 
 
 def _extents(
@@ -99,6 +109,8 @@ def _read(connection: apsw.Connection, indexes: Mapping[str, FieldIndex], gaps: 
     """  # noqa: S608 - constants
     limits = json.dumps({name: sorted((each[0], each[-1])) for name, each in wanted.items()})
     rows = {(row[0], row[1]): row for row in json.loads(scalar(connection, sql, versions=limits))}
+    if altered_ranges():
+        rows = {key: row for key, row in rows.items() if not is_altered(row[2])}
     costs: Counter[str] = Counter()
     chosen, left_bytes = [], STEP_BYTES
     for name, versions in wanted.items():

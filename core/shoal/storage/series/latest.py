@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from heapq import nlargest
 from itertools import accumulate
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 import apsw
 from msgspec import UNSET, UnsetType
@@ -20,8 +20,15 @@ from msgspec import UNSET, UnsetType
 from shoal.model.lost import is_lost
 from shoal.model.rows import CLOCK_US, CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
 from shoal.model.series.field_index import Indexed, Sample
-from shoal.model.series.latest import LatestStream, StreamSearch, latest_fields
+from shoal.model.series.latest import Incomplete, LatestStream, StreamSearch, latest_fields, unreadable_stream
 from shoal.model.time.timestamps import EARLIEST_US, Span, happened
+from shoal.storage.extents import (
+    altered_ranges,
+    is_altered,
+    no_payloads,
+    only_sound,
+    reads,
+)
 from shoal.storage.filters import (
     VISIBLE,
     glob,
@@ -84,6 +91,7 @@ class _Window(NamedTuple):
     earlier: _Cursor | None
 
 
+@reads(no_payloads)
 def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch, count: int) -> list[str]:
     """Return the ids of the first `count` readable streams that match `search`, in ascending order."""
     arguments = visible_arguments(view) | {
@@ -136,6 +144,7 @@ def _containing(word: str) -> str:
     )
 
 
+@reads(only_sound)
 def latest(
     connection: apsw.Connection,
     view: ScanView,
@@ -146,7 +155,7 @@ def latest(
     """Return the latest values of each named stream that has readable events.
 
     `indexes` has the field indexes that are cached for `view`, and the others are built here. `needed` has the
-    fields of each stream that count even if they look like ids or labels.
+    fields of each stream that count even if they look like ids or labels. Altered events are left out.
     """
     if missing := dict.fromkeys(name for name in names if name not in indexes):
         indexes = {**indexes, **update(connection, view, missing, REQUEST_STEPS)}
@@ -156,16 +165,24 @@ def latest(
     newest = {name: nlargest(RECENT_EVENTS, map(_of_row, tails[name])) for name in names}
     stored = _windows(connection, view, dict.fromkeys(names, (MAX_VERSION, EARLIEST_US)), RECENT_EVENTS)
     sampled = _search(connection, view, stored, newest)
+    damaged = _with_altered(connection, view)
+    found = {}
     heads: dict[str, tuple[int, int, int]] = {}
     decoded: dict[str, list[_Event]] = {}
     payloads: dict[int, bytes] = {}
     for name in names:
         rows, events, window = tails[name], newest[name], stored.get(name)
+        if altered_ranges():
+            events = [each for each in events if not is_altered(each.position)]
         if not events:
+            if window is not None:
+                found[name] = unreadable_stream(name, window.version)
             continue
         version, first_us = (
             (0, _of_row(rows[0]).clock_us) if window is None else (window.version, window.first_us)
         )
+        if window is not None and is_altered(window.first_position):
+            first_us = events[-1].clock_us
         heads[name] = (
             rows[-1][VERSION] if rows else version,
             events[0].clock_us,
@@ -175,7 +192,6 @@ def latest(
         decoded[name] = small[: sum(size <= RECENT_BYTES for size in accumulate(each.size for each in small))]
         payloads |= {row[POSITION]: row[DATA] for row in rows}
     payloads |= payloads_at(connection, [each.position for events in decoded.values() for each in events])
-    found = []
     for name, (version, last_us, first_us) in heads.items():
         # Work on a copy, because a query may run twice.
         index = indexes[name].fields.copy() if tails[name] else indexes[name].fields
@@ -185,15 +201,28 @@ def latest(
             (_decoded(each, payloads[each.position]) for each in decoded[name]), index, needed.get(name, ())
         )
         time_us = max([last_us, *(each.epoch_us for each in fields)])
-        incomplete: Literal["indexing", "too_many_fields"] | UnsetType = UNSET
-        if not indexes[name].is_complete:
+        incomplete: Incomplete | UnsetType = UNSET
+        if name in damaged:
+            incomplete = "damaged"
+        elif not indexes[name].is_complete:
             incomplete = "indexing"
         elif index.overflow >= index.first:
             incomplete = "too_many_fields"
         lost = sum(each.lost for each in newest[name]) or UNSET
         head = (name, version, timestamp(time_us), time_us, first_us)
-        found.append(LatestStream(*head, fields, name in sampled, lost, incomplete=incomplete))
-    return found
+        found[name] = LatestStream(*head, fields, name in sampled, lost, incomplete=incomplete)
+    return [found[name] for name in names if name in found]
+
+
+def _with_altered(connection: apsw.Connection, view: ScanView) -> set[str]:
+    """Return the streams with an altered event. Even an old one may have held the latest value of a rare field."""
+    if not (ranges := altered_ranges()):
+        return set()
+    sql = (
+        "SELECT json_group_array(DISTINCT s.name) FROM json_each(:ranges) j CROSS JOIN event e "  # noqa: S608 - constants
+        f"ON e.position BETWEEN j.value ->> 0 AND j.value ->> 1 CROSS JOIN stream s ON s.id = e.stream WHERE {VISIBLE}"
+    )
+    return {*json.loads(scalar(connection, sql, ranges=json.dumps(ranges), **visible_arguments(view)))}
 
 
 def _decoded(event: _Event, data: bytes) -> tuple[str, Sample]:

@@ -19,6 +19,10 @@ import apsw
 from shoal.errors import DatabaseCorrupt
 from shoal.model.machine.commands import RollUpKey, RollUpRow
 from shoal.model.machine.roll_ups import FARTHEST_US, ROW_SPAN_US, PendingRollUps
+from shoal.storage.extents import (
+    no_payloads,
+    reads,
+)
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.roll_ups_db import LIFE, has_roll_ups
 
@@ -83,6 +87,7 @@ def streams(connection: apsw.Connection, pending: PendingRollUps, prefix: str = 
     return sorted(found)
 
 
+@reads(no_payloads)
 def with_roll_ups(connection: apsw.Connection, pending: PendingRollUps, stream_ids: list[str]) -> set[str]:
     """Return those of the streams that have roll-ups."""
     found = {name for name in stream_ids if name in pending and any(rows(connection, pending, name))}
@@ -96,6 +101,7 @@ def with_roll_ups(connection: apsw.Connection, pending: PendingRollUps, stream_i
     return found
 
 
+@reads(no_payloads)
 def roll_up_page(
     connection: apsw.Connection, stream_id: str, since_us: int | None, until_us: int | None, max_bytes: int
 ) -> tuple[list[RollUpRow], bool]:

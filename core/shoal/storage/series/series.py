@@ -26,6 +26,11 @@ from shoal.model.series.series import (
     value_at,
 )
 from shoal.model.time.timestamps import ALWAYS, Span, happened
+from shoal.storage.extents import (
+    of_series,
+    reads,
+    without_altered,
+)
 from shoal.storage.filters import happened_at
 from shoal.storage.series.series_candidates import LISTED, candidates, cost_of, matching
 from shoal.storage.series.series_roll_ups import RollUpReader, without_removed
@@ -58,6 +63,7 @@ class _Events(NamedTuple):
     time: str
 
 
+@reads(of_series)
 def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> Series:
     """Compute the time series of a field. If the events exceed the row or byte limit, use a sample."""
     view = without_removed(connection, view)
@@ -161,7 +167,8 @@ def read_fields(
             json_group_array(position) FILTER (WHERE content_type = '{CBOR}'), {lists}
         FROM found
     """  # noqa: S608 - constants
-    arguments = arguments | {"positions": json.dumps(listed)}
+    # An altered event may not even be JSON. The series that could include it are refused, and the others must work.
+    arguments = arguments | {"positions": json.dumps(without_altered(listed))}
     row = connection.execute(sql, arguments | dict(chain.from_iterable(map(dict.items, paths.values())))).get
     versions, times_us, positions, in_cbor = map(json.loads, row[:4])
     columns = dict(zip(paths, map(_parsed, row[4:]), strict=True))

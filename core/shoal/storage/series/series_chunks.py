@@ -10,6 +10,10 @@ import apsw
 from shoal.model.series.blocks import Values, sorted_values
 from shoal.model.series.series import SeriesQuery
 from shoal.model.time.timestamps import ALWAYS
+from shoal.storage.extents import (
+    of_series,
+    reads,
+)
 from shoal.storage.filters import scalar, version_after
 from shoal.storage.series.series import read_fields
 from shoal.storage.series.series_candidates import cost_of, matching
@@ -46,6 +50,7 @@ def positions_of(connection: apsw.Connection, view: ScanView, query: SeriesQuery
     return range(0) if first is None or last is None else range(first.low, last.high + 1)
 
 
+@reads(of_series)
 def is_large(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> bool:
     """Return whether a time series query may be large enough to benefit from precomputed summaries.
 

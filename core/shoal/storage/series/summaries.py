@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from hashlib import sha256
 from itertools import chain
+from pathlib import PurePath
 from typing import Any, Final, Protocol
 
 import apsw
@@ -28,6 +29,11 @@ from shoal.model.series.timeline import Cached
 from shoal.model.time.corrections import decode_corrections
 from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.storage.disk.workers import Submits, Worker
+from shoal.storage.extents import (
+    of_series,
+    only_sound,
+    reads,
+)
 from shoal.storage.series import field_index
 from shoal.storage.series.series import tail_values
 from shoal.storage.series.series_chunks import (
@@ -230,11 +236,19 @@ class StoreSummaries:
         return found
 
 
+def _generation(connection: apsw.Connection) -> str:
+    """Name the database's generation. Every repair makes a new one, to which no value of a damaged file may pass."""
+    return PurePath(connection.filename).parent.name
+
+
+@reads(only_sound)
 def _index(
     connection: apsw.Connection, db: SummariesDb, keys: dict[str, str], view: ScanView, steps: int
 ) -> dict[str, Indexed]:
     """Update the cached field indexes of the streams in `keys`, which maps their ids to their keys in the cache."""
     db.prepare()
+    generation = _generation(connection)
+    keys = {name: key + generation for name, key in keys.items()}
     cached = db.field_indexes(keys.values())
     firsts = {key: index.first for key, index in cached.items()}
     found = field_index.update(connection, view, {name: cached.get(key) for name, key in keys.items()}, steps)
@@ -250,6 +264,7 @@ def _index(
     return found
 
 
+@reads(lambda found, _db, _key, view, query, _timeout_ms: of_series(found, view, query))
 def _step(
     connection: apsw.Connection,
     db: SummariesDb,
@@ -265,7 +280,7 @@ def _step(
     deadline = time.monotonic() + timeout_ms / 1_000
     db.prepare()
     now, readable_from = changes(connection, view, query.stream_id)
-    if (found := db.series(key, now)) is None:
+    if (found := db.series(key + _generation(connection).encode(), now)) is None:
         raise _SummariesFullError
     series, known = found
     chunks = db.chunks(series)

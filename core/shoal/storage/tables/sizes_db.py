@@ -11,6 +11,10 @@ from typing import Final
 
 import apsw
 
+from shoal.storage.extents import (
+    about_stream,
+    reads,
+)
 from shoal.storage.tables.database import used_bytes
 from shoal.storage.tables.deletions_db import has_deletions
 from shoal.store.common.ports import Surplus
@@ -38,6 +42,7 @@ def forget_sizes(connection: apsw.Connection, stream: int, before_version: int) 
         )
 
 
+@reads(about_stream)
 def surplus(
     connection: apsw.Connection,
     stream_id: str,

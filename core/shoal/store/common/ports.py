@@ -263,6 +263,10 @@ class Bounds(NamedTuple):
     max_bytes: int
     until_damage: bool = False
 
+    def through(self, reached: int) -> Bounds:
+        """Return the part of these bounds that a read has covered when it stops at `reached`."""
+        return self._replace(low=reached) if self.direction == "backward" else self._replace(high=reached)
+
     def first(self, count: int) -> Bounds:
         """Return these bounds narrowed to the first `count` positions in the direction of the read."""
         if self.direction == "backward":
@@ -340,7 +344,7 @@ class Queries(Protocol):
         """Look up event ids in a stream, including the ids of removed events."""
 
     def last_ids(self, connection: Any, stream_ids: Collection[str]) -> Iterator[IdRow]:
-        """Yield the last event of each stream, unless its row was removed."""
+        """Yield the last event of each stream, unless its row was removed or is altered."""
 
     def ids_beginning(self, connection: Any, wanted: Mapping[bytes, Collection[str]]) -> Iterator[IdRow]:
         """Yield the events, also removed ones, whose UUIDs begin with a key of `wanted`, in that key's streams."""

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC
 from functools import partial, reduce
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from shoal.accel.filter import filter_by_wildcard
-from shoal.errors import InvalidRequest, Timeout
+from shoal.errors import DatabaseCorrupt, InvalidRequest, Timeout
 from shoal.model.rows import STREAM_ID
 from shoal.model.series.calendar import Every, parse_every
-from shoal.model.series.field_index import Indexed
+from shoal.model.series.field_index import FieldIndex, Indexed
 from shoal.model.series.increase import Run, increases
-from shoal.model.series.latest import LatestStream, StreamSearch
+from shoal.model.series.latest import LatestStream, StreamSearch, unreadable_stream
 from shoal.model.series.series import Series, SeriesQuery
 from shoal.model.time.timestamps import ALWAYS, EARLIEST_US
 from shoal.store.common.ports import Bounds, Relation, ScanView, Scope
 from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.common.zones import parse_zone
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.stream_reads import find_head
 from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
 
 CONCURRENT_SCANS: Final = 2
@@ -193,14 +197,33 @@ class LocalScans:
         The ids must come from the `stream_ids` method. `needed` has the fields of each stream that count even if they
         look like ids or labels.
         """
+        read = partial(self._latest, scope, needed or {})
+        with suppress(
+            DatabaseCorrupt
+        ):  # The reader has reported the damage. It must not hide the other streams.
+            return await read(stream_ids, indexed=True)
+        if len(stream_ids) != 1:
+            return [each for name in stream_ids for each in await self.latest([name], scope, needed)]
+        with suppress(DatabaseCorrupt):
+            return [replace(each, incomplete="damaged") for each in await read(stream_ids, indexed=False)]
+        head = await find_head(self._context, stream_ids[0])
+        return [] if head is None else [unreadable_stream(stream_ids[0], head.version)]
+
+    async def _latest(
+        self, scope: Scope, needed: Mapping[str, Container[str]], stream_ids: Sequence[str], *, indexed: bool
+    ) -> list[LatestStream]:
+        """Read the latest values from the newest events, and if `indexed` also from all older ones."""
         context = self._context
         selection = EventFilter(system=scope.system)
         async with self._limiter.take():
             tail = [row for each in stream_ids for row in context.memory.matching_in_stream(selection, each)]
             stored = partial(_stored_view, context, scope)
             view = stored()._replace(tail=tail)
-            indexes = await self._summaries.fields(stored, stream_ids)
-            return await context.reader.run(context.queries.latest, view, stream_ids, indexes, needed or {})
+            if indexed:
+                indexes = await self._summaries.fields(stored, stream_ids)
+            else:
+                indexes = dict.fromkeys(stream_ids, Indexed(FieldIndex(), 0, is_complete=False))
+            return await context.reader.run(context.queries.latest, view, stream_ids, indexes, needed)
 
     async def related(
         self, relation: Relation, scope: Scope, after: int | None, count: int, direction: Direction

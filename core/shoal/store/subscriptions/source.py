@@ -17,7 +17,6 @@ from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
-from shoal.types import MAX_VERSION
 
 AHEAD_ROWS = 64
 """The minimum number of rows to read ahead, so that pulling single events does not cause a read for each event."""
@@ -183,7 +182,7 @@ def _matching_of_stream(
         return [], bounds.high
     version = queries.version_after(connection, stream_id, bounds.low - 1)
     low = max(version or 0, head.visible_from)
-    rows = queries.stream_rows(connection, stream_id, low, MAX_VERSION, bounds)
+    rows = queries.stream_rows(connection, stream_id, low, head.version, bounds)
     within = [row for row in rows if row[POSITION] <= bounds.high]
     full = len(within) == len(rows) and rows and rows[-1][VERSION] < head.version
     return within, rows[-1][POSITION] if full else bounds.high

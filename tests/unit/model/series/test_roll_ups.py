@@ -88,6 +88,11 @@ def test_any_steps_give_the_summaries_of_the_events(seed: int) -> None:
         assert read(rows, wanted, event_type, opening=True) == expected(at_start, wanted, event_type), wanted
 
 
+def test_a_late_event_becomes_the_first_of_its_interval() -> None:
+    early, late = event(2, 10, {"a": 1}), event(1, 20, {"a": 2})
+    assert rolled_up([late], [early]) == rolled_up([early, late])
+
+
 def test_a_dotted_path_keeps_its_nested_values_when_it_also_appears_as_one_key() -> None:
     first = [event(0, 1, {"n": {"x": 1}, "v": 5}), event(1, 2, {"v": 3})]
     later = [event(2, 3, {"n.x": 2, "v": 7})]

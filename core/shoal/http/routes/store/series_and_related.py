@@ -13,7 +13,7 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from shoal.base.csv_text import CsvWriter
-from shoal.errors import InvalidRequest
+from shoal.errors import DatabaseCorrupt, InvalidRequest
 from shoal.http.formats import responses
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.negotiation import CSV, PLAIN
@@ -137,7 +137,7 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
 
     With `stream_pattern`, `series` replaces `points`. `series` has an item with `stream_id` and `points` for each
     stream that has values, and all items have the same intervals. To get the next page, pass `next` as `after`. On the
-    last page, `next` is null.
+    last page, `next` is null. `damaged` names the streams that are left out because their events are damaged.
 
     Two more fields appear if no event in the range has a value in the requested field. `events_without_value` is the
     number of events in the range. `numeric_fields` suggests alternatives, taken from the last event.
@@ -153,6 +153,7 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
     events_without_value: int | UnsetType = UNSET
     numeric_fields: tuple[str, ...] | UnsetType = UNSET
     lost: int | UnsetType = UNSET
+    damaged: list[str] | UnsetType = UNSET
     rolled_up_until: str | UnsetType = UNSET
     roll_up_us: int | UnsetType = UNSET
 
@@ -217,7 +218,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     if query.stream_pattern is None:
         one = _with_lost(await _series(call, checked, scope, previous=query.previous), lost)
         return await _csv(call, [one], query, {}, one.lost or 0) if in_csv else call.respond_with_data(one)
-    page = _with_lost(await _series_of_streams(call, query, checked, scope), lost)
+    page = _with_lost(await _series_of_streams(call, query, checked, scope, whole=in_csv), lost)
     headers = {"Link": _next_link(call, page.next)} if page.next else {}
     if not in_csv:
         return call.respond_with_data(page, headers=headers)
@@ -276,24 +277,36 @@ def _point(start_us: int, summary: Summary, increase: float | None) -> SeriesPoi
 
 
 async def _series_of_streams(
-    call: Call, requested: SeriesRead, query: SeriesQuery, scope: Scope
+    call: Call, requested: SeriesRead, query: SeriesQuery, scope: Scope, *, whole: bool
 ) -> SeriesPoints:
-    """Return a page with a series for each stream that matches the pattern and has values."""
+    """Return a page with a series for each stream that matches the pattern and has values.
+
+    A damaged stream is named and left out, unless the page must be `whole`, or would have no series.
+    """
     search = StreamSearch(pattern=requested.stream_pattern, after=requested.after)
     names = await call.store.scans.stream_ids(search, scope, SEARCHED_STREAMS + 1)
     following = names[SEARCHED_STREAMS - 1] if len(names) > SEARCHED_STREAMS else None
     queries = [query._replace(stream_id=name) for name in names[:SEARCHED_STREAMS]]
     limit = min(requested.limit or SEARCHED_STREAMS, RESPONSE_POINTS // query.points)
+    damaged: dict[str, DatabaseCorrupt] = {}
     # Make the time range cover `limit + 1` streams. The loop below learns that there is a next page only if the extra
     # stream has points in that range.
-    span = None if query.every else await _shared_span(call, query, queries, scope, limit + 1)
+    span = None if query.every else await _shared_span(call, query, queries, scope, limit + 1, damaged)
     previous = requested.previous and query.since_us is not None
     found: list[SeriesPoints] = []
     coarse: list[tuple[str, int]] = []
     sampled, without_value, points, lost = False, 0, 0, 0
     suggested: tuple[str, ...] = ()
-    for each in queries:
-        one = await _series(call, each._replace(**span._asdict()) if span else each, scope, previous=previous)
+    for name, each in zip(names, queries, strict=False):
+        if name in damaged:
+            continue
+        try:
+            one = await _series(
+                call, each._replace(**span._asdict()) if span else each, scope, previous=previous
+            )
+        except DatabaseCorrupt as error:
+            damaged[name] = error
+            continue
         if one.points or one.previous:
             points += len(one.points or ())
             if len(found) == limit or (found and points > RESPONSE_POINTS):
@@ -306,9 +319,16 @@ async def _series_of_streams(
         lost += one.lost or 0
         without_value += one.events_without_value or 0
         suggested = suggested or one.numeric_fields or ()
+    if damaged and (whole or not found):
+        raise next(iter(damaged.values()))
     interval_us = Intervals(span or Span(0, 0), query.points, query.every).length_us
     page = SeriesPoints(
-        series=found, interval_us=interval_us, sampled=sampled, next=following, lost=lost or UNSET
+        series=found,
+        interval_us=interval_us,
+        sampled=sampled,
+        next=following,
+        lost=lost or UNSET,
+        damaged=[*damaged] or UNSET,
     )
     if coarse:
         times, lengths = zip(*coarse, strict=True)
@@ -321,20 +341,29 @@ async def _series_of_streams(
 
 
 async def _shared_span(
-    call: Call, query: SeriesQuery, queries: list[SeriesQuery], scope: Scope, limit: int
+    call: Call,
+    query: SeriesQuery,
+    queries: list[SeriesQuery],
+    scope: Scope,
+    limit: int,
+    damaged: dict[str, DatabaseCorrupt],
 ) -> Span | None:
     """Return a common time range for the series in `queries`.
 
     If the request gives both start and end, they are used. A missing start or end is taken from the data of the first
-    `limit` non-empty series. Returns None if it cannot be found because all series are empty.
+    `limit` non-empty series. Returns None if it cannot be found because all series are empty. Streams that
+    cannot be read are added to `damaged`.
     """
     times = [time for time in (query.since_us, query.until_us) if time is not None]
     for each in queries if len(times) < 2 else ():
-        for start_us, summary in (
-            await call.store.scans.series(each._replace(points=1, increase=False), scope)
-        ).points.items():
-            times += (start_us, summary.last.clock_us)
-            limit -= 1
+        try:
+            found = await call.store.scans.series(each._replace(points=1, increase=False), scope)
+        except DatabaseCorrupt as error:
+            damaged[each.stream_id or ""] = error
+        else:
+            for start_us, summary in found.points.items():
+                times += (start_us, summary.last.clock_us)
+                limit -= 1
         if not limit:
             break
     return query.span(Span(min(times), max(times))) if len(times) >= 2 else None

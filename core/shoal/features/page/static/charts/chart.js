@@ -306,6 +306,9 @@ export class Chart {
 			alarmNames(this.#view.firings),
 			this.#view.rules.map(({ name, value }) => h("span", {}, "Alarm ", text(name), " watches for ", text(value), ".")),
 			this.lost > 0 && badge(false, `Values may be missing: ${count(this.lost, "event")} lost to damage`),
+			[...new Set(this.series.flatMap(({ response }) => response.damaged ?? []))].map((stream) =>
+				badge(false, `Left out because of damage: ${visible(stream, 80)}`),
+			),
 			this.#rollUpNote(),
 			this.sampled && !this.period && " This is a sample, so short peaks may be missing. The exact values follow.",
 			this.series.some(({ response }) => response.next) && " More streams match. Narrow the pattern to see them.",

@@ -10,7 +10,7 @@ const cell = (value) =>
 
 /** Whether a chart failed, is still loading, leaves out streams, or may lack lost events. */
 const isPartial = ({ error, lost, series }) =>
-	error || lost || series.some(({ response }) => !response.interval_us || response.next);
+	error || lost || series.some(({ response }) => !response.interval_us || response.next || response.damaged);
 
 export function csvButton(charts) {
 	return button("Download CSV", () => {

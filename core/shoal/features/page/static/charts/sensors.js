@@ -18,6 +18,7 @@ export const lateWarning = (stream) =>
 const INCOMPLETE = {
 	indexing: "Older events are still being read, so rarely sent fields may be missing for now.",
 	too_many_fields: "This stream has too many fields to list them all. Its events have the others.",
+	damaged: "Damaged events are left out, so values may be missing or old. The node's health says what to do.",
 };
 
 export const isIndexing = (stream) => stream.incomplete === "indexing";
@@ -68,6 +69,7 @@ export function fieldCharts({ stream_id: stream, fields }) {
 /** The name of the shortest range that shows enough readings of at least half of `streams`. */
 export function fittingRange(streams) {
 	function neededMs({ epoch_us, first_epoch_us, fields }) {
+		if (!epoch_us) return 0; // Damage hides the stream's times.
 		const usualUs =
 			fields.find(({ regular }) => regular)?.interval_us ||
 			Math.max(USUAL_INTERVAL_US, ...fields.map(({ interval_us }) => interval_us ?? 0));

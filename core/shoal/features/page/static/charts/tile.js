@@ -37,8 +37,9 @@ export function wholeWords(title) {
 	return h("bdi", { class: "words", title: visible(title, 200) }, parts.map(unbroken));
 }
 
-/** The warnings of a stream's fields, such as "low battery". */
-export const warningsOf = ({ fields }) => [...new Set(fields.map(({ warning }) => warning).filter(Boolean))];
+/** The warnings of a stream and its fields, such as "low battery". */
+export const warningsOf = ({ fields, incomplete }) =>
+	[...new Set(fields.map(({ warning }) => warning)), incomplete === "damaged" && "damaged"].filter(Boolean);
 
 /** The value that an event has for a field of /v1/latest, or null. */
 function valueIn({ event_type, data }, { type, field, kind }) {

@@ -46,7 +46,7 @@ export async function streamsView({ search, prefix, after }) {
 	const columns = {
 		Stream: (each) => h("div", {}, titledLink(each), lateWarning(each)),
 		"Last event": (each) => each.time && time(each.time),
-		Age: (each) => each.time && duration(Math.max(0, nodeNowMs() - each.epoch_us / 1000) / 1000),
+		Age: (each) => (each.epoch_us ? duration(Math.max(0, nodeNowMs() - each.epoch_us / 1000) / 1000) : null),
 		Version: (each) => number(each.version),
 	};
 	const empty =
