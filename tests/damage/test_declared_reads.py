@@ -46,7 +46,7 @@ def blocking_is_fine(nothing_blocks_the_loop):
     nothing_blocks_the_loop.activate()
 
 
-async def fill(directory: Path, *, compacted: bool = True) -> None:
+async def fill(directory: Path) -> None:
     async with opened(small(directory)) as node:
         store = node.store("main")
         usual = [
@@ -54,7 +54,7 @@ async def fill(directory: Path, *, compacted: bool = True) -> None:
                 "t", {"litres": n, "pad": f"<{n}>" + "x" * 200}, occurred_at=START_US + n if n < 150 else None
             )
             for n in range(EVENTS)
-        ][: None if compacted else 40]
+        ]
         last = NewEvent("t", {"litres": 1234.5}, metadata={"correlation_id": "c"}, event_id=str(ID))
         await store.streams.append("tank", ANY_VERSION, [*usual[:-1], last])
         await store.streams.append(
@@ -64,7 +64,7 @@ async def fill(directory: Path, *, compacted: bool = True) -> None:
         await store.subscriptions.create("all", None, "s", start_from=len(usual) - 1)
         async with store.subscriptions.subscribe("all", None, "s") as consumer:
             await consumer.nack(await anext(aiter(consumer)), action="park")
-        while compacted and node._journal.first_index == 1:
+        while node._journal.first_index == 1:
             await commit(node)
 
 
@@ -199,18 +199,6 @@ async def test_a_value_that_was_cached_before_the_damage_was_known_is_not_served
             await highest(node)
         await node.store("main").streams.append("tank", ANY_VERSION, [NewEvent("t", {"litres": 7})])
         assert (await latest(node))[0] == ([7], "damaged")
-
-
-async def test_a_cached_value_does_not_outlive_the_repair(tmp_path, summarised):
-    await fill(tmp_path, compacted=False)
-    change(tmp_path, FLIP.format("9234.5"))
-    async with opened(small(tmp_path), inline_dependencies()) as node:
-        assert ((await latest(node))[0], await highest(node)) == (([9234.5], None), 9234.5)
-        node.report_damage(Damage("main", "altered", "its hash differs", (40, 40)))
-        assert "Restart the node" in str(node.failed.exception())
-    async with opened(small(tmp_path), inline_dependencies()) as node:
-        await commit(node)
-        assert ((await latest(node))[0], await highest(node)) == (([1234.5], None), 1234.5)
 
 
 async def test_an_event_that_is_no_longer_json_spoils_no_other_time(data, summarised):

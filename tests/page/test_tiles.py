@@ -90,7 +90,8 @@ def test_a_tile_leads_with_what_the_sensor_is_for(page, visit, store) -> None:
 def test_only_the_tile_of_a_damaged_stream_says_so(page, visit, node, store_name) -> None:
     def as_damaged(route) -> None:
         document = route.fetch().json()
-        document["streams"][0] |= {"incomplete": "damaged", "fields": [], "epoch_us": 0, "first_epoch_us": 0}
+        for stream in document["streams"][:1]:
+            stream.update({"incomplete": "damaged", "fields": [], "epoch_us": 0, "first_epoch_us": 0})
         route.fulfill(json=document)
 
     record_rooms(node, store_name, 3)

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from hashlib import sha256
 from itertools import chain
-from pathlib import PurePath
 from typing import Any, Final, Protocol
 
 import apsw
@@ -236,19 +235,12 @@ class StoreSummaries:
         return found
 
 
-def _generation(connection: apsw.Connection) -> str:
-    """Name the database's generation. Every repair makes a new one, to which no value of a damaged file may pass."""
-    return PurePath(connection.filename).parent.name
-
-
 @reads(only_sound)
 def _index(
     connection: apsw.Connection, db: SummariesDb, keys: dict[str, str], view: ScanView, steps: int
 ) -> dict[str, Indexed]:
     """Update the cached field indexes of the streams in `keys`, which maps their ids to their keys in the cache."""
     db.prepare()
-    generation = _generation(connection)
-    keys = {name: key + generation for name, key in keys.items()}
     cached = db.field_indexes(keys.values())
     firsts = {key: index.first for key, index in cached.items()}
     found = field_index.update(connection, view, {name: cached.get(key) for name, key in keys.items()}, steps)
@@ -280,7 +272,7 @@ def _step(
     deadline = time.monotonic() + timeout_ms / 1_000
     db.prepare()
     now, readable_from = changes(connection, view, query.stream_id)
-    if (found := db.series(key + _generation(connection).encode(), now)) is None:
+    if (found := db.series(key, now)) is None:
         raise _SummariesFullError
     series, known = found
     chunks = db.chunks(series)
