@@ -12,7 +12,7 @@ import pytest
 
 import shoal
 from shoal.errors import InvalidRequest
-from shoal.features.alarms.rules import AlarmRule
+from shoal.features.alarms.rules import AlarmRule, ProblemCondition
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
 from tests.support.fixtures.http_node import HttpNode, running_node
@@ -26,8 +26,12 @@ QUIET = {"kind": "silent", "stream": "oven", "types": ["read"]}
 
 @pytest.fixture(scope="session")
 def level_2():
+    return built("b6116b1")
+
+
+def built(commit):
     try:
-        return build("b6116b1")
+        return build(commit)
     except NoHistory as reason:
         pytest.skip(str(reason))
 
@@ -84,18 +88,38 @@ async def test_alarms_survive_an_update_a_rollback_and_the_confirmation(level_2,
         assert len({attempt["id"] for attempt in hook.attempts}) == 1
 
 
-async def test_the_released_client_lists_alarms_with_new_fields(level_2, tmp_path):
+@pytest.mark.slow
+async def test_a_problem_alarm_waits_for_the_update_and_its_confirmation(tmp_path):
+    rule = AlarmRule(ProblemCondition(warnings=True))
+    for running in (
+        released_node(tmp_path, await asyncio.to_thread(built, "0c4588e")),
+        running_node(tmp_path),
+    ):
+        async with running as node, shoal.connect(node.url) as store:
+            with pytest.raises(InvalidRequest, match="needs feature level 5"):
+                await store.alarms.set("trouble", rule)
+    async with running_node(tmp_path) as node, shoal.connect(node.url) as store:
+        await node.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})
+        await store.alarms.set("trouble", rule)
+        assert (await store.alarms.list()).alarms[0].condition == rule.condition
+
+
+@pytest.mark.parametrize("commit", ["b6116b1", "0c4588e"])
+async def test_the_released_client_lists_alarms_with_new_fields(commit, tmp_path):
+    release = await asyncio.to_thread(built, commit)
     async with running_node(tmp_path) as node:
+        await set_alarm(node, "trouble", {"kind": "problem"})
         await set_alarm(node, "leak", LEAK)
         await set_alarm(node, "quiet", QUIET, for_ms=60_000)
         program = "from shoal_host.group import main; main()"
         client = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", program, "alarm", "list", "--url", node.url),
-            env=environ_of(level_2),
+            env=environ_of(release),
             stdout=asyncio.subprocess.PIPE,
         )
         listed = (await client.communicate())[0].decode()
     assert 'state in any stream is "ON"' in listed
+    assert "a node has a critical problem" in listed
     assert "oven gets no read event" in listed
 
 

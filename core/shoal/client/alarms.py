@@ -9,7 +9,7 @@ from shoal.client.selections import path_segment
 from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
-from shoal.features.alarms.rules import AlarmRule, check_level_2
+from shoal.features.alarms.rules import AlarmRule, ProblemCondition, check_level_2
 from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest
 from shoal.outbound.attempt import TIMEOUT_S
 
@@ -26,21 +26,16 @@ class RemoteAlarms:
         try:
             return await self._transport.fetch(request, Alarm)
         except InvalidRequest as error:
-            if lacks(error, "alarm-filters"):
+            if lacks(
+                error, "problem-alarms" if isinstance(rule.condition, ProblemCondition) else "alarm-filters"
+            ):
                 check_level_2(rule.condition)
             raise
 
     async def list(self) -> AlarmList:
         """Return all alarms, each with the streams, nodes or subscriptions for which it is firing."""
         found = await self._transport.fetch(Request("GET", "/alarms", of_leader=True), AlarmList)
-        return AlarmList(
-            [
-                msgspec.structs.replace(
-                    each, condition=each.full_condition or each.condition, full_condition=None
-                )
-                for each in found.alarms
-            ]
-        )
+        return AlarmList([each.complete() for each in found.alarms])
 
     async def test(self, name: str) -> AlarmTest:
         """Send a test notification to each of the alarm's target URLs."""

@@ -26,6 +26,7 @@ _REFUSALS_OF_RELEASES: Final[Mapping[Capability, Callable[[ShoalError], bool]]] 
     "connectors": _has_no_route,
     "exact-aggregates": lambda error: error.facts.get("pointer") == "exact",
     "full-queries": lambda error: "is not a parameter" in error.detail or "unknown field" in error.detail,
+    "problem-alarms": lambda error: "'problem'" in error.detail,
     "roll-ups": lambda error: "unknown field `roll_up" in error.detail,
     "skip-known": lambda error: (
         error.facts.get("pointer") == "skip_known" and "is not a parameter" in error.detail

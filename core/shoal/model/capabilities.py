@@ -15,6 +15,7 @@ Capability = Literal[
     "connectors",
     "exact-aggregates",
     "full-queries",
+    "problem-alarms",
     "roll-ups",
     "skip-known",
 ]

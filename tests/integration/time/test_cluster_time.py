@@ -97,7 +97,7 @@ async def test_the_time_of_a_single_node_can_be_set(tmp_path: Path, monkeypatch:
 async def test_a_damaged_time_file_is_ignored(tmp_path: Path, monkeypatch) -> None:
     async def started(boot: str) -> SharedClock:
         monkeypatch.setattr("shoal.node.shared_clock._boot_id", lambda: boot)
-        clock = SharedClock(FakeClock(), "b")
+        clock = SharedClock(FakeClock(quality="unknown"), "b")
         await clock.keep_in(node.workplace)
         return clock
 

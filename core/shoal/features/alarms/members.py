@@ -1,13 +1,17 @@
-"""Tells the alarms which members of the cluster respond, and how full their disks are."""
+"""Tells the alarms which members of the cluster respond, how full their disks are, and their problems."""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Sequence
 
 import msgspec
 
+from shoal.base.findings import Finding
 from shoal.http.board_health import Health, read_health
+from shoal.http.findings import collect
+from shoal.http.protocol.auth import EVERYTHING
 from shoal.http.protocol.context import Context
 
 
@@ -16,7 +20,7 @@ class ClusterMembers:
 
     def __init__(self, context: Context) -> None:
         self._cluster = context.cluster
-        self._data_dir = context.config.data_dir
+        self._context = context
         self._proxy = context.leader_proxy
 
     def responding(self) -> dict[str, bool]:
@@ -25,10 +29,21 @@ class ClusterMembers:
         return lost | {member["id"]: member["alive"] for member in view["members"]}
 
     async def disk_percent(self, node_id: str) -> float | None:
-        if self._proxy is None or node_id == self._cluster.view()["node_id"]:
-            health = await asyncio.to_thread(read_health, self._data_dir, time.time())
-        elif (response := await self._proxy.get_from_member(node_id, "/v1/health")) is not None:
-            health = msgspec.json.decode(response, type=Health)
-        else:
-            return None
-        return health.disk.used_percent()
+        if self._is_own(node_id):
+            own = await asyncio.to_thread(read_health, self._context.config.data_dir, time.time())
+            return own.disk.used_percent()
+        health = await self._health(node_id)
+        return None if health is None else health.disk.used_percent()
+
+    async def findings(self, node_id: str) -> Sequence[Finding] | None:
+        if self._is_own(node_id):
+            return await collect(self._context, EVERYTHING)
+        health = await self._health(node_id)
+        return None if health is None else health.findings
+
+    def _is_own(self, node_id: str) -> bool:
+        return self._proxy is None or node_id == self._cluster.view()["node_id"]
+
+    async def _health(self, node_id: str) -> Health | None:
+        response = None if self._proxy is None else await self._proxy.get_from_member(node_id, "/v1/health")
+        return None if response is None else msgspec.json.decode(response, type=Health)

@@ -7,19 +7,25 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from collections.abc import Collection, Mapping, Sequence
+from itertools import chain
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from shoal.base.clock import Clock
+from shoal.base.findings import Finding
 from shoal.errors import InvalidRequest, NotFound
 from shoal.features.alarms.evaluation import Evaluator, Observation, short
 from shoal.features.alarms.fields import FieldCache
-from shoal.features.alarms.rules import AwayCondition, DiskCondition, LagCondition
+from shoal.features.alarms.rules import AwayCondition, DiskCondition, LagCondition, ProblemCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.store.local import LocalStore
 
 C = TypeVar("C")
+
+REDISCOVERY_MS: Final = 20_000
+"""How long a node that has begun to lead gets to find a known problem again, before the problem counts as over."""
+_PROBLEM_CHARACTERS: Final = 1_500
 
 
 class Members(Protocol):
@@ -30,6 +36,9 @@ class Members(Protocol):
 
     async def disk_percent(self, node_id: str) -> float | None:
         """Return the percentage of a member's disk that is used, or None if the member does not respond."""
+
+    async def findings(self, node_id: str) -> Sequence[Finding] | None:
+        """Return the findings of a member, or None if the member does not respond."""
 
 
 class Sources(NamedTuple):
@@ -132,6 +141,45 @@ class DiskProbe(Probe[DiskCondition]):
                     node_id, f"uses {percent:.1f} % of its disk", holds=percent > self._condition.above
                 )
         self._clear_all_but(members, "has left the cluster")
+
+
+class ProblemProbe(Probe[ProblemCondition]):
+    """Asks each member for its findings.
+
+    A subject has the finding's level and not its words. So a warning that becomes critical notifies again, and a
+    changing number does not.
+    """
+
+    interval_s = 5.0
+
+    def __init__(self, condition: ProblemCondition, state: AlarmState, sources: Sources) -> None:
+        super().__init__(condition, state, sources)
+        self._inherited = set(state.firing)
+        self._began_ms = self._now_ms()
+
+    async def poll(self) -> None:
+        members = self._members.responding()
+        reports = await asyncio.gather(*map(self._members.findings, members))
+        missing = [node_id for node_id, found in zip(members, reports, strict=True) if found is None]
+        self.warning = f"could not check {', '.join(missing)}" if missing else None
+        unknown = tuple(f" on {node_id}" for node_id in missing)
+        lasting = {subject for subject in self.evaluator.holding if subject.endswith(unknown)}
+        levels = {"critical", "warning"} if self._condition.warnings else {"critical"}
+        for each in chain(*filter(None, reports)):
+            if each.level in levels and each.kind != "alarm-firing":
+                node_id = each.data.get("node")
+                name = " ".join(filter(None, (each.kind, each.subject, node_id and f"on {node_id}")))
+                subject, message = f"{each.level}: {name}", f"{node_id}: {each}" if node_id else str(each)
+                self.evaluator.observe(
+                    Observation(
+                        subject, holds=True, message=message[:_PROBLEM_CHARACTERS], at_ms=self._now_ms()
+                    )
+                )
+                lasting |= {subject, f"warning: {name}"}  # a warning that has got worse is not over
+        self._inherited -= lasting
+        if self._now_ms() - self._began_ms < REDISCOVERY_MS:
+            lasting |= self._inherited
+        self._clear_all_but(lasting, "is no longer found")
 
 
 class LagProbe(Probe[LagCondition]):

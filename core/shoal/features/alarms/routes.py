@@ -7,7 +7,7 @@ from typing import Final
 from aiohttp import web
 
 from shoal.errors import NotFound
-from shoal.features.alarms.rules import AlarmRule, check_level_2
+from shoal.features.alarms.rules import AlarmRule, check_level
 from shoal.features.alarms.runner import AlarmRunner
 from shoal.features.alarms.store_alarms import StoreAlarms
 from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest
@@ -15,7 +15,7 @@ from shoal.http.protocol.bodies import decode
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
-from shoal.model.machine.feature_levels import SEPARATE_ALARMS
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 
 _ONE: Final = "/alarms/{name}"
 _ALARM: Final = Response("The alarm", Alarm)
@@ -28,9 +28,9 @@ def _explain_refusal(call: Call, body: bytes) -> None:
 
     Without this check, a leader on an older release would just report "unknown" fields.
     """
-    if call.context.node.feature_level.status().confirmed < SEPARATE_ALARMS:
+    if (level := call.context.node.feature_level.status().confirmed) < LATEST_LEVEL:
         rule = decode(body, call.request.headers.get("Content-Type"), AlarmRule, call.context.limits)
-        check_level_2(rule.condition)
+        check_level(rule.condition, level)
 
 
 @ROUTES.add(

@@ -12,7 +12,7 @@ from msgspec import Meta
 from shoal.errors import InvalidRequest
 from shoal.features.alarms.notify.targets import parse_target
 from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
-from shoal.model.machine.feature_levels import SEPARATE_ALARMS
+from shoal.model.machine.feature_levels import PROBLEM_ALARMS, SEPARATE_ALARMS, require_level
 from shoal.model.series.series import field_path, number_in
 from shoal.model.time.timestamps import duration
 from shoal.outbound.urls import hide_secrets, lacks_secrets
@@ -99,7 +99,15 @@ class AwayCondition(_Condition, frozen=True, tag="away"):
     """A member of the cluster does not respond to the leader."""
 
 
-AlarmCondition = SilentCondition | ValueCondition | DiskCondition | LagCondition | AwayCondition
+class ProblemCondition(_Condition, frozen=True, tag="problem"):
+    """A node has a critical finding in its health report, or with `warnings` also a warning."""
+
+    warnings: bool = False
+
+
+AlarmCondition = (
+    SilentCondition | ValueCondition | DiskCondition | LagCondition | AwayCondition | ProblemCondition
+)
 
 
 class AlarmRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -124,19 +132,25 @@ def at_level_2(condition: AlarmCondition) -> AlarmCondition:
             return msgspec.structs.replace(condition, types=())
         case ValueCondition():
             return msgspec.structs.replace(condition, equals=None)
+        case ProblemCondition():
+            # Nodes refuse this stand-in, so an old client that saves it again cannot replace the real condition.
+            return ValueCondition("")
         case _:
             return condition
 
 
 def check_level_2(condition: AlarmCondition) -> None:
     """Raise InvalidRequest, with upgrade advice, if `condition` uses a field that feature level 2 lacks."""
-    if at_level_2(condition) != condition:
+    check_level(condition, 2)
+
+
+def check_level(condition: AlarmCondition, level: int) -> None:
+    """Raise InvalidRequest, with upgrade advice, if feature level `level` is too low for `condition`."""
+    if isinstance(condition, ProblemCondition):
+        require_level(level, PROBLEM_ALARMS, "an alarm of the kind problem", pointer="/condition/kind")
+    elif at_level_2(condition) != condition:
         field = "equals" if isinstance(condition, ValueCondition) else "types"
-        raise InvalidRequest(
-            f"an alarm with {field} needs feature level {SEPARATE_ALARMS}: update every node, then run "
-            "`shoal cluster confirm`",
-            pointer=f"/condition/{field}",
-        )
+        require_level(level, SEPARATE_ALARMS, f"an alarm with {field}", pointer=f"/condition/{field}")
 
 
 def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -> AlarmRule:
@@ -221,4 +235,6 @@ def describe(rule: AlarmRule) -> str:
             what = f"subscription {subscription} is more than {events:,} events behind"
         case AwayCondition():
             what = "a member of the cluster does not respond"
+        case ProblemCondition(warnings):
+            what = f"a node has a critical problem{' or a warning' if warnings else ''}"
     return f"Fires when {what} for {duration(rule.for_ms)}." if rule.for_ms else f"Fires when {what}."

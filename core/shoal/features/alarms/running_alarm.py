@@ -17,12 +17,13 @@ from shoal.errors import NotFound, ShoalError
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
 from shoal.features.alarms.event_probes import SilenceProbe, ValueProbe
 from shoal.features.alarms.notify.outbox import Outbox, Source
-from shoal.features.alarms.probes import AwayProbe, DiskProbe, LagProbe, Probe, Sources
+from shoal.features.alarms.probes import AwayProbe, DiskProbe, LagProbe, Probe, ProblemProbe, Sources
 from shoal.features.alarms.rules import (
     AlarmRule,
     AwayCondition,
     DiskCondition,
     LagCondition,
+    ProblemCondition,
     SilentCondition,
     ValueCondition,
     describe,
@@ -47,6 +48,7 @@ _PROBES: Final[dict[type, Callable[[Any, AlarmState, Sources], Probe[Any]]]] = {
     DiskCondition: DiskProbe,
     LagCondition: LagProbe,
     AwayCondition: AwayProbe,
+    ProblemCondition: ProblemProbe,
 }
 
 _log = logging.getLogger("shoal.alarms")

@@ -7,14 +7,12 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from msgspec.structs import replace
-
 from shoal.base.clock import Clock
 from shoal.base.findings import Finding
 from shoal.base.futures import cancel_and_wait
 from shoal.errors import InvalidRequest, NotFound
 from shoal.features.alarms.fields import FieldCache
-from shoal.features.alarms.rules import AlarmRule, ValueCondition, at_level_2, check_level_2, check_rule
+from shoal.features.alarms.rules import AlarmRule, ValueCondition, check_level, check_rule
 from shoal.features.alarms.state import AlarmState, decode, encode
 from shoal.features.alarms.views import Alarm, AlarmList
 from shoal.model.encoding.names import ALARM_COLLECTION
@@ -68,16 +66,8 @@ class StoreAlarms:
             yield from self._alarms[name].findings()
 
     def list(self) -> AlarmList:
-        """Return all alarms.
-
-        Each `condition` is limited to what a client at feature level 2 can read. If that changes it, the original is in
-        `full_condition`.
-        """
-        views = [self._alarms[name].view() for name in sorted(self._alarms)]
-        for index, view in enumerate(views):
-            if (reduced := at_level_2(view.condition)) != view.condition:
-                views[index] = replace(view, condition=reduced, full_condition=view.condition)
-        return AlarmList(views)
+        """Return all alarms."""
+        return AlarmList([self._alarms[name].view().listed() for name in sorted(self._alarms)])
 
     def get(self, name: str) -> RunningAlarm:
         """The alarm with this name. Raises NotFound."""
@@ -91,8 +81,7 @@ class StoreAlarms:
         async with self._writer.lock:
             former = self._alarms.get(name)
             rule = check_rule(rule, () if former is None else former.state.rule.notify, self._store.limits)
-            if not self._collection.separate:
-                check_level_2(rule.condition)
+            check_level(rule.condition, self._store.feature_level)
             if former is None:
                 if len(self._alarms) >= MAX_ALARMS:
                     raise InvalidRequest(

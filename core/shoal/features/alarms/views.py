@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from shoal.base.findings import Finding, Level, command, label
-from shoal.features.alarms.rules import AlarmCondition
+from shoal.features.alarms.rules import AlarmCondition, ProblemCondition, at_level_2
 from shoal.features.alarms.state import Notice, PastIncident
 from shoal.outbound.views import TargetResult
 
@@ -41,7 +41,8 @@ class Alarm(msgspec.Struct, frozen=True):
 
     Older clients cannot parse the field `equals` of a value condition, or the field `types` of a silence condition. In
     a list of alarms, `condition` therefore omits these two fields. If one was omitted, `full_condition` holds the
-    complete condition.
+    complete condition. Nor can they parse the kind `problem`, so a list has such a condition in `problem`, and only a
+    stand-in in `condition`.
     """
 
     name: str
@@ -55,6 +56,19 @@ class Alarm(msgspec.Struct, frozen=True):
     more: More | None = None
     full_condition: AlarmCondition | None = None
     past: tuple[PastIncident, ...] = ()
+    problem: ProblemCondition | None = None
+
+    def listed(self) -> Alarm:
+        """Return the form for a list, which the clients of all releases can read."""
+        if (reduced := at_level_2(self.condition)) == self.condition:
+            return self
+        field = "problem" if isinstance(self.condition, ProblemCondition) else "full_condition"
+        return msgspec.structs.replace(self, condition=reduced, **{field: self.condition})
+
+    def complete(self) -> Alarm:
+        """Undo `listed`."""
+        condition = self.problem or self.full_condition or self.condition
+        return msgspec.structs.replace(self, condition=condition, full_condition=None, problem=None)
 
 
 class AlarmList(msgspec.Struct, frozen=True):

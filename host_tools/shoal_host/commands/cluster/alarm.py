@@ -29,6 +29,7 @@ _OPTIONS: Final[dict[str, tuple[set[str], set[str]]]] = {
     "disk": ({"above"}, {"for"}),
     "lag": ({"subscription", "above"}, {"for"}),
     "away": (set(), {"for"}),
+    "problem": (set(), {"warnings", "for"}),
 }
 """Maps each kind of alarm condition to its required options and its optional options."""
 
@@ -44,6 +45,7 @@ def alarm() -> None:
 @alarm.command(
     "set",
     epilog=examples(
+        "shoal alarm set trouble problem --warnings --for 5m",
         "shoal alarm set quiet silent --stream 'board-*' --for 10m",
         "shoal alarm set hot value --field celsius --above 30",
         "shoal alarm set leak value --field state --equals ON",
@@ -61,6 +63,7 @@ def alarm() -> None:
 @click.option("--above", type=float, help="Fire above this value, percentage or number of events.")
 @click.option("--below", type=float, help="Fire below this value.")
 @click.option("--equals", metavar="TEXT", help="Fire when the value is this text; case matters.")
+@click.option("--warnings", is_flag=True, help="Fire for warnings too, and not only for critical problems.")
 @click.option(
     "--for",
     type=Amount("duration", DURATIONS_MS, "10m"),
@@ -83,12 +86,14 @@ def set_(
 
     KIND says when it fires. `silent`: a --stream gets no event, or none of a --type. `value`: a --field of events is
     --above or --below a number, or --equals a text. `disk`: a board's disk is fuller than --above percent. `lag`: a
-    --subscription is more than --above events behind. `away`: a member of the cluster does not respond.
+    --subscription is more than --above events behind. `away`: a member of the cluster does not respond. `problem`:
+    a node finds a critical problem, as `shoal status` shows them.
 
     A URL to notify is `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
     `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`.
     """
     options["type"] = options.pop("types") or None
+    options["warnings"] = options["warnings"] or None
     rule = _rule(kind, {option: value for option, value in options.items() if value is not None}, notify)
     made = _with_alarms(target, lambda alarms: alarms.set(name, rule))
     if as_json:

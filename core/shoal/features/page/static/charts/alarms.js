@@ -6,8 +6,8 @@ import { matches, sameField } from "./series.js";
 /** The limits and texts that alarms watch for in `series`, and the periods in which they fired. */
 export function alarmsOf(series) {
 	const [limits, texts, firings] = [new Map(), [], []];
-	for (const { name, condition, full_condition, firing, past = [] } of status.alarms) {
-		const { kind, stream, types, field, ...rule } = full_condition ?? condition;
+	for (const { name, condition, full_condition, problem, firing, past = [] } of status.alarms) {
+		const { kind, stream, types, field, ...rule } = problem ?? full_condition ?? condition;
 		for (const { query, lines, factor, states } of series) {
 			const watched = lines.map((line) => line.stream).filter((id) => matches(stream ?? "*", id));
 			if (!watched.length || (query.type && types?.length && !types.includes(query.type))) continue;

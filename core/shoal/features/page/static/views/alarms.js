@@ -24,6 +24,10 @@ import { offerChoices } from "./alarm-fields.js";
 import { pastIncidents } from "./incidents.js";
 
 const SHOWN_SUBJECTS = 10;
+const SEVERITIES = [
+	["", "Critical problems"],
+	["true", "Critical problems and warnings"],
+];
 
 const limit = (label, name, more) => field(label, name, { type: "number", step: "any", ...more });
 const streamField = (required) => field("Stream", "stream", { required, placeholder: "kitchen or bed-*" });
@@ -61,6 +65,11 @@ const KINDS = {
 		],
 	},
 	away: { label: "A member of the cluster does not respond", minutes: 10, fields: () => [] },
+	problem: {
+		label: "A node finds a problem",
+		minutes: 0,
+		fields: (values) => [labelled("Fire for", select({ name: "warnings" }, SEVERITIES, values?.warnings && "true"))],
+	},
 };
 
 export function alarmsView(_parameters, signal) {
@@ -102,7 +111,7 @@ function alarmCard(alarm, controls) {
 		stack(
 			firing
 				.slice(0, SHOWN_SUBJECTS)
-				.map(({ message, since }) => warning(text(message, 300), h("br"), "Since ", time(since))),
+				.map(({ message, since }) => warning(text(message, 1500), h("br"), "Since ", time(since))),
 			firing.length > SHOWN_SUBJECTS && hint(`It fires in ${count(firing.length - SHOWN_SUBJECTS, "more case")}.`),
 			more && warning(text(more.message, 500)),
 			alarm.warning && warning(text(alarm.warning[0].toUpperCase() + alarm.warning.slice(1), 400)),
@@ -141,7 +150,7 @@ export function openAlarmDialog(refresh, existing, suggested) {
 	function choose(kind, values) {
 		const { fields, minutes } = KINDS[kind];
 		details.replaceChildren(
-			...fields(),
+			...fields(values),
 			limit("For at least (minutes)", "minutes", { required: true, min: 0, value: minutes }),
 		);
 		for (const input of details.querySelectorAll("input")) input.value = values?.[input.name] ?? input.value;
@@ -156,15 +165,16 @@ export function openAlarmDialog(refresh, existing, suggested) {
 			given.map(([key, value]) => [key, ["above", "below"].includes(key) ? Number(value) : value]),
 		);
 		condition.types &&= condition.types.split(",").map((type) => type.trim());
+		condition.warnings &&= true;
 		await request("PUT", inStore("alarms", name), {
 			body: { condition, for_ms: Math.round(minutes * 60_000), notify: notify.match(/\S+/g) ?? [] },
 		});
 		await refresh();
 	}
 	const values = existing
-		? { ...(existing.full_condition ?? existing.condition), minutes: existing.for_ms / 60_000 }
+		? { ...(existing.problem ?? existing.full_condition ?? existing.condition), minutes: existing.for_ms / 60_000 }
 		: suggested;
-	choose(existing?.condition.kind ?? "value", values);
+	choose(values?.kind ?? "value", values);
 	const kinds = Object.entries(KINDS).map(([kind, { label }]) => [kind, label]);
 	const content = [
 		field("Name", "name", {
@@ -175,7 +185,7 @@ export function openAlarmDialog(refresh, existing, suggested) {
 		}),
 		labelled(
 			"When",
-			select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds, existing?.condition.kind),
+			select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds, values?.kind),
 		),
 		details,
 		labelled(
