@@ -26,6 +26,8 @@ C = TypeVar("C")
 REDISCOVERY_MS: Final = 20_000
 """How long a node that has begun to lead gets to find a known problem again, before the problem counts as over."""
 _PROBLEM_CHARACTERS: Final = 1_500
+_IGNORED_KINDS: Final = ("alarm-firing", "no-cluster", "no-quorum", "no-leader")
+"""Alarms notify by themselves. And since a leader runs them, a member that knows of none has only just started."""
 
 
 class Members(Protocol):
@@ -166,7 +168,7 @@ class ProblemProbe(Probe[ProblemCondition]):
         lasting = {subject for subject in self.evaluator.holding if subject.endswith(unknown)}
         levels = {"critical", "warning"} if self._condition.warnings else {"critical"}
         for each in chain(*filter(None, reports)):
-            if each.level in levels and each.kind != "alarm-firing":
+            if each.level in levels and each.kind not in _IGNORED_KINDS:
                 node_id = each.data.get("node")
                 name = " ".join(filter(None, (each.kind, each.subject, node_id and f"on {node_id}")))
                 subject, message = f"{each.level}: {name}", f"{node_id}: {each}" if node_id else str(each)

@@ -266,7 +266,9 @@ class GrowthWatch(Job):
     async def _estimate(self, spaces: Mapping[str, _Space]) -> None:
         state = self._state()
         rules = self._rules(state)
-        if self._loop.time() - self._sampled_s >= FRESH_S:
+        # Alarms and the page ask every few seconds, so a sample is renewed early only while the owner may be acting.
+        is_watched = rules.are_new or (self.days is not None and self.days < advice.WARNING_DAYS)
+        if self._loop.time() - self._sampled_s >= (FRESH_S if is_watched else HOUR_MS / 1000):
             self._samples, self._sampled_s = {}, self._loop.time()
         found: list[tuple[float, Disk]] = []
         for name, space in spaces.items():
