@@ -130,7 +130,6 @@ both_versions = pytest.mark.parametrize("site", [5, 4], indirect=True)
 async def test_the_next_leader_gets_what_arrived_meanwhile_once_even_if_filters_overlap(site):
     async with site.running("a/+", "+/b") as connector:
         await connector.test()
-        await site.use_up_first_packet_id()
         await site.publish("a/b", "1", "1")
         await site.publish("x/y", "unwanted")
         assert await site.values() == [1, 1]
@@ -144,7 +143,6 @@ async def test_the_next_leader_gets_what_arrived_meanwhile_once_even_if_filters_
 async def test_a_retained_message_is_stored_once(site):
     await site.publish("a", "ON", retain=True)
     async with site.running("a", "b"):
-        await site.use_up_first_packet_id()
         await site.publish("b", "old", retain=True)
         await site.publish("b", "passing")
         assert await site.values() == ["ON", "old", "passing"]
@@ -172,6 +170,18 @@ async def test_messages_whose_acknowledgements_were_lost_are_not_stored_again(si
     async with site.running("a") as connector:
         assert await site.values() == ["ON", "ON"]
         assert (await connector.status()).skipped >= 2
+
+
+@both_versions
+async def test_of_the_repeats_from_packet_id_1_only_the_first_is_stored_again(site):
+    async with site.running("a"):
+        site.cut = True
+        for number in range(6):
+            await site.publish("a", str(number))
+            assert await site.values() == [*range(number + 1)]
+    site.cut = False
+    async with site.running("a"):
+        assert await site.values() == [*range(6), 0]
 
 
 async def test_the_input_subscribes_again_after_the_broker_was_killed(site):

@@ -227,3 +227,30 @@ def test_a_redelivery_is_dropped_only_if_it_cannot_be_a_new_message(stored, sent
         before.end_batch()
     after = Redeliveries(before.recent)
     assert [after.is_repeat(Message(b"t", data, 2, number, dup)) for number, dup, data in sent] == repeats
+
+
+@pytest.mark.parametrize(
+    ("earlier", "repeated", "stored"),
+    [
+        (["1a 2b 3c"], "1a 2b 3c 4d", "ad"),
+        (["1a 2b 3a"], "1a 2b 3a", "a"),
+        (["1a 2a 3b"], "1a 2a 3b", "aa"),
+        (["1a", "2b", "3c", "4d", "5e"], "1a 2b 3c 4d 5e", "a"),
+        (["65534a 65535b 1c 2d"], "65534a 65535b 1c 2d 3e", "ce"),
+        (["1a 2b", "1a 2b"], "1a 2b", "ab"),
+        (["1a 2b 3c"], "1a 2b 3x", "abx"),
+        (["1a 2b"], "1x 2b", "xb"),
+    ],
+)
+def test_repeats_after_packet_id_1_are_dropped_unless_the_broker_reuses_ids(earlier, repeated, stored):
+    def new_in(batch, redeliveries, *, dup):
+        messages = [Message(b"t", each[-1].encode(), 1, int(each[:-1]), dup) for each in batch.split()]
+        redeliveries.begin_batch(messages)
+        new = [each.payload.decode() for each in messages if not redeliveries.is_repeat(each)]
+        redeliveries.end_batch()
+        return "".join(new)
+
+    before = Redeliveries({})
+    for batch in earlier:
+        new_in(batch, before, dup=False)
+    assert new_in(repeated, Redeliveries(before.recent), dup=True) == stored

@@ -30,7 +30,7 @@ from shoal.outbound.attempt import ExchangeFailed, reason_for
 from shoal.outbound.mqtt import ConnectionEnded, Session
 
 STORE_WAITING_S: Final = 3.0
-"""How long a stop or a change of the leader waits for the gathered messages to be stored."""
+"""How long a stop or a change of the leader waits for the received messages to be stored and acknowledged."""
 STABLE_MS: Final = 10_000
 """A connection to the broker counts as stable once it has lasted this long.
 
@@ -139,8 +139,7 @@ class MqttInput:
             storing.result()
             await reading
         except asyncio.CancelledError:
-            if self._gather_ms:
-                await self._store_before_stopping(reading, storing, inbox)
+            await self._store_before_stopping(reading, storing, inbox)
             raise
         finally:
             self._inbox = None

@@ -188,6 +188,7 @@ class Recorder:
         While the store is unavailable, this method keeps retrying. Without `retries`, it raises Unavailable.
         """
         batch_id, *event_ids = self._ids.take(len(messages) + 1)
+        self._redeliveries.begin_batch(messages)
         mapped = self._map(messages, event_ids)
         self._redeliveries.end_batch()
         events: list[tuple[Message, Mapped]] = []

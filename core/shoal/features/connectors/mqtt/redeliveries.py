@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from typing import Final
 
 from shoal.features.connectors.mqtt.packets import Message
 
 _BATCHES: Final = 3
+_OPENING_MESSAGES: Final = 64
+"""So many messages from packet id 1 on are remembered, however many batches they take."""
+_HALF_OF_IDS: Final = 1 << 15
+_REUSED: Final = ""
+"""Stands for the content of packet id 1 once the broker has reused ids. It matches no message."""
 
 
 def digest(*parts: bytes) -> str:
     """Return a short hash of the parts."""
     return blake2b(b"\0".join(parts), digest_size=8).hexdigest()
+
+
+def _content(message: Message) -> str:
+    return digest(message.topic, message.payload)
 
 
 class Redeliveries:
@@ -23,26 +32,42 @@ class Redeliveries:
     The DUP flag alone does not prove that a message was stored, and brokers reuse packet ids. A message therefore
     counts as a repeat only if it has the DUP flag, and both its id and content match a recent message. After the first
     new message on a connection, no later message counts as a repeat.
+
+    Some brokers begin at id 1 again whenever everything is acknowledged, and sensors send equal readings. A message
+    with id 1 is therefore stored again, and so are equal messages directly after it. The following ones count as
+    repeats only if the broker has never been seen to reuse an id.
     """
 
     def __init__(self, stored: Mapping[int, str]) -> None:
         self.recent = dict(stored)
         self._only_repeats = True
-        self._last_id = max(stored, default=0)
+        self._last_id = next(reversed(self.recent), 0)
+        self._doubtful: str | None = None
         self._batch_sizes = deque([len(stored), 0], maxlen=_BATCHES)
+
+    def begin_batch(self, messages: Sequence[Message]) -> None:
+        """Look for a reused id in the whole batch, because it shows that the messages before it may be new too."""
+        if self._only_repeats and 1 in self.recent:
+            known = (each for each in messages if each.packet_id in self.recent)
+            if not all(map(self._matches, known)):
+                self.recent[1] = _REUSED
+
+    def _matches(self, message: Message) -> bool:
+        return message.dup and self.recent.get(message.packet_id) == _content(message)
 
     def is_repeat(self, message: Message) -> bool:
         """Return whether the message was handled before, and otherwise remember it."""
         packet_id = message.packet_id
         if not packet_id:
             return False
-        content = digest(message.topic, message.payload)
-        # Never treat packet id 1 as a redelivery. Some brokers always pick the lowest free id, so a new message with
-        # the same content can have id 1 again.
-        if self._only_repeats and message.dup and packet_id != 1 and self.recent.get(packet_id) == content:
-            return True
-        if packet_id <= self._last_id:  # the broker has begun to reuse packet ids
+        content = _content(message)
+        if self._only_repeats and self._matches(message):
+            self._doubtful = content if packet_id == 1 or content == self._doubtful else None
+            return self._doubtful is None
+        # A longer step back is that of a counter which has passed 65,535.
+        if 0 <= self._last_id - packet_id < _HALF_OF_IDS:
             self.recent.clear()
+            content = _REUSED if packet_id == 1 else content
         self._only_repeats, self._last_id = False, packet_id
         self.recent[packet_id] = content
         self._batch_sizes[-1] += 1
@@ -54,5 +79,6 @@ class Redeliveries:
         Those messages were acknowledged long ago, so the broker will not send them again.
         """
         if self._batch_sizes[-1]:
-            self.recent = dict([*self.recent.items()][-sum(self._batch_sizes) :])
+            if not self.recent.get(1) or len(self.recent) > _OPENING_MESSAGES:
+                self.recent = dict([*self.recent.items()][-sum(self._batch_sizes) :])
             self._batch_sizes.append(0)
