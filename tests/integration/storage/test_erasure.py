@@ -19,7 +19,7 @@ from shoal.storage.engine import sweep
 from shoal.storage.engine.damage import Damage
 from shoal.storage.tables.database import Database, open_connection
 from shoal.storage.tables.oversized import placeholder
-from shoal.testing import PowerCutDisk, images
+from shoal.testing import PowerCutDisk, build_image, images
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.erasure import SECRET, erased, fill, holders
@@ -225,6 +225,22 @@ def test_a_sweep_between_random_writes_removes_the_leftovers_and_changes_no_row(
         assert holders(tmp_path, SECRET[:7]) == []
         assert execute("PRAGMA integrity_check").get == "ok"
         assert {(table, k): v for table in "ab" for k, v in execute(f"SELECT * FROM {table}")} == rows
+
+
+def test_a_power_cut_after_a_sweep_does_not_bring_back_the_wal(tmp_path: Path) -> None:
+    with closing(PowerCutDisk(tmp_path / "live")) as disk:
+        tables = ("CREATE TABLE meta (key PRIMARY KEY, value); CREATE TABLE a (v)",)
+        with closing(
+            Database(disk.root / "test.db", tables, cache_bytes=1 << 20, vfs=disk.vfs_name)
+        ) as database:
+            database.connection.execute("INSERT INTO a VALUES (?); DELETE FROM a", (SECRET,))
+            assert holders(disk.root) != []
+            sweeping = sweep.Sweep(database, disk.vfs_name)
+            assert (sweeping.step(), sweeping.is_done) == (True, True)
+            cut = len(disk.log.entries)
+    for seed in range(20):
+        image = build_image(disk.log, tmp_path / f"image-{seed}", cut, seed)
+        assert holders(image.path) == [], image.describe()
 
 
 @pytest.mark.parametrize("harm", ["a used page in the free list", "a gap that covers a row"])
