@@ -176,7 +176,7 @@ async def test_the_catalogue_is_checked(tmp_path):
 
 
 async def test_a_resting_check_does_not_pin_the_wal_and_ignores_a_dropped_store(tmp_path):
-    board = Board(tmp_path, "main")
+    board, emptied = Board(tmp_path, "main"), []
     await board.fill()
     async with board.running() as node:
         await (await node.create_store("gone")).streams.append("s", ANY_VERSION, events(600))
@@ -189,7 +189,8 @@ async def test_a_resting_check_does_not_pin_the_wal_and_ignores_a_dropped_store(
                 await node.drop_store("gone")
             await node.store("main").streams.append("s", ANY_VERSION, events(1))
             await commit(node)
-            assert all(database.wal_checkpoint() for database in node.engine.databases())
+            await node.hold(lambda: emptied.extend(each.wal_checkpoint() for each in node.engine.databases()))
+    assert set(emptied) == {True}
     assert board.scrub.finished_us is not None
     assert board.found == []
 

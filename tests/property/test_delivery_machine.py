@@ -177,7 +177,7 @@ class DeliveryMachine(ConsumersMachine):
             if self.strategy == "by_stream" or self.ordered:
                 assert {each.consumer for each in others} == {event.consumer}
         free_slots = self.delivery.capacity()
-        assert 0 <= free_slots <= self.delivery.options.max_in_flight + AHEAD_ITEMS
+        assert free_slots <= self.delivery.options.max_in_flight + AHEAD_ITEMS - self.delivery.in_flight
 
     @invariant()
     def the_checkpoint_is_not_ahead(self) -> None:

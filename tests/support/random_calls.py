@@ -10,6 +10,7 @@ from decimal import Decimal
 from enum import IntEnum, StrEnum
 from functools import reduce
 from inspect import signature
+from math import isclose
 from random import Random
 from typing import Any, NamedTuple
 
@@ -362,6 +363,15 @@ async def _stored(tail: Any) -> list[Any]:
     return found
 
 
+class _Sum(float):
+    """A number whose last bits depend on the order in which a store adds the values."""
+
+    __hash__ = None
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Sum) and isclose(self, other, rel_tol=1e-12)
+
+
 def comparable(value: Any) -> Any:
     """Return a result or an error as plain values that keep their types, without what the clock or chance decides."""
     fields: Any
@@ -378,10 +388,9 @@ def comparable(value: Any) -> Any:
         names += ["data", "metadata"] if isinstance(value, (Event, Snapshot)) else []
         names += ["event_id", "tags", "clock_time"] if isinstance(value, Event) else []
         fields = {name: getattr(value, name) for name in names}
-        # The last bits of a sum depend on the order in which a store adds the values.
-        for name in ("mean", "increase"):
-            if isinstance(fields.get(name), float):
-                fields[name] = float(f"{fields[name]:.12g}")
+        fields |= {
+            name: _Sum(fields[name]) for name in ("mean", "increase") if isinstance(fields.get(name), float)
+        }
     elif isinstance(value, Appended):
         fields = {"version": int(value), **vars(value)}
     elif isinstance(value, dict):
@@ -389,5 +398,5 @@ def comparable(value: Any) -> Any:
     elif isinstance(value, (list, tuple)):
         return [comparable(each) for each in value]
     else:
-        return f"{type(value).__name__} {value!r}"
+        return value if isinstance(value, _Sum) else f"{type(value).__name__} {value!r}"
     return {"": type(value).__name__} | {name: comparable(each) for name, each in fields.items()}

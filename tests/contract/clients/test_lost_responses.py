@@ -239,6 +239,8 @@ class Trial:
             return {key: self._general(value) for key, value in outcome.items() if key not in _OF_A_TRIAL}
         if isinstance(outcome, list):
             return [*map(self._general, outcome)]
+        if isinstance(outcome, float):
+            return outcome
         return outcome.replace(self._target.store, "").replace(self._target.urls[0].rpartition(":")[2], "")
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shoal.errors import AlreadyExists, LeaseExpired, ShoalError, Timeout, Unreachable
+from shoal.model.delivery.delivery import AHEAD_ITEMS
 from shoal.node.node import Node
 from shoal.testing.clock import FakeClock
 from shoal.testing.lossy import LossyLink
@@ -234,7 +235,8 @@ class Simulation:
         delivery = self._current_delivery()
         if delivery is not None:
             assert delivery.in_flight >= 0
-            assert delivery.capacity() >= 0
+            room = delivery.options.max_in_flight + AHEAD_ITEMS - delivery.in_flight - delivery.waiting
+            assert delivery.capacity() <= room, "the capacity leaves out events that are in memory"
             assert delivery.waiting >= 0
 
     def _current_delivery(self) -> Any:
