@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -94,11 +95,9 @@ async def add_more(writer: Writer) -> None:
     """Uses the current code to write every kind of data that the old release can read."""
     await writer.call("PUT", "stores/made-today", status=201)
     await writer.append("other", readings(0, 1), store="made-today")
-    await writer.call("DELETE", "stores/second", status=204)
     # The old release already stored these events.
     await writer.append("sensor-0", readings(0, 2), status=200)
     await writer.append("sensor-0", readings(500, 3))
-    await writer.append("made-today", readings(510, 3))
     for version in (3, 4):
         await writer.call("PUT", f"streams/sensor-0/snapshots/{version}", {"data": {"sum": version}}, 204)
     for name in ("payload", "tagged"):
@@ -111,7 +110,10 @@ async def add_more(writer: Writer) -> None:
     await writer.call("PUT", "subscriptions/made-today", {"type": "all", "ordered": True}, 201)
     await writer.call("DELETE", "subscriptions/pattern", status=204)
     await writer.call("DELETE", "streams/sensor-2", status=204)
+    # These deletes come late, and an append follows them, because they can commit the journal to SQLite.
+    await writer.call("DELETE", "stores/second", status=204)
     await writer.call("DELETE", "streams/begun-anew?hard=true", status=204)
+    await writer.append("made-today", readings(510, 3))
 
 
 async def history_of(node: Shoald, session: aiohttp.ClientSession) -> str:
@@ -141,6 +143,8 @@ async def test_the_release_reopens_its_data_with_everything_that_was_added(
     async with running(data_dir) as (node, writer):
         history = await history_of(node, writer.session)
         await add_more(writer)
+    copy = await asyncio.to_thread(shutil.copytree, data_dir, data_dir.with_name("copy"))
+    async with running(copy) as (node, writer):
         with_more = await everything(writer.session, node.url, DELETED)
     before, after = events_of(expected_responses), events_of(with_more)
     left = {position: event for position, event in before.items() if event["stream_id"] not in DELETED_TODAY}

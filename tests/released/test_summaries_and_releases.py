@@ -16,6 +16,7 @@ from shoal.store.common.ports import Scope
 from tests.support.fixtures.nodes import opened
 from tests.support.processes.shoald import Shoald as Process
 from tests.support.released.build import environ_of
+from tests.support.released.data import commits_below
 
 
 @pytest.mark.parametrize("commit", ["b6116b1"], scope="session")
@@ -41,6 +42,7 @@ async def test_summaries_are_right_after_a_downgrade_and_an_upgrade(release: Pat
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("commit", commits_below(4), scope="session")
 async def test_an_earlier_node_ignores_no_argument_of_a_series(
     commit: str, release: Path, tmp_path: Path
 ) -> None:
