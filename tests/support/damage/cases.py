@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
@@ -34,12 +34,17 @@ _UNCHECKED_NAMES = "so damage may have changed them: "
 
 @dataclass
 class Case:
-    """Damage to a past. The salvage gets the first `backups` of the past's backups."""
+    """Damage to a past. The salvage gets the first `backups` of the past's backups.
+
+    `faults_of` fills `excused` with each event, snapshot or store whose fate it accepts only because the salvage's
+    own report has a doubt. It limits their number, or a salvage could pass by doubting everything.
+    """
 
     past: Past
     harm: Harm
     hits: Hits
     backups: int
+    excused: set[tuple[str, object]] = field(default_factory=set)
 
     @property
     def backup_index(self) -> int:
@@ -57,7 +62,7 @@ def draw(past: Past, oracle: Oracle, seed: int) -> Case:
     return Case(past, done, oracle.hits(done.files), random.choice((0, 0, 0, 1, 2)))
 
 
-def faults_of(case: Case, home: Path) -> list[str]:
+def faults_of(case: Case, home: Path, *, may_excuse: int = 0) -> list[str]:
     """Salvage the damaged files below `home`, and describe every promise that the salvage has broken."""
     damaged, target = home / "damaged", home / "new"
     write_image(case.harm.files, damaged)
@@ -69,7 +74,12 @@ def faults_of(case: Case, home: Path) -> list[str]:
     faults = [] if image_of(damaged) == case.harm.files else ["the damaged directory was changed"]
     faults += [f"verify refuses the result: {problem}" for problem in verify(target).problems]
     faults += _token_faults(case, report, TokenFile(target))
-    return faults + asyncio.run(_node_faults(case, report, target, dependencies))
+    faults += asyncio.run(_node_faults(case, report, target, dependencies))
+    if len(case.excused) > may_excuse:
+        faults.append(
+            f"only the report's own doubts excuse {len(case.excused)} faults, and the limit is {may_excuse}"
+        )
+    return faults
 
 
 async def _node_faults(case: Case, report: Report, target: Path, dependencies: Dependencies) -> list[str]:
@@ -86,6 +96,8 @@ async def _node_faults(case: Case, report: Report, target: Path, dependencies: D
             # In an outdated catalogue, a dropped store looks like one that has lost its file.
             elif listed.events or listed.complete or not case.hits.catalog.rows:
                 faults.append(f"the store {listed.name} was dropped, and is now revived")
+            else:
+                case.excused.add((listed.name, None))
         if report.identity_kept and node.consensus.own.node_id != past.node_id:
             faults.append("the node has another identity than the report says")
         if report.tokens != "dropped" and case.hits.catalog.safe_index == past.last_index:
@@ -203,13 +215,19 @@ class _StoreJudge:
             and invented
             and event.version == original.version
             and self._is_named(event, _UNCHECKED_NAMES)
+            and self._excuse(original.position)
         )
 
+    def _excuse(self, what: object) -> bool:
+        self.case.excused.add((self.listed.name, what))
+        return True
+
+    def _may_be_withheld(self, life: Life) -> bool:
+        # An outdated page casts doubt on all its streams.
+        outdated = self.stale and self.hits.streams and self.in_doubt and self._may_hide_a_delete()
+        return (outdated or self._indexes_deny(life)) and self._excuse(life.event.position)
+
     def _may_be_lost(self, life: Life) -> bool:
-        if self._indexes_deny(life):
-            return True
-        if self.stale and self.hits.streams and self.in_doubt and self._may_hide_a_delete():
-            return True  # An outdated page casts doubt on all its streams.
         if life.born > self.case.backup_index:
             return self._is_hit(life)
         # An older backup cannot tell whether a stream whose own row is gone was deleted since.
@@ -218,13 +236,15 @@ class _StoreJudge:
         )
 
     def _loss_faults(self, life: Life) -> Iterator[str]:
-        if not self._may_be_lost(life):
+        if not (self._may_be_lost(life) or self._may_be_withheld(life)):
             yield "lost, although " + (
                 "a backup has it" if life.born <= self.case.backup_index else "not hit"
             )
         position = life.event.position
         there = self.now.events.get(position)
-        if (there is not None and there.lost) or _key(life.event) in self.estimated:
+        if (there is not None and there.lost) or (
+            _key(life.event) in self.estimated and self._excuse(position)
+        ):
             return
         # Without its entry or the record of the last position, nothing may show that an event ever existed.
         traceless = life.born > self.safe_index or "meta" in self.hits.rows
@@ -241,6 +261,8 @@ class _StoreJudge:
             if life is not None and life.died is not None and not self.hits.rows and not self.end_is_lost:
                 yield "a deleted event has a placeholder, although no row was hit"
         elif _key(event) in self.estimated:
+            if life is None or _key(life.event) != _key(event):
+                self._excuse(event.position)
             if not self.in_doubt:
                 yield "a placeholder's position is a guess, and the report has no doubt"
         elif life is None or not (_key(life.event) == _key(event) or self._is_misnamed(event, life.event)):
@@ -325,7 +347,8 @@ class _StoreJudge:
                 self.hits.streams or self.hits.positions
             )
             hit = key[0] in self.hits.rows or (key[0] == "parked" and "subscription" in self.hits.rows)
-            hit = hit or bool(now and self.case.backups and self.listed.dropped)  # and taken from a backup
+            from_backup = bool(now and self.case.backups and self.listed.dropped)
+            hit = hit or (from_backup and self._excuse(key))
             # A backup leaves out the secrets of an alarm, which are the metadata of its snapshot.
             known = [each[:5] if key[0] == "snapshot" else each for each in ever.get((name, *key), ())]
             if now is not None and (now[:5] if key[0] == "snapshot" else now) not in known:
