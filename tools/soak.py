@@ -1,7 +1,8 @@
 """`make soak` runs sets of long randomised tests in turn, with new seeds, until its time is up.
 
 A round is one run of pytest over one set, with its own seed (SHOAL_TEST_SEED, see `seeds.py`). A failed round prints
-the command that repeats it. A set that has failed is not run again, and the other sets continue.
+the command that repeats it, and is added to `FIXED_SEEDS`. A set that has failed is not run again, and the other sets
+continue. `make fixed-soak` runs exactly the rounds in that file, however long they take.
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).parents[1]
+FIXED_SEEDS: Final = ROOT / "tests/fixed-seeds.txt"
 SEEDS_A_ROUND: Final = 1_000
 """How many random seeds are set aside for each soak round, so that rounds do not repeat each other's seeds."""
 ROUND_LIMIT_S: Final = 900
@@ -285,7 +287,12 @@ def run_round(chosen: LongSet, seed: int) -> bool:
         "--numprocesses=logical",
         "--dist=worksteal",
     )
-    environ = {**os.environ, **chosen.environ, "SHOAL_TEST_SEED": str(seed)}
+    environ = {
+        **os.environ,
+        **chosen.environ,
+        "SHOAL_TEST_SEED": str(seed),
+        "PYTHONHASHSEED": str(seed % 2**32),
+    }
     try:
         done = subprocess.run(
             [*command, f"--hypothesis-seed={seed}", *chosen.tests],
@@ -309,6 +316,38 @@ def run_round(chosen: LongSet, seed: int) -> bool:
     return passed
 
 
+def fixed_rounds() -> Iterator[tuple[LongSet, int]]:
+    """Yield the set and the seed of each round in `FIXED_SEEDS`."""
+    sets = {each.name: each for each in SETS}
+    for line in FIXED_SEEDS.read_text("utf-8").splitlines():
+        match line.partition("#")[0].split():
+            case [name, seed] if name in sets:
+                yield sets[name], int(seed)
+            case [name, seed, percent] if name in sets:
+                whole = sets[name]
+                environ = {**whole.environ, "SHOAL_TEST_PERCENT": percent}
+                yield replace(whole, tries=f"{percent}% of {whole.tries}", environ=environ), int(seed)
+            case [_, *_]:
+                raise ValueError(
+                    f"{FIXED_SEEDS}: write a set of tools/soak.py and a seed instead of {line!r}"
+                )
+
+
+def keep_failed(done: Round) -> None:
+    """Add a failed round to `FIXED_SEEDS`, unless it is there."""
+    if (done.of, done.seed) not in fixed_rounds():
+        with FIXED_SEEDS.open("a", encoding="utf-8") as file:
+            file.write(f"{done.of.name} {done.seed}\n")
+        print_line(f"the round was added to {FIXED_SEEDS}: commit it with the correction")
+
+
+def run_fixed(only: str | None) -> bool:
+    """Run the fixed rounds of one set or of all. Returns whether there were some, and all passed."""
+    passed = [run_round(chosen, seed) for chosen, seed in fixed_rounds() if only in (None, chosen.name)]
+    print_line(f"fixed seeds: {sum(passed)} of {len(passed)} rounds held")
+    return bool(passed) and all(passed)
+
+
 def summary(rounds: Sequence[Round], first_seed: int) -> str:
     """A line that lists the rounds, the first seed and the failures."""
     times = Counter(done.of.tries for done in rounds)
@@ -323,7 +362,10 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--seed", type=int, help="begin with this seed instead of a new one")
     parser.add_argument("--only", choices=[each.name for each in SETS], help="one set")
+    parser.add_argument("--fixed", action="store_true", help=f"run the rounds in {FIXED_SEEDS.name} instead")
     options = parser.parse_args()
+    if options.fixed:
+        return not run_fixed(options.only)
     # The first round always runs to its end, so a short run leaves out the sets that take more than twice its time.
     fitting = [each for each in SETS if each.expected_s <= 2 * options.minutes * 60]
     sets = [each for each in SETS if each.name == options.only] if options.only else fitting
@@ -335,6 +377,8 @@ def main() -> int:
     try:
         for done in take_turns(sets, seed, options.minutes * 60, run_round, time.monotonic):
             rounds.append(done)
+            if not done.passed:
+                keep_failed(done)
             if again:
                 break
     except KeyboardInterrupt:

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from tools import soak
 from tools.soak import SEEDS_A_ROUND, SETS, LongSet, run_round, summary, take_turns
 
 pytestmark = pytest.mark.slow
@@ -75,3 +76,25 @@ def test_a_failure_is_shown_with_the_command_that_repeats_it(capfd: pytest.Captu
 
 def test_names_of_sets_are_unique() -> None:
     assert len({each.name for each in SETS}) == len(SETS)
+
+
+def test_the_gate_draws_no_seeds_and_always_salvages() -> None:
+    words = (soak.ROOT / ".ci/run").read_text().split()
+    assert [word for word in words if "soak" in word] == ["fixed-soak"]
+    assert "salvage" in [chosen.name for chosen, _ in soak.fixed_rounds()]
+
+
+def test_a_round_that_failed_fails_the_gate_until_it_is_corrected(tmp_path, monkeypatch) -> None:
+    def run(*arguments: str) -> int:
+        monkeypatch.setattr("sys.argv", ["soak", *arguments])
+        return soak.main()
+
+    failing = {("nodes", 7)}
+    monkeypatch.setattr(soak, "run_round", lambda chosen, seed: (chosen.name, seed) not in failing)
+    monkeypatch.setattr(soak, "FIXED_SEEDS", tmp_path / "seeds")
+    soak.FIXED_SEEDS.write_text("salvage 1 20\n")
+    assert [run("--only=nodes", f"--seed={seed}") for seed in (6, 7, 7)] == [0, 1, 1]
+    assert soak.FIXED_SEEDS.read_text() == "salvage 1 20\nnodes 7\n"
+    assert run("--fixed") == 1
+    failing.clear()
+    assert run("--fixed") == 0

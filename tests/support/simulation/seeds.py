@@ -9,11 +9,13 @@ from typing import Any, Final
 import pytest
 
 FIRST_SEED: Final = int(os.environ.get("SHOAL_TEST_SEED", "0"))
+_PERCENT: Final = int(os.environ.get("SHOAL_TEST_PERCENT", "100"))
+"""The size of a round, which `make fixed-soak` may reduce."""
 
 
 def in_soak(count: int, *, otherwise: int | None = None) -> int:
     """Returns `count` in a round of `make soak`. In `make test`, returns `otherwise` or a quarter of `count`."""
-    return count if "SHOAL_TEST_SEED" in os.environ else otherwise or count // 4
+    return max(1, count * _PERCENT // 100) if "SHOAL_TEST_SEED" in os.environ else otherwise or count // 4
 
 
 def quick_first(values: Iterable[Any]) -> list[Any]:
