@@ -31,6 +31,9 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # Stages of one environment: each stamp is newer than what it was made from.
 RUN := $(VENV)/.stamp
+TEST := $(VENV)/.stamp-test
+SLOW := $(VENV)/.stamp-slow
+LINT := $(VENV)/.stamp-lint
 DEV := $(VENV)/.stamp-dev
 BENCH := $(VENV)/.stamp-bench
 COMPARED := build/compared/b6116b1
@@ -38,6 +41,8 @@ JETSTREAM := $(VENV)/.stamp-jetstream
 PAGE := $(VENV)/.stamp-page
 ON_JETSTREAM = $(filter --jetstream,$(ARGS))
 INSTALL = $(BIN)/python -m pip install --quiet --editable
+# The optional parts that the tests run and mypy reads. Parquet is left to the slow tests, because it takes 190 MB.
+PARTS := host,mp,otel,speed,eventsourcing,jetstream
 
 # Tests that exercise each dependency of a board in about a minute.
 QUICK_TESTS := \
@@ -85,11 +90,11 @@ bench: $(BENCH) native  ## Measure, and compare with fdatasync, raw SQLite and o
 ##@ Check
 
 .PHONY: test
-test: $(DEV) native  ## Every test but those of `make slow-test` and `make soak`. ARGS goes to pytest.
+test: $(TEST) native  ## Every test but those of `make slow-test` and `make soak`. ARGS goes to pytest.
 	$(BIN)/pytest $(PARALLEL) -m 'not soak and not slow' $(ARGS)
 
 .PHONY: slow-test
-slow-test: $(DEV) native  ## The tests that mostly wait for processes and timers.
+slow-test: $(SLOW) native  ## The tests that mostly wait for processes and timers, or need large packages.
 	$(BIN)/pytest $(PARALLEL) -m 'slow and not soak' $(ARGS)
 
 .PHONY: page-test
@@ -98,11 +103,11 @@ page-test: $(PAGE)  ## Lint the web page and test it in Chromium; needs chromium
 	$(BIN)/pytest tests/page $(ARGS)
 
 .PHONY: bench-test
-bench-test: $(DEV) $(BENCH) native  ## Run every scenario of the benchmark once at a tiny size; needs etcd, Mosquitto and PostgreSQL.
+bench-test: $(TEST) $(BENCH) native  ## Run every scenario of the benchmark once at a tiny size; needs etcd, Mosquitto and PostgreSQL.
 	$(BIN)/pytest tests/bench $(ARGS)
 
 .PHONY: firmware-test
-firmware-test: $(DEV)  ## Build real images and test them in an emulator. .ci/packages lists what that needs.
+firmware-test: $(SLOW)  ## Build real images and test them in an emulator. .ci/packages lists what that needs.
 	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 $(ARGS)
 
 .PHONY: buildroot-check
@@ -110,11 +115,15 @@ buildroot-check:  ## Check buildroot/ with the tools of the Buildroot in BUILDRO
 	buildroot/check.sh "$(BUILDROOT)"
 
 .PHONY: soak
-soak: $(DEV) native  ## The long sets of tests with new seeds, for MINUTES=10. ONLY=nodes SEED=7 runs one round again.
+soak: $(SLOW) native  ## The long sets of tests with new seeds, for MINUTES=10. ONLY=nodes SEED=7 runs one round again.
 	$(BIN)/python -m tools.soak --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY)) $(if $(SEED),--seed $(SEED))
 
-.PHONY: repository unit property contract integration e2e released fuzz evidence
-repository unit property contract integration e2e released fuzz evidence: $(DEV) native  ## The tests of one folder.
+.PHONY: fixed-soak
+fixed-soak: $(SLOW) native  ## The rounds of `make soak` that tests/fixed-seeds.txt lists, or those of ONLY=salvage.
+	$(BIN)/python -m tools.soak --fixed $(if $(ONLY),--only $(ONLY))
+
+.PHONY: repository unit property contract integration damage e2e released fuzz evidence
+repository unit property contract integration damage e2e released fuzz evidence: $(SLOW) native  ## The tests of one folder.
 	$(BIN)/pytest tests/$@ $(ARGS)
 
 .PHONY: docs
@@ -122,28 +131,28 @@ docs: reference $(PAGE)  ## `make reference`, and the screenshot in the README; 
 	$(BIN)/python -m tools.screenshot
 
 .PHONY: reference
-reference: $(DEV)  ## Regenerate the parts of the manual that are made from the code.
+reference: $(TEST)  ## Regenerate the parts of the manual that are made from the code.
 	$(BIN)/python -m tools.manual
 
 .PHONY: sync
-sync: $(DEV)  ## Generate the blocking calls of shoal.sync from shoal.store.api.
+sync: $(LINT)  ## Generate the blocking calls of shoal.sync from shoal.store.api.
 	$(BIN)/python -m tools.generate_sync
 
 .PHONY: sim
-sim: $(DEV)  ## Simulated nodes and subscriptions. SEEDS=1000 runs that many of nodes, SEED=7 shows one.
+sim: $(TEST)  ## Simulated nodes and subscriptions. SEEDS=1000 runs that many of nodes, SEED=7 shows one.
 	$(if $(SEED),SHOAL_SIM_SEED=$(SEED)) SHOAL_SIM_SEEDS=$(or $(SEEDS),$(SHOAL_SIM_SEEDS),100) $(BIN)/pytest \
 		$(if $(SEED)$(SEEDS),-s tests/sim/test_nodes.py -k 'one_seed or stays_true',tests/sim) $(ARGS)
 
 .PHONY: power-cut
-power-cut: $(DEV)  ## The power-cut suite over IMAGES=50000 disk images.
+power-cut: $(TEST)  ## The power-cut suite over IMAGES=50000 disk images.
 	SHOAL_POWER_CUT_IMAGES=$(IMAGES) $(BIN)/pytest --timeout=0 tests/integration/storage/test_power_cut.py $(ARGS)
 
 .PHONY: mp-power-cut
-mp-power-cut: $(DEV)  ## Cut the power of a microcontroller's flash log at every write of long workloads.
+mp-power-cut: $(TEST)  ## Cut the power of a microcontroller's flash log at every write of long workloads.
 	$(BIN)/pytest -s -m soak tests/micropython/test_flash.py $(ARGS)
 
 .PHONY: years
-years: $(DEV)  ## File sizes after ten years of 50 sensors. With DAYS=730 or INTERVAL=1 (seconds): of the agent's readings.
+years: $(TEST)  ## File sizes after ten years of 50 sensors. With DAYS=730 or INTERVAL=1 (seconds): of the agent's readings.
 ifeq ($(DAYS)$(INTERVAL)$(ARGS),)
 	$(BIN)/python -m tools.sensor_years
 else
@@ -151,7 +160,7 @@ else
 endif
 
 .PHONY: mutants
-mutants: $(DEV)  ## Break every rule of consensus on purpose: its test must fail. ARGS selects rules by keyword.
+mutants: $(TEST)  ## Break every rule of consensus on purpose: its test must fail. ARGS selects rules by keyword.
 	$(BIN)/python -m tools.raft_mutants $(ARGS)
 
 .PHONY: lowest
@@ -182,7 +191,7 @@ cover: $(DEV) native  ## Every test under branch coverage, processes they start 
 	$(BIN)/coverage report
 
 .PHONY: lint
-lint: $(DEV)  ## Ruff's rules, its formatting, who may import whom, and what is deployed.
+lint: $(LINT)  ## Ruff's rules, its formatting, who may import whom, and what is deployed.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
@@ -191,18 +200,18 @@ lint: $(DEV)  ## Ruff's rules, its formatting, who may import whom, and what is 
 	$(BIN)/kubernetes-validate --strict --quiet host_tools/deploy/kubernetes*.yaml
 
 .PHONY: types
-types: $(DEV)  ## mypy, strict.
+types: $(LINT)  ## mypy, strict.
 	$(BIN)/mypy
 
 .PHONY: format
-format: $(DEV)  ## Apply the corrections that Ruff can make by itself.
+format: $(LINT)  ## Apply the corrections that Ruff can make by itself.
 	$(BIN)/ruff check --fix-only .
 	$(BIN)/ruff format .
 
 ##@ Make
 
 .PHONY: venv
-venv: $(DEV)  ## The environment with all that `make test lint types` need.
+venv: $(DEV)  ## The environment with all that `make test slow-test lint types` need.
 
 .PHONY: native
 native: $(RUN)  ## Build the optional C extension if there is a compiler. `make run` and `make test` do this too.
@@ -251,12 +260,27 @@ $(RUN): pyproject.toml constraints.txt | $(BIN)/python
 	$(INSTALL) '.[host]'
 	@touch $@
 
-$(DEV): $(RUN)
+$(TEST): $(RUN)
 	@echo "installing what the tests need into $(VENV) ..."
-	$(INSTALL) '.[host,mp,otel,speed,parquet,eventsourcing,jetstream,dev]'
+	$(INSTALL) '.[$(PARTS),test]'
 	@echo "compiling the tests ..."  # once, not once in each of pytest's processes
 	-@$(BIN)/pytest --collect-only --quiet >/dev/null
 	@touch $@
+
+$(SLOW): $(TEST)
+	@echo "installing what the slow tests need into $(VENV) ..."
+	$(INSTALL) '.[parquet,slow-test]'
+	@touch $@
+
+$(LINT): $(RUN)
+	@echo "installing the linters into $(VENV) ..."
+	$(INSTALL) '.[$(PARTS),lint]'
+	@touch $@
+
+$(DEV): $(SLOW)
+	@echo "installing the remaining tools into $(VENV) ..."
+	$(INSTALL) '.[dev]'
+	@touch $@ $(LINT)
 
 $(LOWEST)/.stamp: pyproject.toml constraints.txt tools/lowest.py
 	@$(MAKE) --no-print-directory check-python
@@ -274,7 +298,7 @@ $(IMAGE_PYTHON)/.stamp: $(RUN) nerves-like-image/debian.toml tools/image_python.
 		--editable '.[host,otel,speed]' $(TEST_TOOLS)
 	@touch $@
 
-$(PAGE): $(DEV) tests/page/package.json
+$(PAGE): $(TEST) tests/page/package.json
 	@echo "installing what the tests of the web page need into $(VENV) ..."
 	$(INSTALL) '.[host,page-test]'
 	cp tests/page/package.json $(VENV)

@@ -50,7 +50,7 @@ def main() -> None:
     """Print the constraints."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     versions = pinned((ROOT / "constraints.txt").read_text("utf-8"))
-    tools = [re.split(r"[^\w.-]", tool)[0] for tool in project["optional-dependencies"]["dev"]]
+    tools = [re.split(r"[^\w.-]", tool)[0] for tool in project["optional-dependencies"]["test"]]
     wanted = {name: versions[name] for name in map(same_name, tools)} | lowest(project)
     sys.stdout.writelines(f"{name}=={version}\n" for name, version in wanted.items())
 

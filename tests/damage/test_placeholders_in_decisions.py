@@ -252,6 +252,7 @@ async def test_tables_show_the_gaps(tmp_path: Path) -> None:
         assert marked.body.startswith(b"\xef\xbb\xbfstream_id,")
 
 
+@pytest.mark.slow
 async def test_a_parquet_file_shows_the_gaps(data_dir: Path, tmp_path: Path) -> None:
     import pyarrow.parquet as pq
 

@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 pytestmark = pytest.mark.skipif(
-    importlib.util.find_spec("pysyncobj") is None, reason="pysyncobj is not installed (extra dev)"
+    importlib.util.find_spec("pysyncobj") is None, reason="pysyncobj is not installed (extra slow-test)"
 )
 
 ROOT = Path(__file__).parents[2]
@@ -190,6 +190,7 @@ def test_without_a_compaction_the_same_kill_loses_nothing(nodes: list[Node]) -> 
         assert node.applied() >= acked
 
 
+@pytest.mark.slow
 def test_the_document_names_the_tested_version() -> None:
     version = importlib.metadata.version("pysyncobj")
     assert re.search(rf"\bpysyncobj {re.escape(version)}\b", PAGE.read_text())

@@ -135,7 +135,7 @@ def test_every_dependency_is_pinned_exactly() -> None:
         if line and not line.startswith("#")
     ]
     assert [pin for pin in pins if not re.fullmatch(r"[\w.-]+==[\w.]+", pin)] == []
-    pinned = {normal(pin.partition("==")[0]) for pin in pins}
+    pinned = {normal(pin.partition("==")[0]) for pin in pins} | {project["name"]}
     assert [name for name in wanted if normal(re.split(r"[\[<>=]", name)[0]) not in pinned] == []
 
 

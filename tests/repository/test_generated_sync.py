@@ -7,6 +7,7 @@ import pytest
 from tools.generate_sync import MODULES, PACKAGE, module_source
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODULES)
 def test_a_generated_module_is_up_to_date(name: str) -> None:
     assert (PACKAGE / name).read_text("utf-8") == module_source(name), "run `make sync` and commit the file"

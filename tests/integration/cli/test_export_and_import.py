@@ -366,6 +366,7 @@ async def test_a_failed_export_leaves_no_file_and_replaces_none(
     assert file.read_text() == "mine"
 
 
+@pytest.mark.slow
 async def test_tables_have_columns_for_late_and_changing_fields(old: Board, tmp_path: Path) -> None:
     import pyarrow.parquet as pq
 

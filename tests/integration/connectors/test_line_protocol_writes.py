@@ -145,6 +145,7 @@ def send_with_both_clients(node: HttpNode, states: list[bool], *, precise: bool)
         )
 
 
+@pytest.mark.slow
 async def test_the_clients_of_influxdb_get_reports_whose_remedies_end_them(tmp_path: Path, caplog) -> None:
     async with running_node(tmp_path) as node:
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # in the clients

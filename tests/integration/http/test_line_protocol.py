@@ -248,6 +248,7 @@ def write_with_version_2(url: str, token: str) -> None:
 
 
 @pytest.mark.parametrize("guarded", [False, True])
+@pytest.mark.slow
 async def test_the_python_clients_of_influxdb_write_the_same_event(tmp_path: Path, guarded: bool) -> None:
     token = await add(tmp_path, "admin") if guarded else "any"
     async with running_node(tmp_path) as node:

@@ -5,10 +5,17 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import pyarrow.parquet as pq
 import pytest
 
 from tests.support.fixtures.cli import Shell
+
+pytestmark = pytest.mark.slow
+
+
+def read_table(path: Path) -> Any:
+    import pyarrow.parquet as pq
+
+    return pq.read_table(path)
 
 
 def exported(file: Path, values: list[str], *options: str) -> tuple[Any, str]:
@@ -17,7 +24,7 @@ def exported(file: Path, values: list[str], *options: str) -> tuple[Any, str]:
     for value in values:
         shoal("append", "rain", "measured", f'{{"mm": {value}}}')
     notes = shoal("export", str(file), *options).stderr
-    return pq.read_table(file), notes
+    return read_table(file), notes
 
 
 def test_daily_files_are_read_together_after_following_the_advice(tmp_path: Path) -> None:
@@ -29,7 +36,7 @@ def test_daily_files_are_read_together_after_following_the_advice(tmp_path: Path
         _, notes = exported(tmp_path / f"days/{day}.parquet", values, "--double-column", "mm")
         assert ("no event has a value for --double-column mm" in notes) == (day in {1, 2})
         assert "whole numbers" not in notes
-    assert pq.read_table(tmp_path / "days")["mm"].to_pylist() == [0, None, 0.4]
+    assert read_table(tmp_path / "days")["mm"].to_pylist() == [0, None, 0.4]
 
 
 @pytest.mark.parametrize("form", ["%.17g", "%.16e", "%.18e", "%.25f"])
