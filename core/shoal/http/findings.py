@@ -11,6 +11,7 @@ from itertools import chain
 from typing import get_args
 
 import msgspec
+from msgspec.structs import replace
 
 from shoal.base.findings import Finding, Level
 from shoal.errors import NotFound
@@ -18,7 +19,7 @@ from shoal.http.board_health import Health, read_health
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Context
 from shoal.observe.board_findings import of_board
-from shoal.observe.cluster_findings import of_own_view
+from shoal.observe.cluster_findings import KINDS, of_own_view
 from shoal.store.local import LocalStore
 
 _Source = Callable[[], Awaitable[Sequence[Finding]]]
@@ -37,7 +38,18 @@ async def collect(context: Context, access: Access, board: Health | None = None)
         *((f"feature {type(each).__name__}", partial(each.findings, access)) for each in context.reporters),
     ]
     found = await asyncio.gather(*(_checked(*each) for each in sources))
-    return sorted(chain(*found), key=lambda each: -get_args(Level).index(each.level))
+    node_id = node.info()["node_id"]
+    located = (
+        each if _is_shared(each) else replace(each, data=each.data | {"node": node_id})
+        for each in chain(*found)
+    )
+    return sorted(located, key=lambda each: -get_args(Level).index(each.level))
+
+
+def _is_shared(finding: Finding) -> bool:
+    """Return whether a finding is the same problem whichever member reports it."""
+    is_of_cluster = finding.kind in KINDS and finding.kind != "disk-full"
+    return is_of_cluster or finding.kind.startswith("nats") or "store" in finding.data
 
 
 async def _checked(part: str, ask: _Source) -> Sequence[Finding]:

@@ -26,6 +26,7 @@ from shoal.jetstream.credentials import UserKey, tls_context
 from shoal.jetstream.replicas import Replicas, replicas_of
 from shoal.jetstream.requirements import Document, check_greeting, check_sync, check_version, differences
 from shoal.jetstream.streams import check_streams
+from shoal.observe.released_texts import of_text
 
 _log = logging.getLogger("shoal.jetstream")
 
@@ -36,10 +37,9 @@ _STATUS_BYTES: Final = 1024 * 1024
 
 
 def nats_error(subject: str, error: str) -> Finding:
-    """Report that NATS cannot be used, or is not safe."""
-    return Finding(
-        "nats", "critical", error, "Correct that, and check with `shoal doctor` on this node", subject
-    )
+    """Report that NATS cannot be used, or is not safe. `error` is the text that clients get too."""
+    found = of_text("nats", "critical", error, subject)
+    return replace(found, remedy=found.remedy or "Check the NATS servers and their logs")
 
 
 class ServerChecks:

@@ -28,7 +28,9 @@ def of_own_view(view: View) -> Iterator[Finding]:
     yield from of_node(view)
     if view["removed"]:
         remedy = "keep its data until `shoal cluster status` with the --url of every node confirms that"
-        yield Finding("member-removed", "warning", f"{view['node_id']} is no longer a member", remedy)
+        yield Finding(
+            "member-removed", "warning", f"{view['node_id']} is no longer a member", remedy, view["node_id"]
+        )
         return
     yield from of_quorum(view)
     for name in (each["id"] for each in view["members"] if not each["alive"]):

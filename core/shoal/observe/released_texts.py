@@ -1,4 +1,7 @@
-"""Converts between findings and the sentences that released nodes and firmware report. Nothing else parses them."""
+"""Converts between findings and the sentences of released nodes. No other module parses sentences.
+
+`of_text` also serves what has the released form of one text: errors, identity conflicts and the firmware's status.
+"""
 
 from __future__ import annotations
 

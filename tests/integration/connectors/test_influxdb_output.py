@@ -84,7 +84,7 @@ async def test_events_that_are_too_old_arrive_after_following_the_remedy(tmp_pat
         await append(node, *(reading({"n": n}, days_ago=n % 2 * 100) for n in range(20)))
         await set_output(node, server.url(database))
         status = await until_status(node, lag=0, parked=10)
-        assert "lengthen the retention and run `shoal output replay`" in status["refusals"][0]["reason"]
+        assert "send the parked events again (`shoal output replay`)" in status["refusals"][0]["reason"]
         server.query(f"ALTER RETENTION POLICY autogen ON {database} DURATION 365d")
         await node.call("POST", "/v1/subscriptions/$output:out/parked/replay")
         await until_status(node, transferred=20, parked=0)

@@ -108,7 +108,7 @@ async def test_damage_is_rated_by_its_data_even_if_another_check_fails(node, mon
     assert f"{series} 0.0" in await text_of(node, "/metrics")
     monkeypatch.setattr(Node, "findings", damaged)
     monkeypatch.setattr(Alarms, "findings", broken)
-    await findings(node, "damage", "check-failed")
+    assert all(each["data"]["node"] for each in await findings(node, "damage", "check-failed"))
     assert f"{series} 1.0" in await text_of(node, "/metrics")
     await report(node.url, code=code)
 
@@ -121,7 +121,7 @@ async def test_a_node_reports_its_cluster(node, monkeypatch):
 
     monkeypatch.setattr(SingleNode, "view", without_quorum)
     quorum, down = await findings(node, "no-quorum", "member-down")
-    assert (quorum["level"], down["subject"]) == ("critical", "barn")
+    assert (quorum["level"], down["subject"], down["data"]) == ("critical", "barn", {})
     assert [each["level"] for each in (await report(node.url, code=5))["problems"]] == ["error", "warning"]
 
 

@@ -94,7 +94,7 @@ async def test_nodes_that_start_together_create_one_log_with_three_replicas(tmp_
 
         results = await asyncio.gather(*map(start, nats.urls, (3, 3, 2)))
         assert results[:2] == [(3, []), (3, [])]
-        assert "on s3," in results[2][1][0]
+        assert "on s3," in results[2][1][0].what
         async with connected(nats.urls, cluster_id="thin", replicas=1) as connection:
             await ensure_streams(connection)
         async with connected(nats.urls, cluster_id="thin") as connection:

@@ -57,6 +57,7 @@ GROWTH = {
 }
 """By how much `use_the_store` raises each series. A histogram stands for its count."""
 
+PROBLEMS = {"problems:damage:critical": 0, "problems:subscription-parked:warning": 1}
 GAUGES = {
     "disk_full_in_seconds": float("inf"),
     "head_position:main": 7,
@@ -204,7 +205,7 @@ async def fail_a_task_and_a_handler() -> None:
 
 
 def test_every_documented_metric_is_checked() -> None:
-    assert names(GROWTH, GAUGES, WRITE_GROWTH, MEASURED, CONNECTORS) == DOCUMENTED.keys()
+    assert names(GROWTH, GAUGES, WRITE_GROWTH, MEASURED, CONNECTORS, PROBLEMS) == DOCUMENTED.keys()
 
 
 async def test_the_store_counts_what_was_done(tmp_path: Path) -> None:
@@ -222,6 +223,7 @@ async def test_the_store_counts_what_was_done(tmp_path: Path) -> None:
                 settled = await scrape(node)
     assert like(GROWTH, growth(before, after)) == GROWTH
     assert like(GAUGES, settled) == GAUGES
+    assert PROBLEMS.items() <= settled.items()  # the machine may have more
 
 
 async def test_the_log_and_the_database_count_what_was_written(tmp_path: Path) -> None:

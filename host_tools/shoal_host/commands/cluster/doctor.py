@@ -174,7 +174,8 @@ async def _nats(settings: Config) -> list[Check]:
         remedy = "check cluster_id; the first node to start creates the stream"
         return [Check("NATS", "warning", str(error), remedy)]
     except ShoalError as error:
-        return [Check("NATS", "FAILS", str(error), "correct that, and run this command again")]
+        found = of_text("nats", "critical", str(error))
+        return [Check("NATS", "FAILS", found.what, found.remedy or "correct that key")]
     return _rows("NATS", warnings) or [Check("NATS", "ok", "servers and streams are safe")]
 
 
