@@ -9,7 +9,7 @@ import pytest
 
 import shoal
 from tests.integration.cli.test_status import closed_port, report
-from tests.integration.http.test_findings import park
+from tests.integration.process.test_findings import park
 from tests.released.conftest import commit, release  # noqa: F401 - fixtures
 from tests.released.test_alarms_of_releases import released_node
 from tests.support.fixtures.cli import run

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
 from shoal import telemetry
-from shoal.base.findings import Finding, parked_events
+from shoal.base.findings import Finding
 from shoal.errors import (
     DatabaseCorrupt,
     EventParked,
@@ -30,7 +30,6 @@ from shoal.model.delivery.lease_tokens import read_lease
 from shoal.model.delivery.selectors import compile_selector
 from shoal.model.delivery.settlement import NODE_STOPPED
 from shoal.model.encoding.names import check_subscription_name, check_text
-from shoal.model.encoding.values import exact_value
 from shoal.model.machine.commands import (
     ChangeSubscription,
     CreateSubscription,
@@ -61,6 +60,7 @@ from shoal.store.reads.retention_holds import hold_expired_us, selects_stream
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.subscriptions.ack_writer import POSITION_BYTES
 from shoal.store.subscriptions.dispatcher import REPLAY_ROWS, Dispatcher, blocked_streams
+from shoal.store.subscriptions.findings import MaySee, find_parked
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.lease_extensions import LeaseExtensions
 from shoal.store.subscriptions.output_progress import OutputProgress
@@ -88,7 +88,6 @@ SCAN_LIMIT = 100_000
 """The maximum number of payloads that one call inspects while counting subscription lag."""
 COUNTING_STEPS = 200
 """The maximum number of database searches, each of a few milliseconds, that one call runs to count lag."""
-APPLYING_SECONDS = 0.2
 COUNTING_SECONDS = 3
 """The maximum time that `count_lags` spends counting subscription lag while metrics are being collected."""
 IDLE_DISPATCHERS = 16
@@ -718,25 +717,9 @@ class LocalSubscriptions(Subscriptions):
             redeliveries += dispatcher.delivery.redeliveries
         return delivered, redeliveries
 
-    async def findings(self, may_see: Callable[[str, Any], bool]) -> builtins.list[Finding]:
-        """Report the parked events of the subscriptions and outputs whose type and selector pass `may_see`."""
-        context = self._context
-        subscriptions = context.memory.subscriptions
-        if subscriptions:
-            # The writer counts parked events when it applies them. If it is busy or fails, its last counts will do.
-            with suppress(TimeoutError, ShoalError):
-                await asyncio.wait_for(context.read_applied(lambda _: None), APPLYING_SECONDS)
-        found = []
-        for name, count in sorted(context.parked().items()):
-            state = subscriptions.get(name)
-            if state is None or not count:
-                continue
-            if state.owner is Owner.OUTPUT:
-                if may_see("all", None):
-                    found.append(parked_events(context.name, "output", output_name(state), count))
-            elif may_see(state.definition.type, exact_value(state.definition.selector, None)):
-                found.append(parked_events(context.name, "subscription", name, count))
-        return found
+    async def findings(self, may_see: MaySee) -> builtins.list[Finding]:
+        """Report the parked events of the subscriptions and outputs that pass `may_see`."""
+        return await find_parked(self._context, may_see)
 
     def metrics(self) -> Iterator[tuple[str, float]]:
         """Yield (name, value) pairs for shoal.observe.metrics. Each name has the form `metric:store:subscription`."""
