@@ -436,7 +436,7 @@ async def test_an_unreadable_list_of_damage_prevents_the_start(data):
 
 
 async def test_a_damaged_journal_names_salvage(data):
-    with segments(data / "journal")[0].open("r+b") as file:
+    with segments(data / "journal")[-1].open("r+b") as file:
         file.write(bytes(PAGE))
     with pytest.raises(JournalCorrupt, match=SALVAGE):
         await Node.open(small(data), dependencies=inline_dependencies())

@@ -20,7 +20,9 @@ from shoal.client.members import MemberDiscovery, all_tls
 from shoal.client.node_selection import Endpoint, NodePool
 from shoal.client.retry import Effect, RetryPolicy, awaits_election, final_error, may_repeat
 from shoal.errors import InvalidRequest, OtherHistory, ShoalError, ShuttingDown, Timeout, TooBusy, Unreachable
+from shoal.model.capabilities import CHECK_HASHES
 from shoal.store.common.checks import check_history
+from shoal.store.common.copying import COPYING
 from shoal.types import JSON, Consistency
 
 MAX_CONCURRENT_CALLS = 100
@@ -205,7 +207,7 @@ class HttpTransport:
             request.body,
             request.content_type,
             self._history_of(request.history) if reads or request.needs_history else "",
-            request.headers,
+            {**request.headers, CHECK_HASHES: "true"} if COPYING.get() else request.headers,
         )
 
     async def _wait_for_slot(self, effect: Effect, began_ms: int, first: Attempt | None) -> Response | None:

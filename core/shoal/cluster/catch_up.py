@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -30,6 +30,7 @@ SILENCE_S: Final = 10.0
 RETRY_S: Final = 2.0
 SENDING_MAX: Final = 2
 
+REPAIR_PAUSE_MAX_S: Final = 15
 _SENDING: Final = "copying the databases to another member"
 _log = logging.getLogger("shoal.cluster")
 
@@ -95,6 +96,7 @@ class CatchUp:
         self._transfer = 0
         self._worker: Worker | None = None
         self._importer: Importer | None = None
+        self._repairs, self._repair_at_s = 0, 0.0
 
     # -- receiving -------------------------------------------------------------------------------
 
@@ -103,8 +105,17 @@ class CatchUp:
         if self._receiving is None:
             self._receiving = self._loop.create_task(self._receive(source))
 
+    def repair_from(self, sources: Sequence[str]) -> None:
+        """Fetch databases in place of damaged ones. The `sources` take turns, because they may be damaged too."""
+        if sources and self._receiving is None and self._loop.time() >= self._repair_at_s:
+            self._repairs += 1
+            self._repair_at_s = self._loop.time() + min(self._repairs, REPAIR_PAUSE_MAX_S)
+            self.fetch(sources[self._repairs % len(sources)])
+
     async def _receive(self, source: str) -> None:
-        _log.warning("this node is too far behind to replay the log: copying the databases from %s", source)
+        _log.warning(
+            "the log cannot give this node complete databases: copying the databases from %s", source
+        )
         try:
             copy = await self._receive_copy(source)
         except (TransferRefused, DiskFull, TimeoutError, ConnectionError) as error:
@@ -189,6 +200,8 @@ class CatchUp:
             self._node.journal_only.require_stores()
             await self._send_copy(sending, exporter)
         except (ShoalError, TimeoutError, ConnectionError) as error:
+            if exporter.damage is not None:
+                self._node.report_damage(exporter.damage)
             _log.warning(
                 "copying the databases to %s was interrupted: %s",
                 sending.node_id,
@@ -212,6 +225,8 @@ class CatchUp:
             # A witness receives only the first chunk of the Raft snapshot, which lists the members. Commit to SQLite
             # first, so that the list includes the witness.
             await self._node.hold()
+        elif any(each.positions or each.snapshot for each in self._node.engine.damage):
+            raise TransferRefused("its own databases are damaged")
         await run_job(self._thread(), partial(exporter.begin, sending.ask.cursor or None))
         if witness:
             await self._send_all(sending, islice(exporter.events(), 1))

@@ -353,8 +353,16 @@ class ClusterNode(Others):
                 # This node has a member list, either from its own bootstrap or from a leader. Stop bootstrapping.
                 self._bootstrap.stop()
             self._bootstrap.tick()
-            if (leader := self._driver.leader) is not None and self._driver.core.rebuilding:
+            leader = self._driver.leader
+            if self._driver.core.rebuilding and leader is not None and leader != self._driver.own.node_id:
                 self._copies.fetch(leader)
+            elif self.node.wants_copy():
+                full = (
+                    each.node_id
+                    for each in self.members.configuration.members
+                    if each.voter and not each.witness
+                )
+                self._copies.repair_from([*filter(self.transport.connected, full)])
             self._probe_for_peers()
             self._announce_changes()
             if self._driver.serves:

@@ -33,6 +33,7 @@ async def collect(context: Context, access: Access, board: Health | None = None)
     sources: list[tuple[str, _Source]] = [
         ("storage", partial(node.findings, names=not access.patterns)),
         ("board", partial(_of_board, context, board)),
+        ("tokens", partial(_of_tokens, context)),
         ("cluster", partial(_of_cluster, context)),
         *(("stores", partial(_of_store, store, access)) for store in node.stores.values() if node.leads),
         *((f"feature {type(each).__name__}", partial(each.findings, access)) for each in context.reporters),
@@ -67,6 +68,12 @@ async def _checked(part: str, ask: _Source) -> Sequence[Finding]:
 async def _of_board(context: Context, board: Health | None) -> list[Finding]:
     board = board or await asyncio.to_thread(read_health, context.config.data_dir, time.time())
     return [*of_board(msgspec.to_builtins(board) | {"clock": context.node.info().get("clock", {})})]
+
+
+async def _of_tokens(context: Context) -> list[Finding]:
+    """Only an alarm can pass this on, because the health report needs a token."""
+    error = await context.authenticator.file_error()
+    return [] if error is None else [Finding("tokens", "critical", "every request is refused", error.detail)]
 
 
 async def _of_cluster(context: Context) -> list[Finding]:

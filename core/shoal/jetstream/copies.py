@@ -335,6 +335,8 @@ class Copies:
                 found = await self.survey()
                 copy = await self._upload(files.state, found, Objects(self._connection, worker))
             finally:
+                for damage in files.damage:
+                    node.report_damage(damage)
                 files.stopping = True
                 worker.submit(files.close)
                 worker.submit(self._clear)

@@ -27,3 +27,6 @@ SUPPORTED: Final = ", ".join(get_args(Capability))
 
 PULL_ID: Final = "Shoal-Pull-Id"
 """The header by which a node recognises a repeated pull. Earlier releases ignore it, but refuse `Idempotency-Key`."""
+
+CHECK_HASHES: Final = "Shoal-Check-Hashes"
+"""The header by which a read asks that its events be checked against their hashes. Earlier releases ignore it."""

@@ -15,8 +15,6 @@ from itertools import chain
 from tempfile import SpooledTemporaryFile
 from typing import Final
 
-import apsw
-
 import shoal
 from shoal.base.futures import uninterrupted
 from shoal.errors import DatabaseCorrupt, InvalidRequest, TooBusy, Unavailable
@@ -57,7 +55,7 @@ class Backups:
             async with aclosing(self._generate(worker, opened, exporter, before)) as parts:
                 async for part in parts:
                     yield part
-        except apsw.Error as error:
+        except DatabaseCorrupt as error:
             if exporter.damage is None:
                 raise
             self._node.report_damage(exporter.damage)

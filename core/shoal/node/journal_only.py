@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
+from shoal.base.findings import Finding
 from shoal.config import StorageConfig
 from shoal.errors import Unavailable
 from shoal.node.journal_retention import JournalRetention
@@ -72,6 +73,19 @@ class JournalOnly:
             "lacks, and acknowledges no more: start the node that is down, or remove it (shoal cluster remove), or "
             "raise storage.witness_bytes here"
         )
+
+    def findings(self) -> list[Finding]:
+        """Report that the node has no databases, although it should have."""
+        if not self._rebuilding:
+            return []
+        what = (
+            "this node has set its databases aside, and serves nothing until another member has sent a copy"
+        )
+        remedy = (
+            "Start the members that are down. If none has sound databases, stop all, and run "
+            "`shoal salvage --data-dir DIR --to NEW` on one, which reads what was set aside"
+        )
+        return [Finding("databases-missing", "critical", what, remedy)]
 
     def require_stores(self) -> None:
         """Raise Unavailable if this node has no databases. The message names the nodes to ask instead."""

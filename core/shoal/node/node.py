@@ -45,6 +45,7 @@ from shoal.storage.disk.generation import layout_of
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.damage import Damage, is_corrupt
 from shoal.storage.engine.engine import Engine, Report
+from shoal.storage.engine.in_place import InPlace
 from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
 from shoal.storage.engine.writer import Writer
 from shoal.storage.journal.cache import JournalCache
@@ -160,6 +161,10 @@ class Node:
         )
         self._engine.write_ahead = self._cache.write
         self._journal.on_full = self._free_space.journal_is_full
+        watch = partial(
+            InPlace, self._engine, self._journal.current_path, self.dependencies.clock.monotonic_ms
+        )
+        self._journal.on_synced = (await run_job(journal_worker, watch)).synced
         own = Own(self._journal.identity.node_id, self._journal.identity.incarnation)
         self.consensus = await open_consensus(
             Resources(
@@ -416,7 +421,7 @@ class Node:
             self.helper.submit(partial(mark_diverged, self.dependencies.files, self._engine.directory))
         elif is_corrupt(error):
             self.helper.submit(partial(mark_damaged, self._engine.directory))
-        error = for_operator(error, self._engine.directory, self._damage.advice)
+        error = for_operator(error, self._engine.directory, self._damage.advice_when_stopped)
         self.sequencer.abort(error)
         fail(self.failed, error)
 
@@ -433,6 +438,10 @@ class Node:
         Backups set `anonymous`, which leaves the identity of the cluster and its members out of the copy.
         """
         return Exporter(self._engine, anonymous=anonymous)
+
+    def wants_copy(self) -> bool:
+        """Whether this node works with damaged databases until it gets those of another member."""
+        return self._damage.awaits_copy()
 
     def make_importer(self) -> Importer:
         """Return an importer for another node's databases, resuming any interrupted copy.
@@ -499,14 +508,18 @@ class Node:
             "clock": {"quality": quality, "disagreement": self.clock.event_time.disagreement},
             "applied_index": self.journal_only.applied_index,
             "disk_full": self.sequencer.disk_full is not None or self.journal_only.full,
-            "damage": [*map(str, self._damage.findings())],
+            "damage": [str(each) for each in self._damage.findings() if each.kind == "damage"],
             "erasure": self.jobs.erasure.problems(),
             "uptime_s": round(time.monotonic() - self._started_at, 3),
         }
 
     async def findings(self, *, names: bool) -> list[Finding]:
         """Return the damage, and what the background jobs report. Streams are named only with `names`."""
-        return [*self._damage.findings(), *await self.jobs.findings(names=names)]
+        return [
+            *self._damage.findings(),
+            *self.journal_only.findings(),
+            *await self.jobs.findings(names=names),
+        ]
 
     async def count_lags(self) -> None:
         """Recompute the subscription lags that `stats` reports."""

@@ -1,7 +1,7 @@
 """Decides what a running node does about damage in its databases.
 
-A node that can repair itself stops, and its next start replaces the databases. Any other node keeps working, unless
-the damage could mislead it.
+A node whose log can rebuild the databases stops, and its next start does that. Any other node keeps working, unless
+the damage could mislead it. A member meanwhile asks the others for a copy, and stops if it cannot apply an entry.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from shoal.base.findings import Finding
 from shoal.config import Config
 from shoal.errors import DatabaseCorrupt
 from shoal.storage.disk.workers import Worker
-from shoal.storage.engine.damage import Damage, describe, salvage_advice
+from shoal.storage.engine.damage import Damage, copy_advice, describe, salvage_advice
 from shoal.storage.engine.engine import Engine
 from shoal.storage.journal.journal import Journal
-from shoal.storage.recovery import can_repair, mark_damaged
+from shoal.storage.recovery import JOURNAL_MENDED, can_repair, mark_damaged, needs_copy_to_repair
 from shoal.storage.tables.verify_store import Effect
 
 _log = logging.getLogger("shoal.node")
@@ -49,36 +49,48 @@ class NodeDamage:
         """Whether the next start could replace the databases. Safe to call from any thread."""
         return self._config.mode == "jetstream" or can_repair(self._journal)
 
+    def awaits_copy(self) -> bool:
+        """Whether the node works with damage that only a copy from another member can repair."""
+        return bool(self.known) and self._config.mode != "jetstream" and needs_copy_to_repair(self._journal)
+
     @property
     def advice(self) -> str:
         """The sentence that tells the operator what to do."""
+        return copy_advice(self._config.data_dir) if self.awaits_copy() else self.advice_when_stopped
+
+    @property
+    def advice_when_stopped(self) -> str:
+        """Like `advice`, once the damage has stopped the node."""
         if self.repairs_itself():
             return "Restart the node: it then replaces the damaged files"
         return salvage_advice(self._config.data_dir)
 
     def findings(self) -> list[Finding]:
-        """Return a finding for each damaged store."""
+        """Return a finding for each damaged store, and for a journal that was damaged."""
         until = "" if self.repairs_itself() else ". Until then, the node frees no disk space"
         known = self.known
         stores = dict.fromkeys(each.store for each in known)
         return [
             Finding("damage", "critical", sentence, self.advice + until, store, {"salvage": bool(until)})
             for store, sentence in zip(stores, describe(known), strict=True)
-        ]
+        ] + [JOURNAL_MENDED] * self._journal.was_mended
 
     def report_effect(self, store: str, what: str, effect: Effect) -> None:
         """Like `report`, for what a verification has found."""
         self.report(Damage(store, effect.kind, what, effect.positions, effect.snapshot))
 
     def report(self, damage: Damage) -> None:
-        """Remember damage, and stop the node if it repairs itself or cannot safely continue."""
+        """Remember damage, and stop the node if a restart repairs it or if it cannot safely continue."""
         if self._engine.note_damage(damage):
             self.save()
-            self.respond_to(damage)
+            if self.awaits_copy() and all(each.kind != "misleading" for each in self.known):
+                _log.error("%s (%s). %s", describe([damage])[0], damage.what, self.advice)
+            else:
+                self.respond_to(damage)
 
     def respond_to(self, damage: Damage) -> None:
-        """Like `report`, for damage that the databases already remember."""
-        message = f"{describe([damage])[0]} ({damage.what}). {self.advice}"
+        """Like `report`, for damage that a write has met, which the databases already remember."""
+        message = f"{describe([damage])[0]} ({damage.what}). {self.advice_when_stopped}"
         if self.repairs_itself() or any(each.kind == "misleading" for each in self.known):
             self._failed(DatabaseCorrupt(message))
         else:

@@ -15,6 +15,7 @@ from shoal.base.findings import Finding, Level
 from shoal.observe.board_findings import of_board
 
 IN_PROBLEMS: Final = (
+    *("databases-missing", "journal-mended"),
     *("damage", "erasure", "board", "nats", "nats-replica", "nats-settings", "nats-copies", "archive"),
     *("disk-filling", "connector-failing", "line-protocol", "job-failed"),
 )

@@ -223,6 +223,8 @@ class RaftNode:
             self._on_timeout_now(message)
 
     def _on_timeout_now(self, message: TimeoutNow) -> None:
+        if self.rebuilding:  # it would only hand the leadership back
+            return
         if self._leading is None and not self.stalled(self._state.now_ms):
             self._election.on_timeout_now(message)
 

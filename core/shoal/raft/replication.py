@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 
 from shoal.raft.entries import encode_configuration
@@ -34,6 +35,8 @@ class Replication:
         """The member to which leadership is being transferred."""
         self._timeout_now_sent = False
         self._target_until_ms = NEVER_MS
+        self._declined: Counter[str] = Counter()
+        """How often each member has let a transfer time out. The others are tried first."""
         self.fetching: list[tuple[str, int]] = []
         state.election_ms = NEVER_MS
         self.heartbeat_ms = state.now_ms
@@ -282,14 +285,14 @@ class Replication:
         """The best candidate for a leadership transfer: the most up-to-date responsive voter that is not a witness."""
         state = self._state
         able = [
-            (progress.matched, node_id)
+            (-self._declined[node_id], progress.matched, node_id)
             for node_id, progress in self.progress.items()
             if (member := state.find(node_id)) is not None
             and member.voter
             and not member.witness
             and state.now_ms - progress.last_seen_ms <= state.timeout_ms
         ]
-        return max(able)[1] if able else None
+        return max(able)[-1] if able else None
 
     def transfer(self, target: str) -> None:
         """Start to transfer leadership: refuse proposals, bring `target` up to date, and tell it to campaign.
@@ -315,6 +318,7 @@ class Replication:
         """Abort a leadership transfer that has timed out. Returns whether it was aborted."""
         if self.target is None or self._state.now_ms < self._target_until_ms:
             return False
+        self._declined[self.target] += 1
         self.target, self._target_until_ms = None, NEVER_MS
         return True
 

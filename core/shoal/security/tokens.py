@@ -107,6 +107,10 @@ class Shared(NamedTuple):
     revoked: Sequence[str] = ()
 
 
+class _Wiped(ConfigError):
+    """The file has lost its content, as it can on a failing card. Nobody can repair it by hand."""
+
+
 class TokenFile:
     """`tokens.json` of a data directory."""
 
@@ -144,6 +148,20 @@ class TokenFile:
         """Durably store a token, which is accepted from then on. Raises ConfigError."""
         with self._changing() as tokens:
             tokens.append(token)
+
+    def clear_if_wiped(self) -> None:
+        """Replace a file that has lost its content by one without tokens, which admits nobody. Raises ConfigError."""
+        if self._stamp() is None:
+            return
+        with self._locked():
+            try:
+                self._read()
+            except _Wiped:
+                # A cluster would otherwise take the lost tokens for revoked ones.
+                if (record := load_record(self.path.parent)) is not None:
+                    unsettled = tuple(each for each in record.seen if each in record.unshared)
+                    save_record(self.path.parent, msgspec.structs.replace(record, seen=unsettled))
+                self._write([])
 
     def remove(self, token_id: str) -> Token:
         """Durably revoke a token. Raises NotFound, ConfigError."""
@@ -214,9 +232,17 @@ class TokenFile:
         return status.st_mtime_ns, status.st_size, status.st_ino
 
     def _read(self) -> tuple[Token, ...]:
+        stored = None
         try:
-            content = msgspec.json.decode(read_text(self.path.read_bytes()), type=_File)
+            stored = self.path.read_bytes()
+            content = msgspec.json.decode(read_text(stored), type=_File)
         except (OSError, msgspec.MsgspecError, ValueError) as error:
+            if stored is not None and (not stored.strip(b"\0") or bytes(8) in stored):
+                raise _Wiped(
+                    TOKENS_FILE,
+                    f"{self.path} is empty or zeroed, so nobody gets in. Create the tokens again, beginning with "
+                    f"`shoal tokens create --role admin --data-dir {self.path.parent}`, and check the disk",
+                ) from error
             advice = remedy(error)
             raise ConfigError(TOKENS_FILE, advice) if advice else self._unusable(str(error)) from error
         if content.format != _FORMAT:

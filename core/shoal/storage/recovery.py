@@ -26,6 +26,7 @@ from typing import Any
 import apsw
 import msgspec
 
+from shoal.base.findings import Finding
 from shoal.base.processes import own
 from shoal.config import Config
 from shoal.errors import (
@@ -43,16 +44,24 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files, RealFiles, make_directory
 from shoal.storage.disk.free_space import Reserve, is_disk_full
 from shoal.storage.disk.generation import DataLayout, current_generation, next_generation, write_atomically
-from shoal.storage.engine.damage import describe, is_corrupt, salvage_advice
+from shoal.storage.engine.damage import copy_advice, describe, is_corrupt, salvage_advice
 from shoal.storage.engine.engine import CATALOG, Engine, Settings, open_engine, remove_database
+from shoal.storage.engine.journal_mending import mend_journal
 from shoal.storage.engine.soundness import check_ends
 from shoal.storage.journal.journal import Journal, open_journal
 from shoal.storage.journal.segment import Identity
+from shoal.storage.journal.segment_files import SegmentFiles
 from shoal.storage.tables.database import open_connection, read_meta
-from shoal.storage.transfer.install import AWAITING_COPY, complete, empty, pending_install
+from shoal.storage.transfer.install import AWAITING_COPY, INSTALL, complete, empty, pending_install
 from shoal.system.node_files import CACHE, LOCK_FILE
 from shoal.system.ownership import prepare_file
 
+JOURNAL_MENDED = Finding(
+    "journal-mended",
+    "warning",
+    "old records of the journal were damaged and were dropped at this start; the databases have all their events",
+    "The disk may be failing, so make a backup and replace it soon",
+)
 SUSPECT = "SUSPECT"
 DIVERGED = "DIVERGED"
 """The name of a marker file. It means that the databases beside it differ from the leader's and must not be served."""
@@ -252,15 +261,15 @@ def open_storage(
     install = pending_install(files, layout)
     generation = current_generation(files, layout) if install is None else install.generation
     directory = layout.directory(generation)
-    has_data = (directory / CATALOG).exists()
-    journal = open_journal(
+    opening = partial(
+        open_journal,
         files,
         layout.data_dir / "journal",
         new_identity,
         segment_bytes=segment_bytes,
         floor_bytes=floor_bytes,
-        may_create=not has_data,
     )
+    journal = _open_or_mend(opening, files, layout, generation, settings)
     notes = [*journal.notes]
     if (directory / DIVERGED).exists():
         _quarantine_and_await_copy(files, layout, generation)
@@ -307,6 +316,36 @@ def open_storage(
     return _opened(journal, engine, notes, witness=witness, rebuilding=rebuilding)
 
 
+def _open_or_mend(
+    opening: Callable[..., Journal], files: Files, layout: DataLayout, generation: str, settings: Settings
+) -> Journal:
+    """Open the journal. Cut off damaged records if the databases make them needless, or else raise JournalCorrupt."""
+    directory = layout.directory(generation)
+    has_data = (directory / CATALOG).exists()
+    doubts = (directory / DIVERGED, layout.root / INSTALL, layout.data_dir / CACHE)
+    if not has_data or any(each.exists() for each in doubts):
+        return opening(may_create=not has_data)
+
+    def applied() -> int:
+        try:
+            return int(_meta_of(directory / CATALOG, settings.vfs).get("applied_index", 0))
+        except (apsw.Error, ValueError):
+            return 0  # opening the databases reports it
+
+    def engine_of(identity: Identity) -> Engine:
+        return open_engine(directory, settings, identity, partial(layout.of_store, generation), files)
+
+    try:
+        return opening(may_create=False, applied=applied)
+    except JournalCorrupt:
+        if not mend_journal(files, SegmentFiles(files, layout.data_dir / "journal"), engine_of):
+            raise
+    journal = opening(may_create=False)
+    journal.notes.append(str(JOURNAL_MENDED))
+    journal.was_mended = True
+    return journal
+
+
 def _opened(journal: Journal, engine: Engine, notes: list[str], *, witness: bool, rebuilding: bool) -> Opened:
     """Build the result of recovery, including the latest event time and each store's greatest UUID."""
     last_event_us = max((store.last_event_us for store in engine.stores.values()), default=0)
@@ -345,6 +384,11 @@ def can_repair(journal: Journal) -> bool:
     return journal.first_index == 1 or _has_full_peer(journal)
 
 
+def needs_copy_to_repair(journal: Journal) -> bool:
+    """Return whether damaged databases could be copied from another member, but not rebuilt from the journal."""
+    return journal.first_index != 1 and _has_full_peer(journal)
+
+
 def _has_full_peer(journal: Journal) -> bool:
     """Return whether another voter has databases that this node could copy. Witnesses have none."""
     own = journal.identity.node_id
@@ -377,12 +421,15 @@ def open_databases(
     try:
         if not bare:
             cached = (layout.data_dir / CACHE).exists()
-            keeps_damage = not cached and not can_repair(journal)
+            # A member works with its damage until a copy has arrived, unless the damage has stopped it.
+            waits = needs_copy_to_repair(journal) and not (directory / SUSPECT).exists()
+            keeps_damage = not cached and (waits or not can_repair(journal))
             _check(engine, keeps_damage=keeps_damage)
             _require_fit(journal, engine, layout.data_dir)
             _catch_up(journal, engine, cached=cached, keeps_damage=keeps_damage)
             engine.save_damage()
-            engine.notes += [f"{each}. {salvage_advice(layout.data_dir)}" for each in describe(engine.damage)]
+            advice = copy_advice(layout.data_dir) if waits else salvage_advice(layout.data_dir)
+            engine.notes += [f"{each}. {advice}" for each in describe(engine.damage)]
             remove_orphans(files, engine, layout.others(generation))
     except BaseException as error:
         engine.close()

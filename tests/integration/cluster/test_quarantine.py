@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
 from shoal.errors import StateDiverged
-from shoal.storage.recovery import mark_damaged
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.recovery import mark_damaged, mark_diverged
 from shoal.store.pipeline import proposal
+from tests.support.damage.bits import flip
 from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until
 
 pytestmark = pytest.mark.slow
@@ -126,3 +129,54 @@ async def test_a_node_with_damaged_databases_rejoins_with_a_copy(cluster: InProc
     )
     page = (await back.http.call("GET", f"{LOCAL}&limit=1000")).json
     assert [event["version"] for event in page["events"]] == list(range(150))
+
+
+SMALL = {"storage.segment_bytes": 64 * 1024, "storage.commit_rows": 10}
+
+
+async def stopped_with_a_past(cluster: InProcessCluster) -> None:
+    first = await cluster.grow(**SMALL)
+    for number in range(150):
+        assert (await first.http.append("s", f"reading-{number:04}" + "x" * 1_000)).status == 201
+    await until(lambda: all(each.node.node._journal.first_index > 1 for each in cluster.up.values()))
+    await cluster.close()
+
+
+async def kinds(member: Member) -> set[str]:
+    return {each["kind"] for each in (await member.http.call("GET", "/v1/health")).json["findings"]}
+
+
+async def test_two_damaged_survivors_keep_working_until_the_third_sends_a_copy(
+    cluster: InProcessCluster,
+) -> None:
+    await stopped_with_a_past(cluster)
+    for name, mark in (("n1", b"reading-0011"), ("n2", b"reading-0022")):
+        await asyncio.to_thread(flip, cluster.directory / name, "db/g1/main-*.db", mark)
+        await cluster.start(name, **SMALL)
+    assert not (await cluster.up["n1"].node.node.verify()).ok
+    await until(cluster.up["n2"].node.node.wants_copy)  # it has met its own damage while it sent a copy
+    await cluster.stop("n1")
+    await cluster.start("n1", **SMALL)
+    await append(await cluster.leader(), 1)
+    assert all(["damage" in await kinds(each) for each in cluster.up.values()])
+    await cluster.start("n3", **SMALL)
+    for name in ("n1", "n2"):
+        await until(cluster.up[name].node.must_reopen.is_set)
+        await cluster.stop(name)
+        node = (await cluster.start(name, **SMALL)).node.node
+        await until(lambda node=node: node.store("main").head == 151)
+        assert (await node.verify()).ok
+        assert not node.wants_copy()
+
+
+async def test_two_members_without_databases_say_so_and_hold_few_elections(cluster: InProcessCluster) -> None:
+    await stopped_with_a_past(cluster)
+    for name in ("n2", "n3"):
+        await asyncio.to_thread(mark_diverged, RealFiles(), cluster.directory / name / "db" / "g1")
+        member = await cluster.start(name, **SMALL)
+    await until(lambda: member.node._driver.leader)
+    term = member.node._driver.term
+    await asyncio.sleep(2)
+    assert member.node._driver.term - term < 8
+    assert "databases-missing" in await kinds(member)
+    assert await cluster.start("n1", **SMALL) is await cluster.leader()

@@ -185,8 +185,9 @@ async def test_damage_found_by_the_writer_stops_the_node_and_the_next_start_rebu
         assert found["main"]["events"][: len(live["main"]["events"])] == live["main"]["events"]
 
 
-async def test_a_damaged_journal_is_refused_and_left_unchanged(tmp_path):
+async def test_a_damaged_journal_is_refused_and_left_unchanged_if_the_databases_lack_its_entries(tmp_path):
     await filled(tmp_path)
+    next(tmp_path.glob("db/g1/main-*.db")).write_bytes(bytes(8_192))
     path = segments(tmp_path / "journal")[0]
     data = bytearray(path.read_bytes())
     data[6_000] ^= 1

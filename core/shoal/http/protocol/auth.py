@@ -13,7 +13,7 @@ from typing import Final, Protocol
 import msgspec
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.errors import Forbidden, InvalidRequest, ShoalError, Unauthorized, Unavailable
+from shoal.errors import ConfigError, Forbidden, InvalidRequest, ShoalError, Unauthorized, Unavailable
 from shoal.security.tokens import Role, Token, find
 
 _log = logging.getLogger(__name__)
@@ -148,6 +148,12 @@ class Authenticator:
         if self.stale:
             await self.refresh()
         return self._refusal is None and not self._requires_token
+
+    async def file_error(self) -> ConfigError | None:
+        """Return why the tokens cannot be read, in which case nobody gets in."""
+        if self.stale:
+            await self.refresh()
+        return self._refusal if isinstance(self._refusal, ConfigError) else None
 
     async def authorize(self, role: Role, authorization: str | None) -> Access:
         """Authorise a request as `authorize_cached` does, but reload the tokens if they may be out of date."""

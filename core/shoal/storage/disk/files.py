@@ -154,6 +154,15 @@ def sync_file(files: Files, path: Path) -> None:
         files.close(fd)
 
 
+def inode_of(path: Path) -> tuple[int, int] | None:
+    """Return the device and the inode of the file at `path`, or None if there is none. Raises OSError."""
+    try:
+        status = os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    return status.st_dev, status.st_ino
+
+
 def preallocate(files: Files, path: Path, size: int) -> bool:
     """Create a file with `size` allocated bytes. Returns False, and leaves no file, if the disk is full."""
     try:

@@ -96,6 +96,15 @@ def salvage_advice(data_dir: Path | str = "DIR") -> str:
     )
 
 
+def copy_advice(data_dir: Path) -> str:
+    """Return the sentences that tell the operator of a damaged member what to do."""
+    return (
+        "The node replaces its databases as soon as a member without damage sends a copy, so start those that are "
+        f"down. If all are damaged, stop them, run `shoal salvage --data-dir {data_dir} --to NEW` here, and follow its "
+        "report"
+    )
+
+
 def numbered(noun: str, first: int, last: int) -> str:
     """Name an inclusive range, such as `version 3` or `versions 3 to 7`."""
     return f"{noun} {first}" if first == last else f"{noun}s {first} to {last}"

@@ -35,6 +35,7 @@ from shoal.storage.engine.sql_view import fetch_one
 from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.queries import queries
 from shoal.storage.tables.database import open_connection, read_transaction
+from shoal.store.common.copying import COPYING
 from shoal.store.common.ports import Bounds, Hit, Need, ReadSet, Search
 from shoal.store.common.read_memory import current_account
 
@@ -152,7 +153,8 @@ class StoreReaders:
 
     def _checked(self, query: Callable[..., T]) -> Callable[..., T]:
         known = [each for each in self._damage.known if each.store == self._name]
-        return lambda connection, *arguments: read_checked(connection, query, arguments, known)
+        hashes = COPYING.get()
+        return lambda connection, *arguments: read_checked(connection, query, arguments, known, hashes=hashes)
 
     async def _run(self, query: Callable[..., T], arguments: Sequence[Any]) -> T:
         async with self._with_timeout() as running:

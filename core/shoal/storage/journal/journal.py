@@ -74,6 +74,8 @@ class Journal:
         self.floor_bytes = floor_bytes
         self.on_full: Callable[[], None] | None = None
         """Called on the appending thread when the disk has no room for a segment of the usual size."""
+        self.on_synced: Callable[[Path, int, bytes], None] = lambda _path, _offset, _beginning: None
+        """Called with the segment, offset and first bytes of each synced batch. If it raises, the append fails."""
         self._segments: list[_Segment] = []
         self._stale: list[_Segment] = []
         self._spare_lock = threading.Lock()
@@ -98,6 +100,8 @@ class Journal:
         self.on_erasing: Callable[[], object] = lambda: None
         """Called on any thread when `erasing_index` has grown."""
         self.stats = JournalStats()
+        self.was_mended = False
+        """Whether damaged records were dropped at startup."""
         self.notes: list[str] = []
         """Messages for the operator about problems that were found and repaired at startup."""
 
@@ -146,6 +150,11 @@ class Journal:
         return self._segments[-1].end + need <= self._capacity
 
     @property
+    def current_path(self) -> Path:
+        """The segment to which records are appended."""
+        return self._segments[-1].path
+
+    @property
     def segment_count(self) -> int:
         """The number of segments on disk, excluding the file that is preallocated for the next segment."""
         return len(self._segments)
@@ -174,6 +183,7 @@ class Journal:
         batch = parts[0] if len(parts) == 1 else b"".join(parts)
         self._files.write(self._fd, batch, segment.end)
         elapsed_ns = self._sync()
+        self.on_synced(segment.path, segment.end, batch[:RECORD_OVERHEAD])
         segment.end += len(batch)
         self._chain = chain
         self.stats.batches += 1
@@ -370,7 +380,7 @@ class Journal:
 
     # -- opening ---------------------------------------------------------------------------------
 
-    def _adopt(self, path: Path, found: Scan, *, last: bool) -> None:
+    def _adopt(self, path: Path, found: Scan, applied: Callable[[], int], *, last: bool) -> None:
         head = found.head
         if not self._segments:
             self.identity = head.identity
@@ -388,6 +398,11 @@ class Journal:
         for record in found.records:
             self._note(record.kind, record.index, record.term, record.payload)
         self._chain = found.checksum
+        if found.torn and applied() > self.last_index:
+            raise JournalCorrupt(
+                f"{path}: the record at byte {found.end} was durable and is damaged. Restore the data directory from "
+                "a backup"
+            )
         if last:
             self._salt = found.salt
             self._capacity = head.size
@@ -416,11 +431,12 @@ def open_journal(
     segment_bytes: int,
     floor_bytes: int,
     may_create: bool,
+    applied: Callable[[], int] = lambda: 0,
 ) -> Journal:
     """Open the journal and truncate a partly written last record. With `may_create`, create a missing journal.
 
     Raises JournalCorrupt if a durable record is damaged or missing, and StorageError if there is no journal and
-    `may_create` is false.
+    `may_create` is false. `applied` returns an entry that the databases have, and that therefore cannot be torn.
     """
     files.mkdir(directory)
     files.sync_dir(directory.parent)
@@ -438,6 +454,6 @@ def open_journal(
         return journal
     for path in paths:
         last = path == paths[-1]
-        journal._adopt(path, segment_files.read(path, last=last), last=last)  # noqa: SLF001 - the class's factory
+        journal._adopt(path, segment_files.read(path, last=last), applied, last=last)  # noqa: SLF001 - the class's factory
     journal._remove_stale()  # noqa: SLF001 - the class's factory
     return journal

@@ -6,13 +6,21 @@ records.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from shoal.errors import DiskFull, JournalCorrupt
 from shoal.storage.disk.files import NO_SPACE, Files, preallocate
-from shoal.storage.journal.segment import Scan, SegmentError, SegmentHead, encode_head, scan
+from shoal.storage.journal.segment import (
+    Record,
+    Scan,
+    SegmentError,
+    SegmentHead,
+    encode_head,
+    encode_record,
+    scan,
+)
 
 SUFFIX = ".seg"
 SPARE = "spare"
@@ -80,11 +88,13 @@ class SegmentFiles:
         if not self.has_spare() and self.has_space(size + floor_bytes):
             preallocate(self._files, self._directory / SPARE, size)
 
-    def create(self, head: SegmentHead, *, spare: bool) -> tuple[Path, int, int]:
+    def create(
+        self, head: SegmentHead, *, spare: bool, records: Sequence[Record] = ()
+    ) -> tuple[Path, int, int]:
         """Create a segment durably, and return its path, its open descriptor and the salt of its checksums.
 
         If `spare` is set, the preallocated spare file is used. If DiskFull is raised, no segment was created. If
-        OSError is raised, the node must stop.
+        OSError is raised, the node must stop. The segment appears together with its first `records`.
         """
         size = head.size
         temporary = self._directory / SPARE
@@ -92,12 +102,18 @@ class SegmentFiles:
             self._files.unlink(temporary)
         with _as_disk_full():
             fd = self._files.open(temporary) if spare else self._files.create(temporary)
-        block, salt = encode_head(head)
+        header, salt = encode_head(head)
+        block, chain = bytearray(header), salt
+        for each in records:
+            data, chain = encode_record(
+                each.kind, each.index, each.term, each.payload, synced_to=len(block), chain=chain, salt=salt
+            )
+            block += data
         path = self._directory / f"{head.sequence:016d}{SUFFIX}"
         try:
             with _as_disk_full():
                 self._files.allocate(fd, size)
-                self._files.write(fd, block, 0)
+                self._files.write(fd, bytes(block), 0)
         except DiskFull:
             self._files.close(fd)
             self._files.unlink(temporary)

@@ -14,6 +14,7 @@ from typing import Any
 import apsw
 
 from shoal.errors import DatabaseCorrupt, StorageError
+from shoal.storage.disk.files import inode_of
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import migrate, schema_of
 from shoal.system.ownership import prepare_file
@@ -87,6 +88,7 @@ class Database:
         try:
             migrate(self.connection, migrations, path.name, schema)
             self._load_meta()
+            self._inode = inode_of(path)
             self.can_shrink = self.connection.pragma("auto_vacuum") != 0
             """Whether free pages can be returned to the file system.
 
@@ -220,6 +222,11 @@ class Database:
         """Size of the WAL file."""
         return wal_bytes(self.path)
 
+    def is_displaced(self) -> bool:
+        """Return whether the open file has lost its name. Safe to call from any thread."""
+        found = inode_of(self.path)  # first, because the node closes a file before it removes it
+        return self._inode not in {None, found}
+
     def close_replaced(self) -> None:
         """Close the connection without a WAL checkpoint, because the database file has been replaced."""
         self.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
@@ -229,7 +236,7 @@ class Database:
         """Roll back any open transaction and close the file."""
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
-        self._open = False
+        self._open, self._inode = False, None
         self.connection.close()
 
 
@@ -254,6 +261,9 @@ def used_bytes(connection: apsw.Connection) -> int:
 @contextmanager
 def read_transaction(connection: apsw.Connection) -> Iterator[None]:
     """Run the enclosed statements in one read transaction, so that they all see the same commit."""
+    if connection.in_transaction:
+        yield
+        return
     connection.execute("BEGIN")
     try:
         yield

@@ -7,7 +7,8 @@ shows it, or if no removal could explain it. Events that are appended meanwhile 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -176,6 +177,30 @@ class StoreVerifier:
         """Check all tables that have digests. The event table needs only the last event of each stream."""
         self._finish(self._run(self._parts_with_digests()))
 
+    def verify_copied_tables(self, first_roll_up: int) -> None:
+        """Check the rows with digests that a copy has besides events. It has the roll-ups from `first_roll_up` on."""
+        # An earlier copy may have the last event of a stream intact, so damage there must not prevent this one.
+        parts = self._parts_with_digests() | {
+            "streams": partial(self._scan, partial(self._streams, last_events=False))
+        }
+        if first_roll_up:
+            del parts["sums of roll-ups"], parts["lives of roll-ups"]
+            self._at.part, self._at.after = "roll-ups", (first_roll_up - 1,)
+            parts = {"roll-ups": parts["roll-ups"]} | parts
+        self._finish(self._run(parts | {"meta": self._meta}))
+
+    def intact(self, positions: Iterable[int]) -> set[int]:
+        """Return those of `positions` whose events match their hashes."""
+        scan, found = self._events(), set()
+        sql = f"SELECT {scan.columns} FROM json_each(?) j CROSS JOIN event e ON e.position = j.value {scan.joins}"  # noqa: S608 - constants
+        for row in self._connection.execute(sql, (json.dumps(sorted(positions)),)):
+            try:
+                if self._follows_chain(row):
+                    found.add(row[0])
+            except _DAMAGED_VALUE:
+                continue
+        return found
+
     def steps(self, *, structure: bool) -> Iterator[None]:
         """Do what `verify` does, from the bookmark on. Yields after each slice, when no transaction is open."""
         parts: dict[str, _Part] = {
@@ -307,7 +332,7 @@ class StoreVerifier:
     def _readable(self, table: str, key: Sequence[str], since: int) -> Scan | None:
         return Scan(Tree(table), key, "e.*", lambda _: None) if schema_of(self._connection) >= since else None
 
-    def _streams(self) -> Scan:
+    def _streams(self, *, last_events: bool = True) -> Scan:
         sql = (
             "SELECT chain, position FROM event WHERE stream = ?1 AND version = ?2 UNION ALL "  # noqa: S608 - a constant
             f"SELECT chain, NULL FROM {deletion_table(self._connection)} WHERE stream = ?1 AND version = ?2 LIMIT 1"
@@ -319,7 +344,8 @@ class StoreVerifier:
             if stream_digest(name, version, visible_from, tombstoned, chain) != digest:
                 self._report(f"stream {name!r}", "the stream's head is not what was stored")
             if (
-                not tombstoned
+                last_events
+                and not tombstoned
                 and version >= 0
                 and (found := self._look_up(sql, (number, version))) is not None
             ):
@@ -580,6 +606,20 @@ class StoreVerifier:
     def _wrong_count(self, table: str, name: str, real: int, kept: int) -> None:
         what = f"{real} events have this {table}, but the stored count is {kept}"
         self._report(f"{table} {name!r}", what, FAILS)  # the counts only inform, and decide nothing
+
+
+def altered_events(connection: apsw.Connection, positions: Sequence[int]) -> list[int]:
+    """Return those of `positions`, which were read in this transaction, whose events do not match their hashes."""
+    verifier = partial(StoreVerifier, connection, "", Verification())
+    if not (suspects := {*positions} - verifier().intact(positions)):
+        return []
+    # An event also fails if only the hash of the one before it is altered, which shows when both are checked together.
+    before = connection.execute(
+        "SELECT b.position FROM json_each(?) j CROSS JOIN event e ON e.position = j.value "
+        "CROSS JOIN event b ON b.stream = e.stream AND b.version = e.version - 1",
+        (json.dumps([*suspects]),),
+    )
+    return sorted(suspects - verifier().intact(suspects.union(*before)))
 
 
 def check_structure(connection: apsw.Connection, where: str, found: Verification, schema: int) -> None:

@@ -10,22 +10,23 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from hashlib import sha256
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import apsw
 import msgspec
 
-from shoal.errors import StorageError, TooBusy
+from shoal.errors import DatabaseCorrupt, StorageError, TooBusy
 from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.raft.log import Configuration
-from shoal.storage.engine.damage import Damage, is_corrupt
+from shoal.storage.engine.damage import Damage, describe, is_corrupt
 from shoal.storage.engine.damaged_reads import unreadable_positions
 from shoal.storage.engine.engine import Engine
 from shoal.storage.series.roll_up_rows import KEPT, ROWS, OutgoingRollUps, living_lives
 from shoal.storage.tables import roll_ups_db
-from shoal.storage.tables.database import file_bytes, open_connection, read_meta, wal_bytes
+from shoal.storage.tables.database import file_bytes, open_connection, read_meta, read_transaction, wal_bytes
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import RECHAINED, SALVAGED, SCHEMAS
+from shoal.storage.tables.verify_store import Findings, StoreVerifier, altered_events
 from shoal.storage.transfer.chunk_format import (
     CATALOG_STORE,
     CHUNK_BYTES,
@@ -60,7 +61,7 @@ class Exporter:
 
     Call `begin`, `events`, `hold`, `rest` and `close`, in that order. All except `hold` run on a worker thread, one at
     a time. Between `hold` and the end of `rest`, SQLite cannot truncate its WAL. Therefore call `close` if the receiver
-    stalls.
+    stalls. Rows are checked against their hashes on the way, and damage raises DatabaseCorrupt.
 
     Backups set `anonymous`, which omits the cluster id, the node id, the members, and stored secrets (see
     shoal.store.documents).
@@ -156,7 +157,9 @@ class Exporter:
                 self._check_wal_size(path)
                 yield chunk
             with self._noting_damage(store.name, self._connection(path), None):
-                yield from self._tables(path, store.name, ends, self._first_roll_ups.get(store.key, 0))
+                first_roll_up = self._first_roll_ups.get(store.key, 0)
+                self._check_tables(store.name, self._connection(path), first_roll_up)
+                yield from self._tables(path, store.name, ends, first_roll_up)
             self._connections.pop(path).close()
         yield from self._tables(self._held_files[_CATALOG], CATALOG_STORE, ends)
         self.close()
@@ -217,27 +220,48 @@ class Exporter:
             after = self._sent.get(store.key, 0)
             with (
                 self._noting_damage(store.name, connection, after),
+                read_transaction(connection),
                 closing(connection.execute(sql, (after,))) as found,
             ):
-                last, rows = _packed(found)
-            if last is None:
-                return
+                read, rows = _packed(found)
+                if not read:
+                    return
+                if altered := altered_events(connection, [row[0] for row in read]):
+                    self._stop_at(
+                        Damage(
+                            store.name,
+                            "altered",
+                            "the event is not what was stored",
+                            (altered[0], altered[0]),
+                        )
+                    )
+            last = read[-1]
             position, *_ = last
             self._sent[store.key] = int(position)
             self._marks[store.key] = mark_of(last)
             yield len(rows), self._writer.write(Events(store.name, store.created_index, after, rows))
+
+    def _check_tables(self, store: str, connection: apsw.Connection, first_roll_up: int) -> None:
+        found = Findings()
+        StoreVerifier(connection, store, found).verify_copied_tables(first_roll_up)
+        for what, effect in found.effects:
+            self._stop_at(Damage(store, effect.kind, what, snapshot=effect.snapshot))
+
+    def _stop_at(self, damage: Damage) -> NoReturn:
+        self.damage = damage
+        raise DatabaseCorrupt(f"{describe([damage])[0]} ({damage.what})")
 
     @contextmanager
     def _noting_damage(self, store: str, connection: apsw.Connection, after: int | None) -> Iterator[None]:
         """Set `damage` if the enclosed reads meet any. `after` is the position after which they read events."""
         try:
             yield
-        except apsw.Error as error:
-            if is_corrupt(error):
+        except (apsw.Error, UnicodeDecodeError) as error:
+            if is_corrupt(error) or isinstance(error, UnicodeDecodeError):
                 positions = (
                     None if after is None else unreadable_positions(connection, after + 1, MAX_VERSION - 1)
                 )
-                self.damage = Damage(store, "unreadable", str(error), positions)
+                self._stop_at(Damage(store, "unreadable", str(error), positions))
             raise
 
     def _tables(
@@ -337,15 +361,16 @@ def _without_secrets(row: tuple[Any, ...]) -> tuple[Any, ...]:
     return (*fields, row_digest(fields))
 
 
-def _packed(found: Iterable[tuple[Any, ...]]) -> tuple[tuple[Any, ...] | None, list[msgspec.Raw]]:
-    """Encode as many rows as fit in one chunk. Returns the last row and the encoded rows."""
+def _packed(found: Iterable[tuple[Any, ...]]) -> tuple[list[tuple[Any, ...]], list[msgspec.Raw]]:
+    """Encode as many rows as fit in one chunk. Returns those rows and their encodings."""
     rows: list[msgspec.Raw] = []
     size = 0
-    row = None
+    read = []
     for row in found:
+        read.append(row)
         encoded = encode_row(row)
         rows.append(msgspec.Raw(encoded))
         size += len(encoded)
         if size >= CHUNK_BYTES - 512:
             break
-    return row, rows
+    return read, rows

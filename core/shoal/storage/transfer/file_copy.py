@@ -14,10 +14,16 @@ import apsw
 
 from shoal.errors import DatabaseCorrupt, DiskFull, ShuttingDown
 from shoal.raft.log import Configuration
+from shoal.storage.engine.damage import Damage
 from shoal.storage.engine.engine import CATALOG, Engine, store_file
 from shoal.storage.tables.database import file_bytes, meta_digest, open_connection, read_meta
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS
-from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta, check_structure
+from shoal.storage.tables.verify_store import (
+    Findings,
+    StoreVerifier,
+    check_meta,
+    check_structure,
+)
 from shoal.storage.transfer.chunk_format import IDENTITY_KEYS, TransferState
 from shoal.storage.transfer.exporter import committed_state, pin
 
@@ -35,6 +41,8 @@ class FileCopy:
         self._sources: dict[str, apsw.Connection] = {}
         self.state = TransferState(0, 0, Configuration(), 0, ())
         """Describes the copied databases: their last applied log entry and their stores. Set by `pin`."""
+        self.damage: list[Damage] = []
+        """What the verification of the copy has found."""
         self.stopping = False
         """Any thread may set this, which makes `write` raise ShuttingDown."""
 
@@ -78,10 +86,11 @@ class FileCopy:
         except apsw.FullError as error:
             raise full from error
         except (apsw.CorruptError, apsw.NotADBError) as error:
+            self.damage = [Damage("", "unreadable", str(error))]
             raise _damaged(str(error)) from error
 
     def _verify(self, path: Path) -> None:
-        found = Verification()
+        found = Findings()
         with closing(open_connection(path, cache_bytes=CACHE_BYTES)) as connection:
             connection.set_progress_handler(self._raise_if_stopping, STEPS)
             if path.name == CATALOG:
@@ -90,6 +99,10 @@ class FileCopy:
             else:
                 StoreVerifier(connection, path.name, found, lambda: None).verify(structure=True)
         if not found.ok:
+            store = next((each.name for each in self.state.stores if store_file(*each.key) == path.name), "")
+            self.damage = [
+                Damage(store, each.kind, what, each.positions, each.snapshot) for what, each in found.effects
+            ]
             # Omit the details. They may name streams, and not everyone who reads the node's health may see those names.
             raise _damaged("`shoal verify` shows where")
 

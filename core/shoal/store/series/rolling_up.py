@@ -13,6 +13,7 @@ from shoal.model.rows import VERSION, Row
 from shoal.model.series.roll_ups import RollUp, intervals, run_start
 from shoal.model.series.roll_ups_merge import Merged, drop_before, merge
 from shoal.model.time.timestamps import happened
+from shoal.store.common.copying import copying
 from shoal.store.common.ports import Queries, Removable
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.stream_reads import live_head, read_rows
@@ -55,7 +56,8 @@ async def prepare(context: StoreContext, stream_id: str, head: Head, end: int, r
     Raises RollUpsOutdated if the stream no longer begins where `head` says, and DatabaseCorrupt.
     """
     removals, first = context.memory.state.roll_up_removals, head.visible_from
-    _, events = await read_rows(context, stream_id, first, end - first, STEP_BYTES, backward=False)
+    with copying():
+        _, events = await read_rows(context, stream_id, first, end - first, STEP_BYTES, backward=False)
     if (await live_head(context, stream_id)).visible_from != first:
         raise RollUpsOutdated(stream_id)
     if not events or events[-1][VERSION] != first + len(events) - 1:

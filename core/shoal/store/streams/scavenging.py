@@ -19,6 +19,7 @@ from shoal.model.rows import VERSION
 from shoal.model.series.roll_ups_merge import Merged
 from shoal.model.time.timestamps import Span
 from shoal.store.common.archives import Archived
+from shoal.store.common.copying import copying
 from shoal.store.common.ports import Bounds, Removable
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import (
@@ -313,7 +314,8 @@ async def _archive(
     for name in names:
         await context.archives.check(name)
     count = min(end - start, ARCHIVED_EVENTS)
-    page = await read_page(context, stream_id, start, count, ARCHIVED_BYTES, backward=False)
+    with copying():
+        page = await read_page(context, stream_id, start, count, ARCHIVED_BYTES, backward=False)
     if (await live_head(context, stream_id)).recreated_from != head.recreated_from:
         # The stream was deleted and recreated during the read, so `page` may hold events of the new stream.
         raise StreamNotFound(stream_id)

@@ -25,6 +25,7 @@ from shoal.model.machine.subscriptions import (
     create_for_output,
 )
 from shoal.model.rows import POSITION, STREAM_ID, Row
+from shoal.store.common.copying import copying
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES
 from shoal.store.subscriptions.dispatcher import CHECKPOINT_LAG_POSITIONS
@@ -64,19 +65,22 @@ class OutputFeed:
             self._replays_wanted = False
             found = await context.read_applied(context.queries.replaying, self._state.name, 0, count)
             self._replaying = {position: attempts for position, _, attempts in found}
-            rows, _ = await context.read_applied(context.queries.events_at, self._replaying, REPLAY_BYTES)
+            with copying():
+                rows, _ = await context.read_applied(context.queries.events_at, self._replaying, REPLAY_BYTES)
             if rows:
                 self._replays_wanted = True
                 return rows
         try:
             if self._reading is not None:
                 await self._reading
-            rows = await self._source.next(count)
+            with copying():
+                rows = await self._source.next(count)
         except DatabaseCorrupt:
             await self.saved()  # or each new attempt would send the last batch again
             raise
         # A full batch suggests that more events are waiting, so prefetch them while this batch is sent.
-        self._reading = asyncio.create_task(self._source.fill(count)) if len(rows) == count else None
+        with copying():
+            self._reading = asyncio.create_task(self._source.fill(count)) if len(rows) == count else None
         # If there is nothing to send, save the checkpoint only once it is far behind the scan. Frequent saves would
         # wear out the SD card.
         if not rows and self._source.scanned - self._checkpoint >= CHECKPOINT_LAG_POSITIONS:
@@ -96,7 +100,8 @@ class OutputFeed:
         reading, self._reading = self._reading, None
         if reading is not None:
             await reading
-        return await self._source.next(count)
+        with copying():
+            return await self._source.next(count)
 
     async def finish(self, rows: list[Row], refused: Mapping[int, str]) -> None:
         """Start saving the result of a batch that was sent to an external system.

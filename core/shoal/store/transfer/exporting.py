@@ -11,6 +11,7 @@ from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.reads.query import scope_of
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store
+from shoal.store.common.copying import copying
 from shoal.store.transfer.export_file import Beginning, Header
 from shoal.types import Consistency, Event, EventFilter, Snapshot, timestamp
 
@@ -80,9 +81,10 @@ class Export:
         Raises Unavailable if a removal or deletion during the export would leave a stream incomplete.
         """
         while self.position < self.head:
-            page = await self._store.streams.read_events(
-                self._selection, self.position, PAGE, consistency=self._consistency, history=self._history
-            )
+            with copying():
+                page = await self._store.streams.read_events(
+                    self._selection, self.position, PAGE, consistency=self._consistency, history=self._history
+                )
             items: list[Event | Beginning] = []
             for event in page.events:
                 if event.position > self.head:

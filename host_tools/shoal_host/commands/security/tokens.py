@@ -77,6 +77,7 @@ def create(
     """
     file = _file_in(data_dir)
     text, token = make_token(role, name=name, streams=streams, created_us=time.time_ns() // 1000)
+    file.clear_if_wiped()
     _check_total_size(file, token)
     if not file.requires_token():
         if not has_node_data(data_dir):

@@ -121,6 +121,8 @@ async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
         raise StorageError("the storage failed, and the node is stopping")
     if (obstacle := context.cluster.why_unavailable()) is not None:
         raise obstacle
+    if (unusable := await context.authenticator.file_error()) is not None:
+        raise Unavailable(unusable.detail)
     info = context.node.info()
     role, lag_ms = str(info["role"]), context.cluster.lag_ms
     if query.leader and role != "leader":
