@@ -261,14 +261,13 @@ def used_bytes(connection: apsw.Connection) -> int:
 @contextmanager
 def read_transaction(connection: apsw.Connection) -> Iterator[None]:
     """Run the enclosed statements in one read transaction, so that they all see the same commit."""
-    if connection.in_transaction:
-        yield
-        return
-    connection.execute("BEGIN")
+    is_outermost = not connection.in_transaction
+    if is_outermost:
+        connection.execute("BEGIN")
     try:
         yield
     finally:
-        if connection.in_transaction:
+        if is_outermost and connection.in_transaction:
             connection.execute("ROLLBACK")
 
 
