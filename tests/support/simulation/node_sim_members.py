@@ -267,11 +267,15 @@ class MemberChecks:
         self._commit = -1
         self._latest = self._earlier = Configuration()
         self._ever: set[tuple[str, bytes]] = set()
+        self._added: set[tuple[str, bytes]] = set()
+        """The nodes that a leader has added to its log, whether or not that is committed."""
         self._allowed_at: dict[Link, int] = {}
         """For each open link, its age when its peer last had the right to use it."""
 
     def _update(self) -> None:
         for host in self._boards.all:
+            if host.node is not None and host.node.driver.role == "leader":
+                self._added |= _identities(host.node.driver.core.configuration)
             if host.node is not None and (log := host.node.driver.core.log).commit > self._commit:
                 if log.committed_configuration != self._latest:
                     self._earlier = self._latest
@@ -312,6 +316,8 @@ class MemberChecks:
         is_current = log.configuration == self._latest and own in _identities(self._latest)
         is_removed = self._was_removed(peer) and peer not in _identities(known)
         has_retired_key = all(is_retired(each, link.peer.key_hash) for each in (known, self._latest))
+        # The operator may add a board with the key of a removed one, and members learn of that before it is committed.
+        has_retired_key &= peer not in self._added - self._ever
         if not (is_current and (is_removed or has_retired_key)):
             self._allowed_at[link] = link.age_ticks
         elif link not in self._allowed_at or link.age_ticks > self._allowed_at[link] + GRACE_TICKS:
