@@ -51,6 +51,7 @@ SETS: Final = (
         ("tests/integration/storage/test_power_cut.py", "-k", "loses_doubles_or_splits or whole_journal"),
         {"SHOAL_POWER_CUT_IMAGES": "4000"},
     ),
+    LongSet("backups", 1, "four months of backups, twice", ("tests/integration/backups/test_months.py",), {}),
     LongSet(
         "nodes",
         4,

@@ -23,6 +23,7 @@ from shoal.config.converters import (
     to_address,
     to_archives,
     to_boolean,
+    to_interval_s,
     to_nats_servers,
     to_origin,
     to_path,
@@ -234,6 +235,20 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
         "named directory to which events can be archived before they are removed",
         "--archive",
         "NAME=DIR",
+    ),
+    Key(
+        "backup_dir",
+        to_path,
+        "directory on another disk in which the node keeps backups; needs a file shoal-archive",
+        "--backup-dir",
+        "DIR",
+    ),
+    Key(
+        "backup_every",
+        to_interval_s,
+        "time between two backups, in seconds or such as 5m",
+        "--backup-every",
+        "INTERVAL",
     ),
     Key("storage.segment_bytes", whole(64 * 1024, 2**30), "size of a journal segment"),
     Key(

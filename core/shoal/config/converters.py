@@ -110,6 +110,16 @@ def to_path(value: Any) -> Path:
     return Path(text)
 
 
+def to_interval_s(value: Any) -> float:
+    """Parse an interval such as 30s, 1m or 6h into seconds. A bare number is seconds."""
+    units = {"ms": 0.001, "": 1, "s": 1, "m": 60, "min": 60, "h": 3_600, "d": 86_400}
+    found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?([a-z]*)", str(value))
+    seconds = float(found[1]) * units.get(found[2], 0) if found else 0
+    if not 100 * units["ms"] <= seconds <= 7 * units["d"]:
+        raise ValueError("write an interval from 100ms to 7d, such as 30s, 1m or 6h")
+    return seconds
+
+
 def to_archives(value: Any) -> dict[str, Path]:
     """Parse the archive directories into a dict by name.
 

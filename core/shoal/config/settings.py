@@ -147,6 +147,9 @@ class Config(msgspec.Struct, frozen=True):
     nats: NatsConfig = NatsConfig()
     agent_socket: Path | None = None
     archives: dict[str, Path] = {}
+    backup_dir: Path | None = None
+    backup_every: float = 60
+    """In seconds."""
 
     def store(self, name: str) -> StoreSettings:
         """Return the effective settings of the store `name`, even if the configuration does not list that store."""

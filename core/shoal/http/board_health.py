@@ -105,6 +105,8 @@ class Health(msgspec.Struct, frozen=True):
 
     `days_until_full` says when appends will be refused, by the growth of the last week and the retention policies. It
     is null if the disk is not filling up, or in the first two days. Below 30 it is also a problem.
+
+    `last_backup_at` is when a backup last held all that this node had, or null if there never was one.
     """
 
     level: Level
@@ -120,6 +122,7 @@ class Health(msgspec.Struct, frozen=True):
     nats: NatsReplicas | None = None
     days_until_full: float | None = None
     findings: tuple[Finding, ...] = ()
+    last_backup_at: str | None = None
 
 
 def read_health(data_dir: Path, now_s: float) -> Health:

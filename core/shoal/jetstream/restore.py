@@ -7,6 +7,7 @@ an interrupted restore can be run again.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,7 @@ from shoal.jetstream.streams import ensure_streams, get_message, stream_state
 from shoal.node.restore import explaining, import_backups, require_restorable
 from shoal.raft.entries import encode_configuration
 from shoal.raft.history import MARK_BYTES, with_new_history
+from shoal.storage.backups.round_file import decode_round
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import FIRST_GENERATION, DataLayout
 from shoal.storage.disk.workers import run_job
@@ -36,7 +38,11 @@ from shoal.storage.transfer.file_copy import file_names, remove_identity
 
 
 async def restore_log(
-    backups: Sequence[BackupFile], config: Config, dependencies: Dependencies, progress: Callable[[int], None]
+    backups: Sequence[BackupFile],
+    config: Config,
+    dependencies: Dependencies,
+    progress: Callable[[int], None],
+    rounds: Sequence[Path] = (),
 ) -> None:
     """Restore backups into the empty JetStream log that `config` names.
 
@@ -44,12 +50,17 @@ async def restore_log(
     log is not empty, and InvalidRequest if the files are not a full backup followed by its increments. Also raises
     Unavailable, DiskFull and StorageError.
     """
+    index = backups[-1].foot.index
+    if rounds:
+        index = (
+            decode_round(await asyncio.to_thread(rounds[-1].read_bytes), str(rounds[-1])).records[-1].index
+        )
     connection = await connect(config, "restore")
     try:
         await ensure_streams(connection)
         await ServerChecks(connection).start()
-        await _require_empty(connection, backups[-1].foot.index)
-        copy = await _store(backups, connection, dependencies, progress)
+        await _require_empty(connection, index)
+        copy = await _store(backups, rounds, connection, dependencies, progress)
         await _begin_log(connection, copy, dependencies.entropy)
     finally:
         await connection.close()
@@ -75,6 +86,7 @@ async def _require_empty(connection: Connection, index: int) -> None:
 
 async def _store(
     backups: Sequence[BackupFile],
+    rounds: Sequence[Path],
     connection: Connection,
     dependencies: Dependencies,
     progress: Callable[[int], None],
@@ -94,7 +106,7 @@ async def _store(
         try:
             places, objects = DataLayout(Path(temporary.name)), Objects(connection, worker)
             state = await run_job(
-                worker, partial(_build, backups, places, connection.config, dependencies, advance)
+                worker, partial(_build, backups, rounds, places, connection.config, dependencies, advance)
             )
             await _require_empty(connection, state.index)
             # Delete any objects that an interrupted restore left in NATS.
@@ -109,6 +121,7 @@ async def _store(
 
 def _build(
     backups: Sequence[BackupFile],
+    rounds: Sequence[Path],
     places: DataLayout,
     config: Config,
     dependencies: Dependencies,
@@ -119,7 +132,7 @@ def _build(
     dependencies.files.mkdir(places.root)
     with explaining(places.data_dir.parent, dependencies.files):
         state = import_backups(
-            backups, places, new_identity(config, dependencies.entropy), dependencies, progress
+            backups, places, new_identity(config, dependencies.entropy), dependencies, progress, rounds=rounds
         )
     configuration = with_new_history(state.configuration, dependencies.entropy(MARK_BYTES))
     meta = {"configuration": encode_configuration(configuration), "configuration_index": state.index}

@@ -130,14 +130,16 @@ class NodeArchives(Job):
         archive = self._archives.get(name)
         if archive is None:
             return _Why("this node lacks it", f"To add it to the node, {_REMEDY.format(name)}")
-        return _reason(await archive.checks.run(archive.directory.check, CHECK_S), archive.directory.path)
+        return why_unwritable(
+            await archive.checks.run(archive.directory.check, CHECK_S), archive.directory.path
+        )
 
     async def write(self, name: str, archived: Archived) -> None:
         await self.check(name)
         archive = self._archives[name]
         outcome = await archive.writes.run(partial(archive.directory.write, archived), WRITE_S)
         stream = archived.store, archived.events[0].stream_id
-        if why := _reason(outcome, archive.directory.path):
+        if why := why_unwritable(outcome, archive.directory.path):
             # Record the failure for the health checks. An unmounted disk needs no record, because the health checks
             # test for that directly.
             if not isinstance(outcome, NotMounted):
@@ -179,7 +181,7 @@ class NodeArchives(Job):
                 thread.worker.submit(thread.worker.close)
 
 
-def _reason(outcome: object, path: Path) -> _Why | None:
+def why_unwritable(outcome: object, path: Path, setting: str = "archives") -> _Why | None:
     """Describe why an archive job failed, and what to do. The text omits stream names, as any client may see it."""
     match outcome:
         case NotMounted():
@@ -190,7 +192,7 @@ def _reason(outcome: object, path: Path) -> _Why | None:
             remedy = "Check the disk or the share's server"
         case FileNotFoundError():
             why = "is missing"
-            remedy = f"Mount its disk, or correct `archives` in the node's configuration. {_SANDBOX}"
+            remedy = f"Mount its disk, or correct `{setting}` in the node's configuration. {_SANDBOX}"
         case OSError(errno=number) if number in NO_SPACE:
             why = "is full"
             remedy = "Free some space, or mount another disk there"

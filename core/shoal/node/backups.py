@@ -13,17 +13,19 @@ from contextlib import ExitStack, aclosing
 from functools import partial
 from itertools import chain
 from tempfile import SpooledTemporaryFile
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import shoal
 from shoal.base.futures import uninterrupted
 from shoal.errors import DatabaseCorrupt, InvalidRequest, TooBusy, Unavailable
-from shoal.node.node import Node
 from shoal.raft.history import history_id
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.transfer.backup_file import BackupHead, BackupWriter, Foot, Since, decode_since
 from shoal.storage.transfer.chunk_format import Manifest, encode_cursor
 from shoal.storage.transfer.exporter import Exporter
+
+if TYPE_CHECKING:
+    from shoal.node.node import Node
 
 PART_BYTES: Final = 256 * 1024
 IN_MEMORY_BYTES: Final = 1024 * 1024
@@ -88,7 +90,8 @@ class Backups:
         # `hold` runs `begin` on the writer thread, so no store can be dropped at the same time.
         await uninterrupted(node.hold(partial(exporter.begin, cursor, 0 if before is None else before.index)))
         if before is not None:
-            _require_continued(exporter.manifest, before, exporter.rechained_index)
+            heads = {name: store.head for name, store in node.stores.items()}
+            _require_continued(exporter.manifest, before, exporter.rechained_index, heads)
         yield writer.head(head)
         async for part in self._paced(_next_parts(worker, _framed(writer, exporter.events()))):
             yield part
@@ -134,7 +137,9 @@ class Backups:
         return free > storage.reserve_bytes + 2 * storage.segment_bytes
 
 
-def _require_continued(manifest: Manifest, before: Since, rechained_index: int) -> None:
+def _require_continued(
+    manifest: Manifest, before: Since, rechained_index: int, heads: dict[str, int]
+) -> None:
     """Check that an incremental backup of this node can continue the previous backup.
 
     Raises Unavailable if this node is behind that backup, and InvalidRequest if their events differ.
@@ -151,7 +156,7 @@ def _require_continued(manifest: Manifest, before: Since, rechained_index: int) 
         )
     had = {store.key: store.after for store in before.stores}
     for store in manifest.stores:
-        if store.after != had.get(store.key, 0):
+        if store.after != had.get(store.key, 0) or store.after > heads.get(store.name, store.after):
             raise InvalidRequest(
                 f"the events of store {store.name} do not match those in {before.base_name}: make a full backup, "
                 "without --after",

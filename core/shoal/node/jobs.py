@@ -19,9 +19,11 @@ from shoal.node.erasure import Erasure
 from shoal.node.forecast.watch import GrowthWatch, NodeState, StoreState
 from shoal.node.node_damage import NodeDamage
 from shoal.node.others import Others
+from shoal.node.regular_backups import RegularBackups
 from shoal.node.scrub import Scrub
 from shoal.node.state_file import Workplace
 from shoal.node.threads import Threads
+from shoal.storage.backups.keeper import Source
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.free_space import FreeSpace
 from shoal.storage.disk.generation import layout_of
@@ -61,6 +63,7 @@ class Parts:
     others: Callable[[], Others]
     has_databases: Callable[[], bool]
     commit: Callable[[], Awaitable[None]]
+    backup_source: Source
     closes_in_order: Callable[[], bool]
     """Whether the node is closing with sound databases that it will open again."""
     failed: Callable[[BaseException], None]
@@ -77,6 +80,7 @@ class Jobs:
         self.archives = NodeArchives(
             parts.config.archives, dependencies, others=parts.others, needed=self._archives_of_policies
         )
+        self.backups = RegularBackups(parts.config, dependencies, parts.workplace, parts.backup_source)
         self._growth = GrowthWatch(
             parts.config,
             dependencies,
@@ -125,6 +129,7 @@ class Jobs:
         self._all: Sequence[Job] = (
             self.clock_watch,
             self.archives,
+            self.backups,
             self._growth,
             self.compaction,
             self._scrub,

@@ -65,7 +65,9 @@ class JournalRetention:
         if self._is_damaged():
             return 0
         surplus = 0 if self._consensus.is_witness else self._journal.surplus_through(SEGMENTS_KEPT)
-        return min(index, max(self._consensus.replicated_index, surplus))
+        # One segment waits for the next round of backups, which would otherwise need an increment.
+        backed_up = max(self._journal.backed_up_index, self._journal.surplus_through(2))
+        return min(index, backed_up, max(self._consensus.replicated_index, surplus))
 
     def shorten(self) -> None:
         """On a witness, drop the journal segments whose entries every non-witness member has stored."""

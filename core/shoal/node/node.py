@@ -24,6 +24,7 @@ from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
 from shoal.model.machine.shared_tokens import SharedTokens
+from shoal.node.backup_source import NodeSource
 from shoal.node.feature_level import FeatureLevel
 from shoal.node.jobs import Jobs, Parts
 from shoal.node.journal_only import JournalOnly
@@ -342,6 +343,7 @@ class Node:
             others=self.others,
             has_databases=lambda: not self.journal_only.stateless,
             commit=self.hold,
+            backup_source=NodeSource(self, self._journal),
             closes_in_order=lambda: self._closed and not self.failed.done() and self._received is None,
             failed=self.fail,
         )

@@ -25,6 +25,8 @@ PROGRESS_FILE: Final = _declare("verification.progress", "rebuild")
 """How far the background verification has come."""
 GROWTH_FILE: Final = _declare("growth.history", "rebuild")
 """The measurements for the forecast of a full disk."""
+BACKUP_FILE: Final = _declare("last-backup.json", "copy")
+"""When the node was last backed up, and how often another machine does that."""
 CLOCK_FILE: Final = _declare("steady-clock.json", "copy")
 """For how long the clock has been synchronised."""
 TIME_FILE: Final = _declare("time.json", "copy")

@@ -59,6 +59,11 @@ class ClusterClient:
             url, HttpRequest("GET", path), RESPONSE_TIMEOUT_MS, CONNECT_TIMEOUT_MS
         )
 
+    async def report_backup(self, url: str, every_ms: int | None) -> None:
+        """Tell one node that a backup is stored. Raises ShoalError."""
+        outgoing = _post("/v1/backup/made", {"every_ms": every_ms})
+        await self._exchange.send(url, outgoing, RESPONSE_TIMEOUT_MS, CONNECT_TIMEOUT_MS)
+
     async def view(self, url: str) -> View:
         """The cluster as one node sees it. Raises ShoalError."""
         try:

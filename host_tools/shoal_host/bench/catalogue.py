@@ -75,6 +75,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
             "jetstream-new-node", "on NATS: a new node starts from a large database copy", jetstream.new_node
         ),
         Scenario("backup", "backups, and appends during them", backup.rows),
+        Scenario("backup-rounds", "what a directory of backups costs each minute", backup.round_rows),
         Scenario("removal", "appends while many old events are removed", removal.rows),
         Scenario("removal-wear", "bytes to disk while half of a store is removed", removal.bytes_written),
         Scenario(

@@ -193,7 +193,7 @@ def _refuse_foreign_unit(file: Path) -> None:
 
 
 def _config(system: System, settings: str) -> Config:
-    variables = {"SHOAL_DATA_DIR": str(DATA_DIR)} | _archives_of_drop_ins(system) | _variables(settings)
+    variables = {"SHOAL_DATA_DIR": str(DATA_DIR)} | _directories_of_drop_ins(system) | _variables(settings)
     if (name := variables.get("SHOAL_CONFIG")) and (file := system.path(DATA_DIR / name)).exists():
         variables["SHOAL_CONFIG"] = str(file)
     try:
@@ -203,14 +203,16 @@ def _config(system: System, settings: str) -> Config:
         raise
 
 
-def _archives_of_drop_ins(system: System) -> dict[str, str]:
-    """Return the variable SHOAL_ARCHIVES if it was set with `systemctl edit`."""
+def _directories_of_drop_ins(system: System) -> dict[str, str]:
+    """Return the variables SHOAL_ARCHIVES and SHOAL_BACKUP_DIR if they were set with `systemctl edit`."""
     text = "\n".join(map(_read, sorted(system.path(_UNIT_DIR / f"{NODE}.d").glob("*.conf"))))
     words = []
-    for line in re.findall(r"(?m)^\s*Environment\s*=(.*SHOAL_ARCHIVES=.*)", text):
+    for line in re.findall(r"(?m)^\s*Environment\s*=(.*SHOAL_(?:ARCHIVES|BACKUP_DIR)=.*)", text):
         with suppress(ValueError):  # systemd also ignores an assignment with an open quote
             words += shlex.split(line.replace("%%", "%"))
-    return _variables("\n".join(word for word in words if word.startswith("SHOAL_ARCHIVES=")))
+    return _variables(
+        "\n".join(word for word in words if word.startswith(("SHOAL_ARCHIVES=", "SHOAL_BACKUP_DIR=")))
+    )
 
 
 def _account(system: System) -> Account | None:

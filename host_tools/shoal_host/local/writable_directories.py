@@ -47,10 +47,9 @@ def directories_of(config: Config, state_dir: Path, root: Path) -> list[Director
     `state_dir` is the service's working directory, which systemd makes writable by itself.
     """
     stores = [config.data_dir, *(config.store(store.name).data_dir for store in config.stores)]
+    marked = [*config.archives.values(), *filter(None, [config.backup_dir])]
     found = []
-    for given, is_archive in (
-        dict.fromkeys(config.archives.values(), True) | dict.fromkeys(stores, False)
-    ).items():
+    for given, is_archive in (dict.fromkeys(marked, True) | dict.fromkeys(stores, False)).items():
         path = Path(os.path.normpath(state_dir / given))  # systemd ignores a path with ".."
         here = root / path.relative_to(path.anchor)
         resolved = Path(os.path.realpath(here))

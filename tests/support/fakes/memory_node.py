@@ -41,7 +41,11 @@ class MemoryNode:
         self.clock = SharedClock(clock, "memory")
         self._limits = limits
         self.leads = True
-        self.jobs = SimpleNamespace(verified_us=None, days_until_full=None)
+        self.jobs = SimpleNamespace(
+            verified_us=None,
+            days_until_full=None,
+            backups=SimpleNamespace(last_us=None, made=lambda every_ms=None: None),
+        )
         self.feature_level = MemoryFeatureLevel()
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.stores: dict[str, MemoryStore] = {name: MemoryStore(name, clock, limits) for name in stores}

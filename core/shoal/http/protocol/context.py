@@ -23,6 +23,7 @@ from shoal.http.protocol.bodies import BodyReader, decode
 from shoal.http.protocol.browser_guard import BrowserGuard
 from shoal.http.protocol.budget import MemoryBudget, Share
 from shoal.http.protocol.routing import Route
+from shoal.model.backup_rounds import Changes, Cursor
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.event_json import LazyValue
 from shoal.model.machine.feature_levels import LevelStatus
@@ -92,8 +93,26 @@ class ServedClock(Protocol):
         """Set the clock to a time supplied by an operator. Raises InvalidRequest."""
 
 
+class ServedBackups(Protocol):
+    """See shoal.node.regular_backups."""
+
+    @property
+    def last_us(self) -> int | None:
+        """When the node was last backed up, or None if it never was."""
+
+    async def changes(self, cursor: Cursor) -> Changes:
+        """Return what follows `cursor`."""
+
+    def made(self, every_ms: int | None = None) -> None:
+        """Note a backup, and how often further ones are to be expected."""
+
+
 class ServedJobs(Protocol):
     """What the HTTP API shows of the background jobs of a node."""
+
+    @property
+    def backups(self) -> ServedBackups:
+        """The node's backups."""
 
     @property
     def verified_us(self) -> int | None:

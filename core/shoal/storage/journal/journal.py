@@ -99,6 +99,8 @@ class Journal:
         """The last entry that deletes a stream permanently or drops a store, or 0 if none has been seen."""
         self.on_erasing: Callable[[], object] = lambda: None
         """Called on any thread when `erasing_index` has grown."""
+        self.backed_up_index = NO_INDEX
+        """The entry after which a directory of backups last asked for changes."""
         self.stats = JournalStats()
         self.was_mended = False
         """Whether damaged records were dropped at startup."""
@@ -126,6 +128,10 @@ class Journal:
                 records = self._segment_files.read(segment.path, last=current, end=segment.end).records
             replaced_from = min((later.lowest for later in segments[place + 1 :]), default=NO_INDEX)
             yield from (r for r in live_entries(records) if after < r.index < replaced_from)
+
+    def segments_from(self, index: int) -> list[tuple[Path, int]]:
+        """Return the segments with entries from `index` on, and where their records end. Safe on any thread."""
+        return [(each.path, each.end) for each in tuple(self._segments) if each.last_index >= index]
 
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if `index` is outside `first_index` - 1 to `last_index`."""

@@ -24,6 +24,7 @@ import msgspec
 
 from shoal.errors import InvalidRequest, StorageError
 from shoal.storage.transfer.chunk_format import StoreAt
+from shoal.storage.transfer.pieces import joined_size, open_joined
 
 MAGIC: Final = b"SHOALBAK"
 FORMAT: Final = 1
@@ -175,13 +176,13 @@ class BackupFile:
 
     def __init__(self, path: Path, progress: Callable[[int], None] = lambda _: None) -> None:
         self.path = path
-        self._size = path.stat().st_size
+        self._size = joined_size(path)
         if not path.is_file():
             raise InvalidRequest(
                 f"{path} is a pipe or a device, but a backup is read more than once: save the backup to a file, "
                 "and pass that file"
             )
-        with path.open("rb") as file:
+        with open_joined(path) as file:
             self.digest = self._verified(file, progress)
             file.seek(_LEAD.size)
             self.head = self._decoded(file, BackupHead)
@@ -194,7 +195,7 @@ class BackupFile:
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the chunks that the file contains, in order."""
-        with self.path.open("rb") as file:
+        with open_joined(self.path) as file:
             file.seek(self._first_chunk_at)
             while chunk := self._content(file):
                 yield chunk

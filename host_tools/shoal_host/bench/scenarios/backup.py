@@ -1,4 +1,4 @@
-"""Compares backing up the large store with copying its files, and measures append latency during backups."""
+"""Compares backing up the large store with copying its files, and measures what backups cost a running node."""
 
 from __future__ import annotations
 
@@ -12,11 +12,18 @@ from typing import Final
 
 import msgspec
 
+from shoal.config import Config
+from shoal.node.node import Node
+from shoal.storage.backups.directory import BackupDirectory
+from shoal.storage.backups.keeper import Keeper
 from shoal_host.bench.harness import load
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import call, shoald
 from shoal_host.bench.harness.rows import Row, compared
+from shoal_host.bench.harness.workload import fill
+from shoal_host.bench.scenarios.wear import written
 
+_READINGS_A_MINUTE: Final = 300
 _CONNECTIONS: Final = 8
 _SLOW_BYTES_S: Final = 1_000_000
 _READERS: Final = ("alone", "fast", "slow")
@@ -111,3 +118,57 @@ async def _p99_s(port: int, seconds: float, stream: str, name: str) -> float:
     pace = _SLOW_BYTES_S if name == "slow" else None
     found, _ = await asyncio.gather(appending, call(int, read_backups, port, seconds, pace))
     return found.p99_s
+
+
+class Minute(msgspec.Struct, frozen=True):
+    """The bytes that a minute of readings, its round and a round without changes write, and the round's time."""
+
+    readings_bytes: int
+    round_bytes: int
+    idle_bytes: int
+    round_ms: float
+
+
+async def minutes(directory: str, events: int, count: int) -> list[Minute]:
+    """Back up `count` minutes of a store that has `events` events and 1% as many snapshots. Runs in a child process."""
+    path, found = Path(directory), []
+    async with await Node.open(Config(data_dir=path / "data")) as node:
+        store, worker = node.store("main"), node.dependencies.workers("keeper", 1)
+        await fill(store, "old", events)
+        for version in range(events // 100):
+            await store.snapshots.save("old", version, {"sum": version})
+        disk = BackupDirectory(path, path.stat, lambda _: None)
+        keeper = Keeper(disk, node.jobs.backups.source, worker, now_us=lambda: 0, warn=lambda _: None)
+        await keeper.add()
+        for minute in range(count):
+            before = written()
+            await fill(store, f"minute-{minute}", _READINGS_A_MINUTE, batch=1)
+            recorded, began = written(), time.perf_counter()
+            await keeper.add()
+            kept, ms = written(), (time.perf_counter() - began) * 1_000
+            await keeper.add()
+            found.append(Minute(recorded - before, kept - recorded, written() - kept, ms))
+        await asyncio.to_thread(worker.close)
+    return found
+
+
+async def round_rows(bench: Bench) -> list[Row]:
+    """Measure a round of a directory of backups at five readings a second. Writes to all disks count."""
+    events = bench.sizes.large_events // 5
+    small, large = [
+        await bench.run_job(list[Minute], minutes, each, bench.sizes.phases) for each in (0, events)
+    ]
+    sizes = [(each.round_bytes, max(1, each.readings_bytes)) for each in large]
+    times = [(one.round_ms, other.round_ms) for one, other in zip(large, small, strict=True)]
+    idle = max(each.idle_bytes for each in large)
+    return [
+        compared(
+            "backup-round-bytes",
+            "written for a minute's round",
+            "bytes",
+            sizes,
+            "its 300 appends",
+            idle_bytes=idle,
+        ),
+        compared("backup-round-time", f"a round after {events:,} events", "ms", times, "in an empty store"),
+    ]

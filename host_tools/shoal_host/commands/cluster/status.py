@@ -35,7 +35,7 @@ def status(*, target: Target, as_json: bool) -> None:
     The exit code is 0 if no problem was found, and 1 if something needs attention, such as a firing alarm. It is 5
     if no node responds or the cluster accepts no writes, and 7 if a node has damaged data. Notes do not change it.
 
-    With --json it prints one document: {"ok", "node", "cluster", "disk", "store", "connectors", "alarms",
+    With --json it prints one document: {"ok", "node", "cluster", "disk", "backup", "store", "connectors", "alarms",
     "problems": [{"level", "what", "do", "kind"}], "notes", "not_checked": [{"what", "why"}]}. What is unknown is null.
     """
     survey = with_cluster(target, lambda client: _ask(client, target.store))
@@ -77,6 +77,7 @@ def report_of(survey: Survey) -> dict[str, Any]:
         "node": {"id": name, "url": survey.url, "version": release_of(survey.asked)[0], "role": role},
         "cluster": _cluster(view),
         "disk": _disk(survey),
+        "backup": _backup(survey),
         "store": {"name": survey.store}
         | {key: None if isinstance(counts, ShoalError) else counts[key] for key in ("streams", "events")},
         "connectors": _connectors(survey),
@@ -121,6 +122,16 @@ def _disk(survey: Survey) -> dict[str, Any] | None:
         return not disk["full"], math.inf if days is None else days, disk["available_bytes"]
 
     return min(disks, key=room, default=None)
+
+
+def _backup(survey: Survey) -> dict[str, str | None] | None:
+    """Return the latest backup of any member, or None if none can tell."""
+    times = [
+        each["last_backup_at"]
+        for each in survey.health.values()
+        if not isinstance(each, ShoalError) and "last_backup_at" in each
+    ]
+    return {"last_backup_at": max(filter(None, times), default=None)} if times else None
 
 
 def _connectors(survey: Survey) -> list[dict[str, str]] | None:

@@ -27,6 +27,7 @@ def screen(report: dict[str, Any], width: int) -> list[str]:
         "Node": f"{node['id']}{role}, shoal {node['version']}, at {node['url']}",
         "Cluster": _cluster(report["cluster"]),
         "Disk": _disk(report["disk"], node["id"]),
+        "Backup": _backup(report["backup"], report["cluster"]),
         "Store": _store(report["store"]),
         "Connectors": _connectors(report["connectors"]),
         "Alarms": _alarms(report["alarms"]),
@@ -107,6 +108,16 @@ def _disk(disk: dict[str, Any] | None, node_id: str) -> str:
         forecast = f"full in about {int(days):,} days" if days >= 2 else "full in less than two days"
     where = "" if disk["node"] == node_id else f" (on {disk['node']})"
     return f"{human_bytes(disk['available_bytes'])} of {human_bytes(disk['total_bytes'])} free, {forecast}{where}"
+
+
+def _backup(backup: dict[str, Any] | None, cluster: dict[str, Any]) -> str:
+    if backup is None:
+        return _UNKNOWN
+    if last := backup["last_backup_at"]:
+        return f"last at {last[:19].replace('T', ' ')} UTC"
+    if cluster["nodes"] > 1 or cluster["jetstream"]:
+        return "none yet"
+    return "never, so a dead disk loses everything: see `shoal backup --help`"
 
 
 def _store(store: dict[str, Any]) -> str:

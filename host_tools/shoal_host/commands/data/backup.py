@@ -1,16 +1,16 @@
-"""`shoal backup`: copies all stores of a running node or cluster into one file."""
+"""`shoal backup`: copies all stores of a running node or cluster into a directory or a file."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 from typing import BinaryIO
 
 import click
 
-from shoal.errors import DatabaseCorrupt, NoLeader, NoQuorum, NotFound, ShoalError, Timeout, Unreachable
-from shoal.observe.released_texts import in_health
-from shoal_host.admin.cluster_client import ClusterClient, decode_response, open_cluster
+from shoal.errors import DatabaseCorrupt, NoLeader, NoQuorum, NotFound, Timeout, Unreachable
+from shoal_host.admin.cluster_client import open_cluster
 from shoal_host.arguments.options import Target, examples, former_option, target_options
 from shoal_host.terminal.atomic_file import new_file, unwritable
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, one_line
@@ -20,32 +20,75 @@ from shoal_host.terminal.signals import run_until_signalled
 
 
 @click.command(
-    epilog=examples("shoal backup monday.shoal", "shoal backup tuesday.shoal --after monday.shoal")
+    epilog=examples(
+        "shoal backup ./backups --every 1m",
+        "shoal backup monday.shoal",
+        "shoal backup tuesday.shoal --after monday.shoal",
+    )
 )
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", metavar="DIR|FILE", type=click.Path())
 @click.option(
     "--after",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
     help="Make an incremental backup: only the changes since this backup, which may be full or incremental.",
 )
+@click.option("--every", metavar="INTERVAL", help="Keep running, and add to DIR this often: 30s, 1m, 6h.")
+@click.option(
+    "--last", is_flag=True, help="Add to DIR once more, and tell the node that --every has ended on purpose."
+)
 @former_option("--since", now="--after")
 @click.option("--local", is_flag=True, help="Back up the node's local state, even while there is no leader.")
 @target_options
-def backup(file: Path, *, after: Path | None, local: bool, target: Target, as_json: bool) -> None:
-    """Copy all stores of a running node or cluster into FILE, which must not exist yet.
+def backup(
+    file: str,
+    *,
+    after: Path | None,
+    every: str | None,
+    last: bool,
+    local: bool,
+    target: Target,
+    as_json: bool,
+) -> None:
+    """Copy all stores of a running node or cluster into an existing DIR, or a new FILE.
+
+    DIR gets what is new since the last backup there. It keeps every backup for a day, and one for each day of a week.
+    With --json each round prints {"directory", "files", "bytes"}.
 
     The copy is consistent, and appends continue meanwhile. It holds events, streams, snapshots and subscriptions, but
     no tokens and no keys. The token must have the role admin for all streams. To restore an increment you need
     every file since the full backup, so keep them all. With --json it prints one document: {"file", "bytes", "sha256"}.
     """
     params = {"consistency": "local"} if local else {}
+    path = Path(file)
+    if path.is_dir():
+        from shoal_host.commands.data.backup_directory import keep
+
+        if after is not None:
+            raise click.UsageError("a directory knows its last backup: leave out --after")
+        run_until_signalled(keep(path, target, params, _every_ms(every, last=last), as_json=as_json))
+        return
+    if every is not None or last or file.endswith(("/", os.sep)):
+        raise click.UsageError(f"{one_line(file)} is not a directory: create it, or mount its disk")
     if after is not None:
         params["since"] = _since(after)
-    with ProgressBar("backing up", in_bytes=True) as work, new_file(file) as content:
-        digest = run_until_signalled(_download(target, params, file, content, work))
-    document = {"file": str(file), "bytes": work.done, "sha256": digest}
-    print_result(document, f"{file}: {work.done:,} bytes, SHA-256 {digest}", as_json=as_json)
+    with ProgressBar("backing up", in_bytes=True) as work, new_file(path) as content:
+        digest = run_until_signalled(_download(target, params, path, content, work))
+    document = {"file": str(path), "bytes": work.done, "sha256": digest}
+    print_result(document, f"{path}: {work.done:,} bytes, SHA-256 {digest}", as_json=as_json)
+
+
+def _every_ms(every: str | None, *, last: bool) -> int | None:
+    from shoal.config.converters import to_interval_s
+
+    if every is None:
+        return 0 if last else None
+    if last:
+        raise click.UsageError("give either --every or --last")
+    try:
+        return round(to_interval_s(every) * 1_000)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--every") from error
 
 
 def _since(path: Path) -> str:
@@ -55,23 +98,12 @@ def _since(path: Path) -> str:
         return encode_since(BackupFile(path, work.advance).since)
 
 
-async def _reported_damage(client: ClusterClient) -> str:
-    """Return the damage that a node reports, if any. A node can only break a download that meets damage."""
-    for url in client.urls:
-        try:
-            health = decode_response((await client.get(url, "/v1/health")).body, "level", url)
-        except ShoalError:
-            continue  # the caller reports the broken connection
-        if damage := [str(each) for each in in_health(health) if each.data.get("salvage")]:
-            return ". ".join(damage)
-    return ""
-
-
 async def _download(
     target: Target, params: dict[str, str], path: Path, file: BinaryIO, work: ProgressBar
 ) -> str:
     """Write the backup that the node sends, and return its verified digest. Raises ShoalError."""
     from shoal.storage.transfer.backup_file import TrailingDigest
+    from shoal_host.commands.data.backup_directory import reported_damage
 
     digest = TrailingDigest()
 
@@ -94,7 +126,7 @@ async def _download(
             error.add_note("or back up this node's local state: --local")
             raise
         except (Timeout, Unreachable) as error:
-            if damage := await _reported_damage(client):
+            if damage := await reported_damage(client):
                 raise DatabaseCorrupt(f"the backup broke off, and nothing was kept: {damage}") from error
             if not work.done:
                 raise

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from shoal.errors import DiskFull
+from shoal.types import timestamp
 from shoal_host.arguments.options import DIRECTORY, examples, json_option
-from shoal_host.terminal.exits import UNAVAILABLE, Failure, Interrupted, one_line
+from shoal_host.arguments.times import When
+from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
 
@@ -27,13 +29,18 @@ SET_AGAIN: Final = (
 
 @click.command(
     epilog=examples(
+        "shoal restore ./backups --until 2h --data-dir ./restored",
         "shoal restore monday.shoal --data-dir ./restored",
         "shoal restore monday.shoal tuesday.shoal wednesday.shoal --data-dir ./restored",
         "shoal restore monday.shoal --nats tls://a:4222 --nats-credentials shoal.creds",
     )
 )
-@click.argument(
-    "files", nargs=-1, required=True, type=click.Path(exists=True, dir_okay=False, path_type=Path)
+@click.argument("files", nargs=-1, required=True, type=click.Path(exists=True, path_type=Path))
+@click.option(
+    "--until",
+    type=When("until"),
+    metavar="TIME",
+    help="Take a directory's last backup up to this time: 2h (ago), '2026-12-12 18:00'.",
 )
 @click.option(
     "--data-dir",
@@ -71,6 +78,7 @@ SET_AGAIN: Final = (
 def restore(
     files: tuple[Path, ...],
     *,
+    until: int | None,
     data_dir: Path | None,
     nats: str | None,
     nats_credentials: str | None,
@@ -83,8 +91,8 @@ def restore(
 ) -> None:
     """Restore backup FILES to a directory or to JetStream.
 
-    Pass a full backup first, then its increments in the order they were made. If a restore is interrupted, run
-    the same command again.
+    Pass a directory of backups, or a full backup and then its increments in the order they were made. If a restore
+    is interrupted, run the same command again.
 
     Start the result with `shoald --data-dir DIR`. It is a new node with the events, streams, snapshots and
     subscriptions from the backup, but without access tokens. To start a cluster from the new node, pass the --node-id
@@ -97,8 +105,8 @@ def restore(
     are null.
     """
     from shoal.node.restore import restore as fill
+    from shoal.storage.backups.selection import open_files
     from shoal.storage.dependencies import Dependencies
-    from shoal.storage.transfer.backup_file import BackupFile
 
     for_nats = {
         "nats.servers": nats,
@@ -107,17 +115,18 @@ def restore(
         "nats.monitor_urls": nats_monitor,
     }
     settings = _settings(data_dir, for_nats, {"config": config, "node_id": node_id, "cluster_id": cluster_id})
+    paths = chosen_files(files, until)
     with ProgressBar("checking the files", in_bytes=True) as work:
-        backups = [BackupFile(path, work.advance) for path in files]
+        backups, rounds = open_files(paths, work.advance)
     with ProgressBar("restoring", in_bytes=True) as work:
         try:
             if nats is None:
-                node = fill(backups, settings, Dependencies(), work.advance)
+                node = fill(backups, settings, Dependencies(), work.advance, rounds)
                 node_id, cluster_id = node.node_id, node.cluster_id
             else:
                 from shoal.jetstream.restore import restore_log
 
-                asyncio.run(restore_log(backups, settings, Dependencies(), work.advance))
+                asyncio.run(restore_log(backups, settings, Dependencies(), work.advance, rounds))
                 cluster_id = settings.cluster_id
         except DiskFull as error:
             raise Failure(error.detail, UNAVAILABLE) from error
@@ -126,6 +135,29 @@ def restore(
             interrupted.add_note(f"{data_dir or 'the log'} is not complete yet: run the same command again")
             raise interrupted from None
     _report(data_dir, node_id, cluster_id, as_json=as_json)
+
+
+def chosen_files(files: tuple[Path, ...], until_us: int | None) -> list[Path]:
+    """Return the files to restore. For a directory, find them, and say which backup they make up."""
+    from shoal.storage.backups.selection import select
+
+    if not any(each.is_dir() for each in files):
+        if until_us is not None:
+            raise click.UsageError("--until chooses from a directory of backups: name the directory")
+        return [*files]
+    if len(files) > 1:
+        raise click.UsageError("name either one directory or files")
+    with ProgressBar("finding the files", in_bytes=True) as work:
+        chosen = select(files[0], until_us, work.advance)
+    made = timestamp(chosen.made_us)
+    for warning in chosen.warnings:
+        note(one_line(f"warning: {warning}"))
+    if not chosen.is_latest:
+        raise Failure(
+            f"the latest backup cannot be restored. For the last intact one, pass --until {made}", DAMAGED
+        )
+    note(f"taking the backup of {made}")
+    return chosen.paths
 
 
 def _settings(data_dir: Path | None, for_nats: dict[str, str | None], given: dict[str, str | None]) -> Config:

@@ -10,6 +10,7 @@ import click
 import msgspec
 
 from shoal_host.arguments.options import data_dir_option, examples, json_option
+from shoal_host.arguments.times import When
 from shoal_host.local.data_dir import require_node_data
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_result
@@ -20,19 +21,28 @@ from shoal_host.terminal.progress import ProgressBar
     epilog=examples(
         "shoal verify",
         "shoal verify --data-dir ./shoal-data --json",
+        "shoal verify ./backups",
         "shoal verify monday.shoal tuesday.shoal",
         "shoal verify freezer.jsonl --key freezer.key.pub",
     )
 )
-@click.argument("file", nargs=-1, type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", nargs=-1, type=click.Path(exists=True, path_type=Path))
 @click.option(
     "--key",
     metavar="PUBLIC_KEY",
     help="Check FILE.sig with this public key: a key file, or the key printed by `shoal export`.",
 )
+@click.option(
+    "--until",
+    type=When("until"),
+    metavar="TIME",
+    help="Take a directory's last backup up to this time: 2h (ago), '2026-12-12 18:00'.",
+)
 @data_dir_option
 @json_option
-def verify(file: tuple[Path, ...], *, key: str | None, data_dir: Path, as_json: bool) -> None:
+def verify(
+    file: tuple[Path, ...], *, key: str | None, until: int | None, data_dir: Path, as_json: bool
+) -> None:
     """Check the files of a node on this machine, while its shoald is stopped, or check a backup or an export.
 
     The exit code is 0 if the data is intact, and 7 if it is damaged. Each finding says where the damage is.
@@ -44,7 +54,8 @@ def verify(file: tuple[Path, ...], *, key: str | None, data_dir: Path, as_json: 
     For backups, pass the files as you would to `shoal restore`. If the first is an increment, the files that it
     continues are taken from its directory. No event is written to disk; the other tables need space in the temporary
     directory (TMPDIR). With --json it prints {"ok", "file", "signed", "kind", "files", "stores", "streams", "events",
-    "snapshots", "subscriptions", "problems"}.
+    "snapshots", "subscriptions", "problems"}. In a directory of backups every file is checked, and the document also
+    has {"made_at", "rounds", "appended"}: the counts leave out the events that the last rounds have appended.
 
     With an exported FILE and --key it checks the signature, which finds any changed, missing or added byte. Without
     --key it checks only the checksums of a .jsonl export or archive file, which find accidental damage. With --json it
@@ -52,6 +63,13 @@ def verify(file: tuple[Path, ...], *, key: str | None, data_dir: Path, as_json: 
 
     The exit code is 2 for a file of another kind, and for backups that are incomplete or in the wrong order.
     """
+    if until is not None or any(each.is_dir() for each in file):
+        from shoal_host.commands.data.verify_backups import report_on_directory
+
+        if len(file) != 1 or key is not None or not file[0].is_dir():
+            raise click.UsageError("name one directory of backups, without files or --key")
+        report_on_directory(file[0], until, as_json=as_json)
+        return
     if file:
         _verify_files(file, key, as_json=as_json)
         return

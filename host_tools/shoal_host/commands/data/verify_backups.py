@@ -10,16 +10,22 @@ from typing import Final
 import apsw
 import click
 
-from shoal.errors import DiskFull, InvalidRequest, StorageError, TransferRefused
+from shoal.errors import DatabaseCorrupt, DiskFull, InvalidRequest, StorageError, TransferRefused
+from shoal.model.machine.commands import Append, CodecError, decode
+from shoal.raft.log import Kind
+from shoal.storage.backups.layout import lines_in
+from shoal.storage.backups.round_file import decode_round
+from shoal.storage.backups.selection import flaw_of, open_files, select
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.tables.verify_store import Verification
 from shoal.storage.transfer.backup_file import BackupFile, LaterFormat, require_chain
 from shoal.storage.transfer.chunk_format import ChunkReader, Manifest
 from shoal.storage.transfer.importer import is_supported
 from shoal.storage.transfer.verify_backups import verify_backups
+from shoal.types import timestamp
 from shoal_host.event_files.kinds import BACKUP, kind_of
 from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, exiting_with, one_line
-from shoal_host.terminal.output import print_json
+from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
 
 _COUNTED: Final = ("stores", "streams", "events", "snapshots", "subscriptions")
@@ -48,6 +54,74 @@ def report_on_backups(paths: Sequence[Path], *, as_json: bool) -> None:
             click.echo(
                 "the backup is damaged: use another copy, or verify the node and make a new full backup"
             )
+
+
+def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool) -> None:
+    """Check the digest of every file, and the content of those that a restore would take. Exits with DAMAGED."""
+    found, made_at = Verification(), None
+    backups: list[BackupFile] = []
+    rounds: list[Path] = []
+    with ProgressBar("checking the files", in_bytes=True) as work:
+        _check_every_file(directory, until_us, work, found)
+        try:
+            chosen = select(directory, until_us, work.advance)
+        except DatabaseCorrupt as error:
+            found.add(str(directory), error.detail)
+        else:
+            backups, rounds = open_files(chosen.paths, work.advance)
+            made_at = timestamp(chosen.made_us)
+        appended = sum(map(_appended, rounds))
+    if backups:
+        found.merge(_verified(backups))
+        for warning in chosen.warnings:
+            note(one_line(f"warning: {warning}"))
+    counts = {name: getattr(found, name) for name in _COUNTED}
+    with exiting_with(0 if found.ok else DAMAGED):
+        if as_json:
+            paths = [*(each.path for each in backups), *rounds]
+            files = {"file": str(directory), "signed": False, "kind": "backup", "files": [*map(str, paths)]}
+            later = {"made_at": made_at, "rounds": len(rounds), "appended": appended}
+            print_json({"ok": found.ok, **files, **counts, **later, "problems": found.problems})
+        elif found.ok:
+            held = ", ".join(f"{count} {name}" for name, count in counts.items())
+            held += f"; then {len(rounds)} rounds that append {appended} events" if rounds else ""
+            click.echo(one_line(f"{directory}: the backup is intact, as of {made_at}: {held}"))
+        else:
+            for problem in found.problems:
+                click.echo(one_line(f"{problem.where}: {problem.what}"))
+            click.echo(
+                "the backup is damaged: use another copy, or move the damaged files away and back up again"
+            )
+
+
+def _check_every_file(directory: Path, until_us: int | None, work: ProgressBar, found: Verification) -> None:
+    for line in lines_in(directory):
+        points = line.points()
+        ids = {"", *(each.id for each in points)}
+        for point in points:
+            if until_us is None or point.made_us <= until_us:
+                flaw = (
+                    flaw_of(point, work.advance)
+                    if point.parent in ids
+                    else "continues a file that is missing"
+                )
+                if flaw and point.path.exists():  # a keeper may have pruned it meanwhile
+                    found.add(str(point.path), f"it {flaw}")
+
+
+def _appended(path: Path) -> int:
+    """Decode every command of a round, and count the events of its appends."""
+    records = decode_round(path.read_bytes(), str(path)).records
+    try:
+        commands = [
+            each
+            for record in records
+            if record.kind is Kind.NORMAL
+            for each in decode(record.payload).commands
+        ]
+    except CodecError as error:
+        raise Failure(f"{path} is intact, but was made by a later release: install that release") from error
+    return sum(len(write.events) for each in commands if isinstance(each, Append) for write in each.writes)
 
 
 def _opened(path: Path, work: ProgressBar, found: Verification) -> BackupFile | None:

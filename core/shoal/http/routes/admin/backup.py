@@ -1,4 +1,4 @@
-"""The route that makes a backup."""
+"""The routes that make backups."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from msgspec import Meta
 from shoal.errors import NoLeader, NoQuorum, ShuttingDown, Timeout, Unavailable
 from shoal.http.formats.ndjson import telling_of_damage
 from shoal.http.protocol import cancellation, negotiation
-from shoal.http.protocol.context import Call
-from shoal.http.protocol.params import ReadConsistency
-from shoal.http.protocol.routing import Response, RouteTable
+from shoal.http.protocol.context import BackupSource, Call
+from shoal.http.protocol.params import NoQuery, ReadConsistency
+from shoal.http.protocol.routing import Body, Response, RouteTable
+from shoal.model.backup_rounds import Cursor
 
 
 class BackupQuery(msgspec.Struct, frozen=True):
@@ -28,6 +29,19 @@ class BackupQuery(msgspec.Struct, frozen=True):
         | None
     ) = None
     consistency: ReadConsistency = "linearizable"
+    reports: Annotated[bool, Meta(description="The backup counts only after `POST /v1/backup/made`.")] = False
+
+
+class ChangesQuery(Cursor, frozen=True):
+    """The last log entry that a directory of backups holds, as the name of its last file gives it."""
+
+    consistency: ReadConsistency = "linearizable"
+
+
+class BackupMade(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """With `every_ms`, the node expects further backups at that interval. With 0, it expects no more."""
+
+    every_ms: Annotated[int, Meta(ge=0, le=2**40)] | None = None
 
 
 ROUTES: Final = RouteTable()
@@ -51,7 +65,48 @@ async def backup(call: Call, query: BackupQuery) -> web.StreamResponse:
     return response
 
 
-async def _catch_up(call: Call, query: BackupQuery) -> None:
+@ROUTES.add(
+    "GET",
+    "/v1/backup/changes",
+    "admin",
+    "Get what a directory of backups lacks",
+    Response("The changes, for `shoal backup DIR`", bytes, (negotiation.BINARY,)),
+    problems=(NoLeader, NoQuorum, ShuttingDown, Timeout),
+    of_store=False,
+    all_streams=True,
+)
+async def backup_changes(call: Call, query: ChangesQuery) -> web.StreamResponse:
+    """Respond with the next log entries, without tokens and secrets."""
+    _maker(call)
+    await _catch_up(call, query)
+    body = msgspec.msgpack.encode(await call.context.node.jobs.backups.changes(query))
+    return web.Response(body=body, content_type=negotiation.BINARY, headers={"Cache-Control": "no-store"})
+
+
+@ROUTES.add(
+    "POST",
+    "/v1/backup/made",
+    "admin",
+    "Report that a backup is stored",
+    Response("The report is noted", BackupMade),
+    Body(BackupMade),
+    of_store=False,
+    all_streams=True,
+)
+async def backup_made(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Set `last_backup_at` in this node's health."""
+    made = await call.decoded(BackupMade)
+    call.context.node.jobs.backups.made(made.every_ms)
+    return call.respond(made)
+
+
+def _maker(call: Call) -> BackupSource:
+    if call.context.backups is None:
+        raise Unavailable("this node stores no data on disk, so there is nothing to back up")
+    return call.context.backups
+
+
+async def _catch_up(call: Call, query: BackupQuery | ChangesQuery) -> None:
     """Wait for the read barrier. By default, do without it if a log in JetStream is full or lost.
 
     A backup is needed most then, and the node has every entry that it can get.
@@ -71,9 +126,7 @@ async def _catch_up(call: Call, query: BackupQuery) -> None:
 
 
 async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
-    maker = call.context.backups
-    if maker is None:
-        raise Unavailable("this node stores no data on disk, so there is nothing to back up")
+    maker = _maker(call)
     await _catch_up(call, query)
     response = call.streaming_response(negotiation.BINARY, headers={"Cache-Control": "no-store"})
     if call.head_only:
@@ -85,5 +138,7 @@ async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
         async for part in parts:
             await response.prepare(call.request)
             await response.write(part)
+        if not query.reports:
+            call.context.node.jobs.backups.made()
     await response.write_eof()
     return response

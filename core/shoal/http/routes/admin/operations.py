@@ -25,7 +25,7 @@ from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.observe.metrics import Source
 from shoal.observe.released_texts import as_problems
-from shoal.types import JSON, Limits
+from shoal.types import JSON, Limits, timestamp
 
 
 class Readiness(msgspec.Struct, frozen=True):
@@ -191,7 +191,7 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     view = context.cluster.view()
     conflict, nats = view.get("conflict", ""), msgspec.convert(view.get("nats"), NatsReplicas | None)
     findings = await collect(context, call.access, found)
-    problems = as_problems(findings)
+    problems, backup_us = as_problems(findings), context.node.jobs.backups.last_us
     level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
     if any(each.kind == "damage" for each in findings):
         level = "critical"
@@ -205,6 +205,7 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
             nats=nats,
             days_until_full=context.node.jobs.days_until_full,
             findings=tuple(findings),
+            last_backup_at=None if backup_us is None else timestamp(backup_us),
         )
     )
 

@@ -72,7 +72,7 @@ export function boardView(_parameters, signal) {
 const usage = ({ used_ratio, total_bytes, level }) =>
 	badge(level === "ok", `${(used_ratio * 100).toFixed(1)} % of ${bytes(total_bytes)}`);
 
-function diskCard({ disk, days_until_full: days = null }, board) {
+function diskCard({ disk, days_until_full: days = null, last_backup_at: backup }, board) {
 	return card(
 		"Disk",
 		facts({
@@ -80,8 +80,10 @@ function diskCard({ disk, days_until_full: days = null }, board) {
 			Free: bytes(disk.available_bytes),
 			"Full in": days !== null && badge(days >= 30, `about ${duration(days * DAY_S)}`),
 			"Files of shoal": board && bytes(board.data_bytes),
+			"Last backup": backup ? time(backup) : "never",
 			"Last checked for damage": board && (board.verified_at ? time(board.verified_at) : "not yet"),
 		}),
+		!backup && hint("Without a backup, a single node loses everything with its disk. See shoal backup --help."),
 		disk.level !== "ok" && hint("To remove old events, ", link("retention", {}, "set retention"), "."),
 	);
 }

@@ -1,0 +1,35 @@
+"""What the keeper of a directory of backups asks a node, and what the node answers."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+Mark = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,16}$")]
+Index = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+
+
+class Cursor(msgspec.Struct, frozen=True):
+    """The last log entry that a backup holds. `mark` tells it from another entry with that index, if it is known."""
+
+    history: Mark = ""
+    index: Index = 0
+    mark: Mark = ""
+
+
+class Changes(msgspec.Struct, frozen=True):
+    """What follows a cursor.
+
+    - `entries`: `content` is a round that ends at `end`, or is empty if nothing has changed. `mark` is the cursor's.
+    - `gone`: the journal no longer has the entries, so an increment is needed.
+    - `other`: this is a different store, or an older copy of the same one.
+    - `successor`: this store was restored or salvaged from that of the cursor.
+    """
+
+    verdict: Literal["entries", "gone", "other", "successor"]
+    damaged: bool = False
+    mark: Mark = ""
+    content: bytes = b""
+    end: Cursor = Cursor()
+    has_more: bool = False

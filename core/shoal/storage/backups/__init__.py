@@ -1,0 +1,1 @@
+"""Directories of backups that look after themselves. See docs/reference/backups.md."""

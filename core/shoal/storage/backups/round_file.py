@@ -1,0 +1,82 @@
+"""The format of a round: the log entries that follow another backup. This module does no I/O.
+
+    "SHOALRND", history           8 bytes, 16 hexadecimal digits
+    "SBLK", length, sum, block    4 bytes, u32, 8 bytes of the block's SHA-256, LZ4 of a msgpack list of entries
+    ...
+    digest                        32 bytes: SHA-256 of everything before
+
+An entry is `[kind, index, term, payload]`. Each block can be found and checked alone, so damage costs only its block.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+import lz4.block  # type: ignore[import-untyped] # it comes without types
+import msgspec
+
+from shoal.errors import StorageError
+from shoal.raft.log import Kind
+from shoal.storage.journal.segment import Record
+from shoal.storage.transfer.backup_file import DIGEST_BYTES
+
+MAGIC: Final = b"SHOALRND"
+_HEAD_BYTES: Final = len(MAGIC) + 16
+_BLOCK_MAGIC: Final = b"SBLK"
+_BLOCK: Final = struct.Struct("<4sI8s")
+_BLOCK_BYTES: Final = 64 * 1024
+
+Entry = tuple[Kind, int, int, bytes]
+
+
+class Round(NamedTuple):
+    """The content of an intact round, which has at least one entry."""
+
+    history: str
+    records: list[Record]
+
+
+def encode_round(history: str, entries: Iterable[Entry]) -> bytes:
+    """Return the file that holds `entries`."""
+    blocks: list[list[Entry]] = []
+    size = _BLOCK_BYTES
+    for entry in entries:
+        if size >= _BLOCK_BYTES:
+            blocks.append([])
+            size = 0
+        blocks[-1].append(entry)
+        size += len(entry[-1])
+    parts = [MAGIC, history.encode()]
+    for block in blocks:
+        packed = lz4.block.compress(msgspec.msgpack.encode(block))
+        parts += _BLOCK.pack(_BLOCK_MAGIC, len(packed), sha256(packed).digest()), packed
+    content = b"".join(parts)
+    return content + sha256(content).digest()
+
+
+def decode_round(content: bytes, name: str) -> Round:
+    """Decode the file called `name`. Raises StorageError if it is damaged."""
+    if content.startswith(MAGIC) and sha256(content[:-DIGEST_BYTES]).digest() == content[-DIGEST_BYTES:]:
+        records = list(readable_records(content))
+        if records and all(each.index == index for index, each in enumerate(records, records[0].index)):
+            return Round(content[len(MAGIC) : _HEAD_BYTES].decode("ascii", "replace"), records)
+    raise StorageError(f"{name} is damaged, or was not copied completely. Use another copy of it")
+
+
+def readable_records(content: bytes) -> Iterator[Record]:
+    """Yield the entries of all blocks that are intact."""
+    at = _HEAD_BYTES
+    while 0 <= at <= len(content) - _BLOCK.size:
+        _, length, checksum = _BLOCK.unpack_from(content, at)
+        packed = content[at + _BLOCK.size : at + _BLOCK.size + length]
+        if not sha256(packed).digest().startswith(checksum):
+            at = content.find(_BLOCK_MAGIC, at + 1)
+            continue
+        with suppress(lz4.block.LZ4BlockError, ValueError):  # the caller sees which entries are missing
+            for entry in msgspec.msgpack.decode(lz4.block.decompress(packed), type=list[Entry]):
+                yield Record(*entry, 0, 0, 0, 0)
+        at += _BLOCK.size + length
