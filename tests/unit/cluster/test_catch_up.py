@@ -11,6 +11,7 @@ from typing import Any
 import apsw
 import pytest
 
+from shoal.base.jobs import Failures
 from shoal.cluster import catch_up
 from shoal.cluster.catch_up import AskCopy, CatchUp, CopyEnded
 from shoal.errors import DiskFull
@@ -67,13 +68,14 @@ async def test_a_copy_is_retried_after_a_full_disk(monkeypatch: pytest.MonkeyPat
         assert (receiver.tries, receiver.failures) == (count, [])
 
 
-async def test_a_sender_reports_a_database_failure(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_sender_reports_a_database_failure() -> None:
     def breaks() -> None:
         raise apsw.IOError("disk I/O error")
 
     sent: list[Any] = []
     node: Any = SimpleNamespace(
         make_exporter=lambda: SimpleNamespace(close=lambda: None),
+        workplace=SimpleNamespace(failures=Failures()),
         journal_only=SimpleNamespace(require_stores=breaks),
         dependencies=SimpleNamespace(workers=lambda *_: InlineWorker(asyncio.get_running_loop())),
     )
@@ -81,7 +83,7 @@ async def test_a_sender_reports_a_database_failure(caplog: pytest.LogCaptureFixt
     copies.receive("n2", AskCopy(7, b""))
     await turns()
     assert sent == [("n2", CopyEnded(7, "the sender failed: disk I/O error"))]
-    assert "copying the databases to n2 failed" in caplog.text
+    assert "disk I/O error" in str(*node.workplace.failures.findings(names=True))
 
 
 def test_the_pause_after_a_large_chunk_is_shorter_than_the_receivers_timeout() -> None:

@@ -56,7 +56,7 @@ class Alarm(msgspec.Struct, frozen=True):
     more: More | None = None
     full_condition: AlarmCondition | None = None
     past: tuple[PastIncident, ...] = ()
-    problem: ProblemCondition | None = None
+    problem: ProblemCondition | msgspec.UnsetType = msgspec.UNSET
 
     def listed(self) -> Alarm:
         """Return the form for a list, which the clients of all releases can read."""
@@ -68,7 +68,7 @@ class Alarm(msgspec.Struct, frozen=True):
     def complete(self) -> Alarm:
         """Undo `listed`."""
         condition = self.problem or self.full_condition or self.condition
-        return msgspec.structs.replace(self, condition=condition, full_condition=None, problem=None)
+        return msgspec.structs.replace(self, condition=condition, full_condition=None, problem=msgspec.UNSET)
 
 
 class AlarmList(msgspec.Struct, frozen=True):
