@@ -14,8 +14,11 @@ from shoal.raft.log import Member
 from shoal.security.certificates import make_ca
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile, encode_since
+from shoal.types import ANY_VERSION
+from tests.support.fixtures.backup_directories import content_of, one_round
 from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
 from tests.support.fixtures.cluster import Member as Running
+from tests.support.fixtures.nodes import events, everything
 
 
 @pytest.fixture
@@ -85,3 +88,14 @@ async def test_increments_from_different_members_restore_the_first_node_of_a_new
     await until(lambda: voters(node) == 2)
     await cluster.ready("a2")
     assert await numbers(cluster.up["a2"]) == [0, 1, 2, 3]
+
+
+async def test_members_take_turns_at_one_directory(cluster: InProcessCluster, tmp_path: Path) -> None:
+    await cluster.grow(2)
+    (disk := tmp_path / "disk").mkdir()
+    added = []
+    for node in [member.node.node for member in cluster.up.values()] * 2:
+        await node.store("main").streams.append("s", ANY_VERSION, events(1))
+        added += await one_round(node, disk)
+    assert [kind for kind in added if kind != "day"] == ["full", "round", "round", "round"]
+    assert await content_of(disk) == await everything(node)

@@ -71,8 +71,11 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
             backups, rounds = open_files(chosen.paths, work.advance)
             made_at = timestamp(chosen.made_us)
         appended = sum(map(_appended, rounds))
+    verdict = "the backup is damaged: use another copy, or move the damaged files away and back up again"
     if backups:
-        found.merge(_verified(backups))
+        found.merge(content := _verified(backups))
+        if content.ok and chosen.is_latest:
+            verdict = f"earlier backups are damaged, but that of {made_at} can be restored: check the disk"
         for warning in chosen.warnings:
             note(one_line(f"warning: {warning}"))
     counts = {name: getattr(found, name) for name in _COUNTED}
@@ -89,9 +92,7 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
         else:
             for problem in found.problems:
                 click.echo(one_line(f"{problem.where}: {problem.what}"))
-            click.echo(
-                "the backup is damaged: use another copy, or move the damaged files away and back up again"
-            )
+            click.echo(verdict)
 
 
 def _check_every_file(directory: Path, until_us: int | None, work: ProgressBar, found: Verification) -> None:
