@@ -24,7 +24,7 @@ from shoal.storage.engine.damage import Damage
 from shoal.storage.journal.segment import Record
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
-from tests.support.fixtures.backup_directories import content_of, one_round, restore_beside
+from tests.support.backup_directories import content_of, one_round, restore_beside
 from tests.support.fixtures.backups import fill
 from tests.support.fixtures.cluster import until
 from tests.support.fixtures.nodes import events, everything, opened, small

@@ -18,7 +18,7 @@ from shoal.storage.backups.layout import Point, lines_in, restorable
 from shoal.storage.backups.schedule import DAY_US
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
-from tests.support.fixtures.backup_directories import one_round, restore_beside
+from tests.support.backup_directories import one_round, restore_beside
 from tests.support.fixtures.nodes import events, everything, opened, small
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 

@@ -73,9 +73,10 @@ async def test_a_healthy_node(node):
     await node.append("oven", 1, 2)
     first, *rest = (await shoal("status", "--url", node.url)).stdout.splitlines()
     assert f"shoal {__version__}" in first
-    assert rest[-7:] == [
+    assert rest[-8:] == [
         "Cluster     a single node, so no node may fail",
         "Disk        60 GB of 100 GB free, no forecast",
+        "Backup      never, so a dead disk loses everything: see `shoal backup --help`",
         "Store       main: 1 stream, 2 events",
         "Connectors  none",
         "Alarms      none",

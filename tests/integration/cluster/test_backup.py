@@ -15,7 +15,7 @@ from shoal.security.certificates import make_ca
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.types import ANY_VERSION
-from tests.support.fixtures.backup_directories import content_of, one_round
+from tests.support.backup_directories import content_of, one_round
 from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
 from tests.support.fixtures.cluster import Member as Running
 from tests.support.fixtures.nodes import events, everything

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.backup_directories import content_of, one_round
 from tests.support.servers.nats import nats_servers, shared_nats
 
 pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
@@ -154,3 +155,24 @@ async def test_a_restored_log_survives_the_kill_of_all_three_servers(tmp_path: P
             async with log.node("a") as node:
                 assert await everything(node) == content
                 await node.store("main").streams.append("a", ANY_VERSION, events(1))
+
+
+@pytest.mark.slow
+async def test_a_directory_is_restored_to_jetstream_and_continued_there(log: Log, tmp_path: Path) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    async with opened(small(tmp_path / "board")) as board:
+        await one_round(board, disk)
+        await board.store("main").streams.append("a", ANY_VERSION, events(2))
+        await one_round(board, disk)
+        content = await everything(board)
+    result = await asyncio.to_thread(
+        run, "restore", str(disk), "--nats", log.urls, "--cluster-id", log.cluster_id
+    )
+    assert result.exit_code == 0, result.output
+    async with log.node("a") as node:
+        assert await everything(node) == content
+        await one_round(node, disk)
+        await node.store("main").streams.append("a", ANY_VERSION, events(1))
+        assert "round" in await one_round(node, disk)
+        (folder,) = await asyncio.to_thread(list, disk.glob("*-from-1"))
+        assert await content_of(folder) == await everything(node)

@@ -50,6 +50,8 @@ SAMPLES: dict[str, tuple[str, str, Any]] = {
     "tls_dir": ('"/tls"', "/tls", Path("/tls")),
     "join_token_file": ('"/token"', "/token", Path("/token")),
     "agent_socket": ('"/agent"', "/agent", Path("/agent")),
+    "backup_dir": ('"/mnt/usb"', "/mnt/usb", Path("/mnt/usb")),
+    "backup_every": ('"5m"', "5m", 300),
     "archives": ('["usb=/mnt/usb"]', "usb=/mnt/usb", {"usb": Path("/mnt/usb")}),
     "storage.segment_bytes": ("65536", "65536", 65536),
     "storage.reserve_bytes": ("0", "0", 0),
