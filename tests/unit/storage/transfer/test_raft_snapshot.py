@@ -8,7 +8,7 @@ import apsw
 import pytest
 from msgspec import structs
 
-from shoal.errors import DiskFull, StorageError, TooBusy, TransferRefused
+from shoal.errors import DatabaseCorrupt, DiskFull, StorageError, TooBusy, TransferRefused
 from shoal.model.machine.commands import CreateStore, DeleteStream, DropStore
 from shoal.raft.log import Configuration, HardState
 from shoal.storage.disk.files import RealFiles
@@ -389,13 +389,17 @@ def test_a_wrong_cursor_is_refused(source):
     exporter.close()
 
 
-def test_a_changed_event_is_found_and_the_copy_removed(source, make_target):
+def test_a_changed_event_is_found_and_the_copy_removed(source, make_target, monkeypatch):
     """The receiver detects a damaged event from the hash chain, discards the snapshot, and keeps its own data."""
     target = make_target()
     target.apply(CreateStore("mine"))
     before = target.rows()
     source.engine.commit()
     source.engine.stores["main"].db.connection.execute("UPDATE event SET data = x'31' WHERE position = 2")
+    with pytest.raises(DatabaseCorrupt, match="position 2"):
+        list(chunks(source))
+    # A sender of an earlier release does not check.
+    monkeypatch.setattr("shoal.storage.transfer.exporter.altered_events", lambda *_: [])
     importer = target.importer()
     feed(importer, chunks(source))
     with pytest.raises(TransferRefused, match="the event is not what was stored"):
