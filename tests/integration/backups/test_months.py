@@ -27,7 +27,8 @@ DAYS, ROUNDS_A_DAY = max(24, in_soak(120, otherwise=24)), 3
 
 def roll_ups(data_dir: Path) -> list[Any]:
     with closing(apsw.Connection(str(next(data_dir.glob("db/*/main-*.db"))))) as connection:
-        return connection.execute("SELECT * FROM roll_up ORDER BY 1").fetchall()
+        # The id of a row depends on how a node has batched its entries.
+        return sorted(row[1:] for row in connection.execute("SELECT * FROM roll_up"))
 
 
 async def state(node: Node) -> tuple[Any, list[Any]]:

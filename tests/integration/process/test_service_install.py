@@ -372,3 +372,11 @@ def test_only_an_empty_directory_is_given_to_the_service(root: Path, monkeypatch
     for advice in ("chown shoal: /mnt/photos", "/mnt/absent is missing", "chmod o+x /mnt`"):
         assert advice in result.stderr
     assert '"-/mnt/target"' in directives(root, "ReadWritePaths")
+
+
+def test_the_directory_for_backups_is_granted_but_need_not_be_mounted(root: Path, calls: Path) -> None:
+    succeed(root, "install")
+    put(root / SETTINGS, f"{(root / SETTINGS).read_text()}SHOAL_BACKUP_DIR=/mnt/backup\n")
+    succeed(root, "install")
+    assert directives(root, "ReadWritePaths") == ['"-/mnt/backup"']
+    assert '"/mnt/backup"' not in directives(root, "RequiresMountsFor")
