@@ -57,13 +57,15 @@ class Backups:
             async with aclosing(self._generate(worker, opened, exporter, before)) as parts:
                 async for part in parts:
                     yield part
-        except DatabaseCorrupt as error:
+        except DatabaseCorrupt:
             if exporter.damage is None:
                 raise
-            self._node.report_damage(exporter.damage)
-            raise self._refusal() from error
         finally:
             await uninterrupted(self._finish(worker, opened))
+        # This comes last, because the report may stop the node, and the receiver should still learn why.
+        if exporter.damage is not None:
+            self._node.report_damage(exporter.damage)
+            raise self._refusal()
 
     def _refusal(self) -> DatabaseCorrupt:
         return DatabaseCorrupt(

@@ -20,7 +20,7 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from shoal.accel import archive
-from shoal.errors import ShoalError
+from shoal.errors import DatabaseCorrupt, ShoalError
 from shoal.node.restore import restore
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import RealFiles
@@ -151,18 +151,22 @@ def test_a_changed_event_and_a_wrong_footer_are_found_behind_a_correct_digest(mo
         ("UPDATE snapshot SET data = x'31'", "snapshot of 'a' at 2"),
     ],
 )
-def test_the_backup_of_a_damaged_database_is_damaged(
-    made: Path, tmp_path: Path, damage: str, problem: str
+def test_the_backup_of_a_damaged_database_is_refused_or_found_damaged(
+    made: Path, tmp_path: Path, monkeypatch, damage: str, problem: str
 ) -> None:
     board = shutil.copytree(made / "board", tmp_path / "board")
     with closing(apsw.Connection(str(next(board.rglob("second*.db"))))) as database:
         database.execute(damage)
 
-    async def make() -> BackupFile:
+    async def make(board: Path) -> BackupFile:
         async with opened(small(board)) as node:
             return await back_up(node, tmp_path / "backup")
 
-    backup = asyncio.run(make())
+    with pytest.raises(DatabaseCorrupt, match="no usable backup"):
+        asyncio.run(make(shutil.copytree(board, tmp_path / "copy")))
+    # Earlier releases made such a backup.
+    monkeypatch.setattr("shoal.storage.transfer.exporter.Exporter._stop_at", lambda *_: None)
+    backup = asyncio.run(make(board))
     assert problem in verify(backup.path, code=7).output
     with pytest.raises(ShoalError):
         restore([backup], small(tmp_path / "restored"), Dependencies(), lambda _: None)

@@ -88,7 +88,7 @@ class Database:
         try:
             migrate(self.connection, migrations, path.name, schema)
             self._load_meta()
-            self._inode = inode_of(path)
+            self._inode = None if vfs == "memdb" else inode_of(path)
             self.can_shrink = self.connection.pragma("auto_vacuum") != 0
             """Whether free pages can be returned to the file system.
 

@@ -622,6 +622,21 @@ def altered_events(connection: apsw.Connection, positions: Sequence[int]) -> lis
     return sorted(suspects - verifier().intact(suspects.union(*before)))
 
 
+def are_indexed(connection: apsw.Connection, first: int, last: int) -> bool:
+    """Return whether the tables of tags and times, which a copy takes along, have the events at these positions."""
+    join, covered = (BLOCK_OF_EVENT, COVERS_EVENT) if has_times(connection) else ("", "1")
+    lacks_tag = (
+        "SELECT 1 FROM json_each(CAST(e.tags AS TEXT)) j WHERE NOT EXISTS (SELECT 1 FROM tag g CROSS JOIN tagged x "
+        "ON x.tag = g.id AND x.position = e.position WHERE g.name = j.value "
+        "AND (SELECT name FROM tag NOT INDEXED WHERE id = g.id) = j.value)"
+    )
+    sql = (
+        f"SELECT 1 FROM event e {join} WHERE e.position BETWEEN ? AND ? "  # noqa: S608 - constants
+        f"AND (({covered}) IS NOT TRUE OR (e.tags IS NOT NULL AND EXISTS ({lacks_tag}))) LIMIT 1"
+    )
+    return not connection.execute(sql, (first, last)).fetchall()
+
+
 def check_structure(connection: apsw.Connection, where: str, found: Verification, schema: int) -> None:
     """Run SQLite's integrity check, and check that this release supports the schema."""
     for (line,) in connection.execute("PRAGMA integrity_check(100)"):

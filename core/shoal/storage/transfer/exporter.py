@@ -26,7 +26,7 @@ from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.database import file_bytes, open_connection, read_meta, read_transaction, wal_bytes
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import RECHAINED, SALVAGED, SCHEMAS
-from shoal.storage.tables.verify_store import Findings, StoreVerifier, altered_events
+from shoal.storage.tables.verify_store import Findings, StoreVerifier, altered_events, are_indexed
 from shoal.storage.transfer.chunk_format import (
     CATALOG_STORE,
     CHUNK_BYTES,
@@ -234,6 +234,10 @@ class Exporter:
                             "the event is not what was stored",
                             (altered[0], altered[0]),
                         )
+                    )
+                if not are_indexed(connection, read[0][0], read[-1][0]):
+                    self._stop_at(
+                        Damage(store.name, "misleading", "the index of tags or times lacks an event")
                     )
             last = read[-1]
             position, *_ = last

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import aclosing
 from pathlib import Path
 from typing import BinaryIO
 
 import click
 
-from shoal.errors import DatabaseCorrupt, NoLeader, NoQuorum, NotFound, Timeout, Unreachable
+from shoal.errors import NoLeader, NoQuorum, NotFound, Timeout, Unreachable
 from shoal_host.admin.cluster_client import open_cluster
 from shoal_host.arguments.options import Target, examples, former_option, target_options
 from shoal_host.terminal.atomic_file import new_file, unwritable
@@ -103,7 +104,7 @@ async def _download(
 ) -> str:
     """Write the backup that the node sends, and return its verified digest. Raises ShoalError."""
     from shoal.storage.transfer.backup_file import TrailingDigest
-    from shoal_host.commands.data.backup_directory import reported_damage
+    from shoal_host.commands.data.backup_directory import download
 
     digest = TrailingDigest()
 
@@ -116,7 +117,7 @@ async def _download(
 
     async with open_cluster(target) as client:
         try:
-            async with client.download("/v1/backup", params) as pieces:
+            async with aclosing(download(client, params)) as pieces:
                 async for piece in pieces:
                     await asyncio.to_thread(take, piece)
                     work.advance(len(piece))
@@ -126,13 +127,11 @@ async def _download(
             error.add_note("or back up this node's local state: --local")
             raise
         except (Timeout, Unreachable) as error:
-            if damage := await reported_damage(client):
-                raise DatabaseCorrupt(f"the backup broke off, and nothing was kept: {damage}") from error
             if not work.done:
                 raise
             raise Failure(
                 f"the connection broke after {work.done:,} bytes, and nothing was kept: {error}. "
-                "Start the backup again",
+                "Start the backup again. If the node has stopped, its log says whether it met damage",
                 UNAVAILABLE,
             ) from error
     if not digest.matches:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from shoal.base.text import counted
+from shoal.client.problems import error_of
 from shoal.errors import DatabaseCorrupt, NotFound, ShoalError, Timeout, Unavailable, Unreachable
 from shoal.model.backup_rounds import Changes, Cursor
 from shoal.observe.released_texts import in_health
@@ -30,7 +31,7 @@ RETRY_S: Final = 60.0
 
 
 async def reported_damage(client: ClusterClient) -> str:
-    """Return the damage that a node reports, if any. A node can only break a download that meets damage."""
+    """Return the damage that a node reports, if any."""
     for url in client.urls:
         try:
             health = decode_response((await client.get(url, "/v1/health")).body, "level", url)
@@ -39,6 +40,22 @@ async def reported_damage(client: ClusterClient) -> str:
         if damage := [str(each) for each in in_health(health) if each.data.get("salvage")]:
             return ". ".join(damage)
     return ""
+
+
+async def download(client: ClusterClient, params: dict[str, str]) -> AsyncGenerator[bytes, None]:
+    """Yield the pieces of a backup. Raises DatabaseCorrupt if the node has broken it off because of damage."""
+    end = b""
+    try:
+        async with client.download("/v1/backup", params) as pieces:
+            async for piece in pieces:
+                end = (end + piece)[-4096:]
+                yield piece
+    except (Timeout, Unreachable) as error:
+        # A node that stops in order to repair itself cannot be asked any more, but its last line has the error.
+        _, has_error, problem = end.rpartition(b'\n{"error":')
+        if damage := error_of(500, problem[:-2]).detail if has_error else await reported_damage(client):
+            raise DatabaseCorrupt(f"the backup broke off, and nothing was kept: {damage}") from error
+        raise
 
 
 class HttpSource:
@@ -64,14 +81,9 @@ class HttpSource:
         params = self._params | ({"since": since} if since else {})
         if (await self.changes(Cursor())).verdict != "gone":  # earlier releases refuse the parameter
             params["reports"] = "true"
-        try:
-            async with self._client.download("/v1/backup", params) as pieces:
-                async for piece in pieces:
-                    yield piece
-        except (Timeout, Unreachable) as error:
-            if damage := await reported_damage(self._client):
-                raise DatabaseCorrupt(f"the backup broke off: {damage}") from error
-            raise
+        async with aclosing(download(self._client, params)) as pieces:
+            async for piece in pieces:
+                yield piece
 
     async def report(self, every_ms: int | None) -> None:
         """Tell every node that the backup is stored, so that none misses it when another has served it."""
