@@ -33,6 +33,8 @@ from shoal.http.protocol.routing import Router, request_target
 from shoal.system.durable import write_durably
 from shoal.types import JSON, Limits
 from shoal_device import apps
+from shoal_device.disks.approved import ApprovedDisk
+from shoal_device.disks.mounts import LinuxMounts
 from shoal_device.logs import read_log
 from shoal_device.paths import BoardPaths
 from shoal_device.salvage.orders import SalvageOrders
@@ -79,6 +81,7 @@ class DeviceApi:
         self._app_uploads = Uploads(paths.app_uploads, max_bytes=apps.ARCHIVE_BYTES, max_files=2)
         self._app_lock = asyncio.Lock()
         self._salvage = SalvageOrders(paths)
+        self.disk = ApprovedDisk(paths, LinuxMounts())
         self._handlers: dict[tuple[str, str], Handler] = {
             ("GET", ""): self._status,
             ("POST", "/reboot"): self._reboot,
@@ -93,6 +96,9 @@ class DeviceApi:
             ("POST", "/confirm"): self._confirm,
             ("POST", "/ignore-app"): self._ignore_app,
             ("POST", "/rollback"): self._rollback,
+            ("GET", "/disk"): lambda _: asyncio.to_thread(self.disk.status),
+            ("PUT", "/disk"): lambda request: asyncio.to_thread(self.disk.approve, request.body.id),
+            ("DELETE", "/disk"): lambda _: asyncio.to_thread(self.disk.forget),
             **_upload_handlers("/backups/{sha256}", self._salvage.backups),
             ("POST", "/salvage"): self._start_salvage,
             ("GET", "/salvage"): self._salvage_status,
@@ -136,6 +142,8 @@ class DeviceApi:
     async def _status(self, _request: Request) -> DeviceStatus:
         system = await system_status(self._paths)
         updater = await self._updates.updater_if_any(system)
+        if problem := self.disk.problem:
+            system = msgspec.structs.replace(system, problems=(*system.problems, problem))
         return DeviceStatus(
             system=system,
             update=None if updater is None else updater.status(),

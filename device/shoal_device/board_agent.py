@@ -57,6 +57,7 @@ class BoardAgent:
             jobs.create_task(self._repeat("manage updates", self._advance_update, 1))
             jobs.create_task(self._repeat("respond to mDNS", self._update_mdns, 5))
             jobs.create_task(self._repeat("read the board's health", self._report_health, 10))
+            jobs.create_task(self._repeat("mount the USB disk", self._update_disk, 2))
             if "SHOAL_URL" in os.environ:
                 jobs.create_task(self._repeat("record readings", self._record, 30))
                 jobs.create_task(self._repeat("define the MQTT input", self._define_broker_input, 5))
@@ -92,6 +93,9 @@ class BoardAgent:
     async def _advance_update(self) -> None:
         system = await system_status(self._paths)
         await (await self._updates.updater(system)).advance(system, time.monotonic())
+
+    async def _update_disk(self) -> None:
+        await asyncio.to_thread(self._api.disk.update, time.monotonic())
 
     async def _update_mdns(self) -> None:
         await self._mdns.update(await asyncio.to_thread(interfaces, self._paths))

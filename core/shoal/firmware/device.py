@@ -20,6 +20,8 @@ SALVAGE_BACKUPS: Final = 256
 SLOWEST_RESPONSE_S: Final = 300
 """How long a request that writes to a slow card may take."""
 
+FileSystem = Literal["vfat", "exfat", "ext4"]
+
 
 class DeviceStatus(msgspec.Struct, frozen=True):
     """The state of a board. `python` is a version such as `3.11`; `app` is the SHA-256 of the installed program.
@@ -133,3 +135,26 @@ class SalvageStatus(msgspec.Struct, frozen=True):
     error: str = ""
     node_port: int = 0
     repair_port: int = 0
+
+
+class UsbDisk(msgspec.Struct, frozen=True):
+    """A partition of a USB disk, or a disk without partitions. `file_system` is null if the board cannot use it."""
+
+    id: str
+    model: str
+    size_bytes: int
+    file_system: FileSystem | None
+
+
+class UsbDisks(msgspec.Struct, frozen=True):
+    """The disks that are plugged in, and the id of the `approved` one. `problem` says why that is not in use."""
+
+    disks: tuple[UsbDisk, ...]
+    approved: str | None
+    problem: str | None
+
+
+class ApproveDisk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Names the one disk to which a board may write backups and archives."""
+
+    id: Annotated[str, Meta(max_length=64)]

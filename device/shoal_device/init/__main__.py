@@ -55,7 +55,8 @@ def main() -> None:
             linux.restart("")
     _log("shutting down")
     supervision.stop()
-    linux.Linux(_PATHS.card).run("umount", "-r", str(_PATHS.data))
+    for mounted in filter(os.path.ismount, (_PATHS.data, _PATHS.disk)):
+        linux.Linux(_PATHS.card).run("umount", "-r", str(mounted))
     if signal.SIGUSR2 in signals:
         linux.power_off()
     linux.restart("" if signals else _PATHS.reboot_request.read_text())

@@ -55,6 +55,11 @@ class Programs:
             "WATCHDOG_USEC": str(self._settings.watchdog_s * 1_000_000),
             "SHOAL_AGENT_SOCKET": str(self._paths.agent_socket),
         }
+        if os.path.exists(self._paths.disk_approval):  # noqa: PTH110 - as above
+            env["SHOAL_BACKUP_DIR"] = str(self._paths.disk_backups)
+            # The variable would replace the archives that the card's settings name.
+            if not any(name.partition(".")[0] == "archives" for name in self._settings.shoald):
+                env["SHOAL_ARCHIVES"] = f"usb={self._paths.disk_archive}"
         return Service(
             (sys.executable, "-m", "shoal", "--config", str(self._paths.store_config)), env, STORE_USER
         )

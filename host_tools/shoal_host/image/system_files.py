@@ -22,6 +22,7 @@ _LINKS: Final = {
     "etc/mtab": "/proc/self/mounts",
     "etc/resolv.conf": "/run/shoal/resolv.conf",
     "var/run": "/run",
+    "mnt/usb": "/run/shoal/disk/archive",
 }
 """Maps each symlink to its target. Board-specific files live in RAM, because the root file system is read-only."""
 

@@ -10,18 +10,20 @@ from shoal.firmware.device import DeviceStatus
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.admin.device_output import describe_service, print_log
 from shoal_host.arguments.options import NAME, Target, target_options
+from shoal_host.commands.firmware.device_disk import disk
 from shoal_host.commands.firmware.device_salvage import salvage
 from shoal_host.terminal.output import local_time, print_result
 
 
 @click.group()
 def device() -> None:
-    """Show the state and logs of a board, restart it, and salvage its data.
+    """Inspect a board, restart it, choose its USB disk, and salvage its data.
 
     The board has to run shoal's firmware image, and the token needs the role admin.
     """
 
 
+device.add_command(disk)
 device.add_command(salvage)
 
 

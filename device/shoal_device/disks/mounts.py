@@ -1,0 +1,46 @@
+"""Mounts USB disks with Linux's system calls."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+from pathlib import Path
+from typing import Final
+
+from shoal.firmware.device import FileSystem
+from shoal_device.paths import STORE_USER
+
+_READ_ONLY, _NO_SUID, _NO_DEVICES, _NO_EXEC, _NO_LINKS, _NO_ATIME, _BIND = 1, 2, 4, 8, 256, 1024, 4096
+_ONLY_DATA: Final = _NO_SUID | _NO_DEVICES | _NO_EXEC | _NO_LINKS | _NO_ATIME
+_DETACH: Final = 2
+
+
+class LinuxMounts:
+    """Implements `approved.Mounts`."""
+
+    def mount(self, device: Path, file_system: FileSystem, target: Path, *, writable: bool) -> None:
+        options = f"uid={STORE_USER},gid={STORE_USER},umask=077"
+        if file_system == "ext4":
+            # Without noload, even a read-only mount replays the journal, and so writes to the disk.
+            options = "errors=remount-ro" if writable else "errors=remount-ro,noload"
+        flags = ctypes.c_ulong(_ONLY_DATA | (0 if writable else _READ_ONLY))
+        target.mkdir(exist_ok=True)
+        _call("mount", bytes(device), bytes(target), file_system.encode(), flags, options.encode())
+
+    def bind(self, directory: Path, target: Path) -> None:
+        target.mkdir(exist_ok=True)
+        _call("mount", bytes(directory), bytes(target), None, ctypes.c_ulong(_BIND), None)
+
+    def unmount(self, target: Path) -> None:
+        try:
+            _call("umount2", bytes(target), _DETACH)
+        except OSError as error:
+            if error.errno not in {errno.EINVAL, errno.ENOENT}:
+                raise
+
+
+def _call(function: str, *arguments: object) -> None:
+    if ctypes.CDLL(None, use_errno=True)[function](*arguments) != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
