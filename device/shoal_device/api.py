@@ -8,6 +8,7 @@ import re
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -100,7 +101,9 @@ class DeviceApi:
             ("PUT", "/disk"): lambda request: asyncio.to_thread(self.disk.approve, request.body.id),
             ("DELETE", "/disk"): lambda _: asyncio.to_thread(self.disk.forget),
             **_upload_handlers("/backups/{sha256}", self._salvage.backups),
-            ("POST", "/salvage"): self._start_salvage,
+            ("POST", "/restore"): partial(self._order, self._salvage.start_restore),
+            ("GET", "/restore"): partial(self._salvage_status, of_restore=True),
+            ("POST", "/salvage"): partial(self._order, self._salvage.start),
             ("GET", "/salvage"): self._salvage_status,
             ("DELETE", "/salvage"): self._delete_damaged,
         }
@@ -192,14 +195,18 @@ class DeviceApi:
         _require_same_boot(request, system)
         await updater.rollback(system)
 
-    async def _start_salvage(self, request: Request) -> None:
+    async def _order(
+        self, start: Callable[[Any, SystemStatus, UpdateStatus | None], None], request: Request
+    ) -> None:
         system = await system_status(self._paths)
         updater = await self._updates.updater_if_any(system)
         update = None if updater is None else updater.status()
-        await asyncio.to_thread(self._salvage.start, request.body, system, update)
+        await asyncio.to_thread(start, request.body, system, update)
 
-    async def _salvage_status(self, _request: Request) -> SalvageStatus:
-        return await asyncio.to_thread(self._salvage.status, await system_status(self._paths))
+    async def _salvage_status(self, _request: Request, *, of_restore: bool = False) -> SalvageStatus:
+        return await asyncio.to_thread(
+            self._salvage.status, await system_status(self._paths), of_restore=of_restore
+        )
 
     async def _delete_damaged(self, _request: Request) -> None:
         await asyncio.to_thread(self._salvage.delete_damaged)

@@ -40,8 +40,9 @@ class BoardPaths:
         self.broker_data = self.data / "broker"
         self.salvage = self.data / "salvage"
         self.salvage_order = self.salvage / "order.json"
-        """While this file exists, init runs the salvage instead of the store."""
+        """While this file exists, init runs a salvage or a restore instead of the store."""
         self.salvage_result = self.salvage / "result.json"
+        self.restore_result = self.salvage / "restored.json"
         self.salvage_backups = self.salvage / "backups"
         self.salvaged_store = self.salvage / "new"
         self.damaged_store = self.salvage / "damaged"
@@ -61,6 +62,10 @@ class BoardPaths:
         self.disk_archive = self.disk / "archive"
         self.reboot_request = self.run / "reboot"
         """Creating this file makes init reboot the board, with the file's content as the reboot argument."""
+
+    def before_restore(self, order_id: str) -> Path:
+        """Return the directory in which a restore keeps the former data."""
+        return self.salvage / f"before-restore-{order_id}"
 
     def logs(self, service: str) -> tuple[Path, Path]:
         """Return a service's previous and current log file. Both are on a RAM disk, to reduce SD card wear."""

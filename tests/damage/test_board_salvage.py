@@ -26,8 +26,8 @@ from shoal.security.tokens import TokenFile, find, token_id
 from shoal.storage.verify import verify
 from shoal_device.salvage import job
 from shoal_device.salvage.orders import SalvageOrders
+from shoal_host.admin import board_job
 from shoal_host.admin.device_client import DeviceClient
-from shoal_host.commands.firmware import device_salvage
 from shoal_host.group import main
 from tests.damage.worn_store import EVENTS, contents, database_of, make_store, zero_a_page
 from tests.support.fixtures.board_files import publish
@@ -49,9 +49,9 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def board(original: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SupervisedBoard]:
-    monkeypatch.setattr(device_salvage, "POLL_S", 0.1)
-    monkeypatch.setattr(device_salvage, "SILENCE_S", 40)
-    monkeypatch.setattr(device_salvage, "START_S", 40)
+    monkeypatch.setattr(board_job, "POLL_S", 0.1)
+    monkeypatch.setattr(board_job, "SILENCE_S", 40)
+    monkeypatch.setattr(board_job, "START_S", 40)
     with TemporaryDirectory() as root:  # pytest's own paths are too long for a socket
         board = SupervisedBoard(Path(root))
         shutil.copytree(original / "data", board.paths.store, dirs_exist_ok=True)

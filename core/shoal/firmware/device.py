@@ -119,10 +119,31 @@ class StartSalvage(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     check_only: bool = False
 
 
-class SalvageStatus(msgspec.Struct, frozen=True):
-    """The state of a board's latest salvage. `done` and `total` measure the current `step`.
+class StartRestore(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Asks a board to replace its data with a backup. Repeating a request's `id` changes nothing.
 
-    `report` is what `shoal salvage --json` prints. After a failure, `error` says why, and the board has its former
+    The upload `sha256` holds the files of the backup one after another, and `sizes` are their lengths in bytes. Without
+    `sha256`, the board only says whether it would refuse.
+    """
+
+    id: Annotated[str, Meta(pattern="^[0-9a-f]{1,32}$")]
+    sizes: Annotated[tuple[Annotated[int, Meta(gt=0)], ...], Meta(min_length=1)]
+    sha256: Annotated[str, Meta(pattern=SHA256_PATTERN)] | None = None
+
+
+class Restored(msgspec.Struct, frozen=True):
+    """The node whose data a restore has replaced, and the directory that has its former data."""
+
+    node_id: str
+    cluster_id: str
+    former_data: str
+
+
+class SalvageStatus(msgspec.Struct, frozen=True):
+    """The state of a board's latest salvage or restore. `done` and `total` measure the current `step`.
+
+    `report` is what `shoal salvage --json` prints, or for a restore `node_id`, `cluster_id` and `former_data`.
+    After a failure, `error` says why, and the board has its former
     data directory. The board responds on `repair_port` while its node is stopped, and otherwise on `node_port`.
     """
 

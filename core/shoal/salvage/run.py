@@ -15,6 +15,7 @@ from shoal.config import Config
 from shoal.errors import ConfigError, DataDirLocked, DiskFull, StorageError
 from shoal.model.machine.feature_levels import FIRST_LEVEL, PLACEHOLDERS, ROLL_UPS
 from shoal.model.machine.shared_tokens import encode_shared
+from shoal.node.replacement import require_replaceable
 from shoal.node.restore import begin_restoring, claiming, make_journal
 from shoal.raft.history import history_id
 from shoal.raft.log import Configuration
@@ -57,6 +58,14 @@ def role_of(damaged: Config) -> Role:
     A `member` of a cluster and the `cache` of a JetStream log are better repaired from the other nodes.
     """
     return DamagedDirectory(damaged, open_source).role
+
+
+def replaceable_node(config: Config) -> Identity | None:
+    """Return the identity of a node whose data a restore may replace, if it has one. Raises InvalidRequest."""
+    has_store = any((config.data_dir / name).is_dir() for name in ("db", "journal"))
+    found = DamagedDirectory(config, open_source) if has_store else None
+    require_replaceable(config, "single" if found is None else found.role)
+    return None if found is None else found.identity
 
 
 def mark_incomplete(damaged: Config, target: Config, files: Files) -> None:

@@ -122,7 +122,9 @@ class ApprovedDisk:
         """Mount the approved disk, or return the problem."""
         again = "approve it again with `shoal device disk`"
         if (approval := self._approval()) is None:
-            return f"The record of the approved USB disk is damaged, {_STOPPED}. Plug the disk in, and {again}."
+            return (
+                f"The record of the approved USB disk is damaged, {_STOPPED}. Plug the disk in, and {again}."
+            )
         problem = (
             f"The approved USB disk is missing, {_STOPPED}. "
             "Plug it in and check its power, or approve another disk with `shoal device disk`."
@@ -201,4 +203,6 @@ class ApprovedDisk:
 
 def _has_key(top: Path, approval: _Approval) -> bool:
     file, key = top / _KEY_FILE, approval.key.encode()
-    return file.is_file() and file.stat().st_size == len(key) and secrets.compare_digest(file.read_bytes(), key)
+    return (
+        file.is_file() and file.stat().st_size == len(key) and secrets.compare_digest(file.read_bytes(), key)
+    )

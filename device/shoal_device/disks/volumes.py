@@ -60,7 +60,9 @@ def describe(volume: Volume) -> UsbDisk:
     # A broken disk is listed without a file system, and must not hide the others.
     with suppress(OSError), volume.device.open("rb") as device:
         head = device.read(_HEAD_BYTES)
-    known = ((kind, head[uuid]) for kind, at, signature, uuid in _SIGNATURES if head.startswith(signature, at))
+    known = (
+        (kind, head[uuid]) for kind, at, signature, uuid in _SIGNATURES if head.startswith(signature, at)
+    )
     file_system, uuid = next(known, (None, b""))
     digest = hashlib.sha256(uuid + volume.hardware.encode()).hexdigest()
     return UsbDisk(digest[:12], volume.model, volume.size_bytes, file_system)

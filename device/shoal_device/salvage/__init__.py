@@ -1,1 +1,1 @@
-"""Salvages a board's data directory on request: the agent accepts an order, and init runs it instead of the store."""
+"""Salvages or restores a board's data: the agent accepts an order, and init runs it instead of the store."""

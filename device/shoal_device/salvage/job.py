@@ -1,6 +1,6 @@
-"""`python -m shoal_device.salvage.job` carries out the order for a salvage. Init runs it instead of the store.
+"""`python -m shoal_device.salvage.job` carries out a salvage or a restore. Init runs it instead of the store.
 
-The new directory is built beside the damaged one, and one atomic exchange puts it into place. After a power cut, init
+The new directory is built beside the former one, and one atomic exchange puts it into place. After a power cut, init
 starts the job again: before the exchange it starts over, and after the exchange it only tidies up. However the job
 ends, it removes the order, so that the node starts again.
 """
@@ -8,8 +8,6 @@ ends, it removes the order, so that the node starts again.
 from __future__ import annotations
 
 import argparse
-import ctypes
-import os
 import shutil
 import time
 from collections.abc import Callable
@@ -19,10 +17,11 @@ from typing import Final
 import msgspec
 
 from shoal.errors import ConfigError, ShoalError, StorageError
-from shoal.firmware.device import SalvageStatus
+from shoal.firmware.device import Restored, SalvageStatus, StartRestore, StartSalvage
 from shoal.firmware.status import SystemStatus
+from shoal.node.replacement import build_replacement, copy_kept_files, exchange
 from shoal.salvage.report import Report
-from shoal.salvage.run import Progress, salvage
+from shoal.salvage.run import Progress, replaceable_node, salvage
 from shoal.security.tokens import TokenFile
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import layout_of
@@ -31,18 +30,17 @@ from shoal.system.durable import move_durably, sync_directory, write_durably
 from shoal.system.safe_output import print_line
 from shoal_device.paths import BoardPaths
 from shoal_device.salvage.orders import admin_token, backup_uploads
-from shoal_device.salvage.records import Order, read_record, store_config
+from shoal_device.salvage.records import AnyOrder, read_order, read_record, store_config
 
 MAX_STARTS: Final = 5
 """After this many starts the job gives up, so that a job that always crashes cannot keep the node stopped."""
+_COPY_BYTES: Final = 256 * 1024
 _PROGRESS_S: Final = 0.5
-_AT_FDCWD: Final = -100
-_RENAME_EXCHANGE: Final = 2
 
 
 def carry_out(paths: BoardPaths, progress: Progress) -> None:
     """Carry out the order, from wherever an earlier start has stopped. The node must be stopped. Raises OSError."""
-    order = read_record(paths.salvage_order, Order)
+    order = read_order(paths)
     if order is None:
         print_line("the order for a salvage is damaged, so it is dropped")
     elif not _is_exchanged(paths, order):
@@ -53,38 +51,69 @@ def carry_out(paths: BoardPaths, progress: Progress) -> None:
             return
     if order is not None and paths.salvaged_store.exists():
         sync_directory(paths.data)
-        move_durably(paths.salvaged_store, paths.damaged_store)
+        move_durably(paths.salvaged_store, order.aside(paths))
     _remove(paths.salvage_backups)
     _remove_order(paths)
 
 
-def _is_exchanged(paths: BoardPaths, order: Order) -> bool:
+def _is_exchanged(paths: BoardPaths, order: AnyOrder) -> bool:
     other = paths.salvaged_store
-    return paths.damaged_store.exists() or (other.exists() and other.stat().st_ino == order.inode)
+    return order.aside(paths).exists() or (other.exists() and other.stat().st_ino == order.inode)
 
 
-def _replace_store(paths: BoardPaths, order: Order, progress: Progress) -> None:
+def _replace_store(paths: BoardPaths, order: AnyOrder, progress: Progress) -> None:
     """Build the new directory and exchange it with the damaged one. An error means that nothing was exchanged."""
     # Never reuse an earlier result: firmware that knows no orders may have run the node in between.
     _remove(paths.salvaged_store)
     if order.starts >= MAX_STARTS:
-        raise StorageError(f"the salvage was interrupted {MAX_STARTS} times: see `shoal device logs salvage`")
+        raise StorageError(f"the job was interrupted {MAX_STARTS} times: see `shoal device logs salvage`")
     counted = msgspec.structs.replace(order, starts=order.starts + 1)
     write_durably(paths.salvage_order, msgspec.json.encode(counted))
-    report = _build(paths, order, progress)
+    request = order.request
+    report = (
+        _restored(paths, request, progress)
+        if isinstance(request, StartRestore)
+        else _salvaged(paths, request, progress)
+    )
     result = SalvageStatus("done", order.request.id, report=msgspec.to_builtins(report))
-    write_durably(paths.salvage_result, msgspec.json.encode(result))
+    write_durably(order.result_file(paths), msgspec.json.encode(result))
     exchange(paths.salvaged_store, paths.store)
 
 
-def _build(paths: BoardPaths, order: Order, progress: Progress) -> Report:
+def _restored(paths: BoardPaths, request: StartRestore, progress: Progress) -> Restored:
+    config, read_bytes = store_config(paths), 0
+    total_bytes = 2 * sum(request.sizes)  # each file is read for its check, and again for its content
+
+    def advance(size: int) -> None:
+        nonlocal read_bytes
+        read_bytes = min(read_bytes + size, total_bytes)
+        progress("restoring", read_bytes, total_bytes)
+
+    progress("unpacking the backup", 0, 0)
+    files = _split(backup_uploads(paths).file(request.sha256 or ""), request.sizes)
+    node = build_replacement(files, config, replaceable_node(config), paths.salvaged_store, advance)
+    copy_kept_files(paths.store, paths.salvaged_store)
+    return Restored(node.node_id, node.cluster_id, str(paths.before_restore(request.id)))
+
+
+def _split(joined: Path, sizes: tuple[int, ...]) -> list[Path]:
+    files = [joined.with_name(f"file-{number + 1}") for number in range(len(sizes))]
+    with joined.open("rb") as source:
+        for file, size in zip(files, sizes, strict=True):
+            with file.open("wb") as target:
+                for start in range(0, size, _COPY_BYTES):
+                    target.write(source.read(min(_COPY_BYTES, size - start)))
+    return files
+
+
+def _salvaged(paths: BoardPaths, request: StartSalvage, progress: Progress) -> Report:
     damaged = store_config(paths)
     if layout_of(damaged).other_directories:
         raise ConfigError("stores", "a store has its own directory: run `shoal salvage` on another computer")
-    token = admin_token(paths.store, order.request.token_id)
+    token = admin_token(paths.store, request.token_id)
     backups = []
-    for number, sha256 in enumerate(order.request.backups):
-        progress("checking the backups", number, len(order.request.backups))
+    for number, sha256 in enumerate(request.backups):
+        progress("checking the backups", number, len(request.backups))
         backups.append(BackupFile(backup_uploads(paths).file(sha256)))
     target = msgspec.structs.replace(damaged, data_dir=paths.salvaged_store)
     report = salvage(damaged, target, backups, Dependencies(), progress)
@@ -95,14 +124,14 @@ def _build(paths: BoardPaths, order: Order, progress: Progress) -> Report:
     return report
 
 
-def _give_up(paths: BoardPaths, order: Order, reason: str) -> None:
-    print_line(f"the salvage failed: {reason}")
+def _give_up(paths: BoardPaths, order: AnyOrder, reason: str) -> None:
+    print_line(f"the job failed: {reason}")
     try:
         # Delete first, because the card may be too full for the result.
         _remove(paths.salvaged_store)
         _remove(paths.salvage_backups)
         failed = SalvageStatus("failed", order.request.id, error=reason)
-        write_durably(paths.salvage_result, msgspec.json.encode(failed))
+        write_durably(order.result_file(paths), msgspec.json.encode(failed))
     finally:
         _remove_order(paths)
 
@@ -115,14 +144,6 @@ def _remove(directory: Path) -> None:
 def _remove_order(paths: BoardPaths) -> None:
     paths.salvage_order.unlink()
     sync_directory(paths.salvage)
-
-
-def exchange(first: Path, second: Path) -> None:
-    """Exchange two names atomically. With two renames, init would create an empty store in between. Raises OSError."""
-    rename = ctypes.CDLL(None, use_errno=True).renameat2
-    if rename(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), _RENAME_EXCHANGE) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), str(first), None, str(second))
 
 
 def _publishing(paths: BoardPaths, order_id: str, monotonic: Callable[[], float]) -> Progress:
@@ -155,7 +176,7 @@ def main() -> None:
     while not _store_has_stopped(paths):  # init kills a store that does not stop
         time.sleep(0.1)
     if paths.salvage_order.exists():
-        order = read_record(paths.salvage_order, Order)
+        order = read_order(paths)
         carry_out(paths, _publishing(paths, "" if order is None else order.request.id, time.monotonic))
 
 

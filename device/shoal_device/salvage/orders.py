@@ -1,4 +1,4 @@
-"""The agent's part of a salvage: it checks a request, leaves an order for init, and reports the progress."""
+"""The agent's part of a salvage or a restore: it checks a request, leaves an order for init, and reports on it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 
 from shoal.base.address import split_address
 from shoal.errors import AlreadyExists, DiskFull, InvalidRequest, StorageError
-from shoal.firmware.device import SALVAGE_BACKUPS, SalvageStatus, StartSalvage
+from shoal.firmware.device import SALVAGE_BACKUPS, SalvageStatus, StartRestore, StartSalvage
 from shoal.firmware.layout import MIB
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import UpdateStatus
@@ -19,7 +19,7 @@ from shoal.security.tokens import Token, TokenFile
 from shoal.system.durable import sync_directory, write_durably
 from shoal_device import repair
 from shoal_device.paths import BoardPaths
-from shoal_device.salvage.records import Order, read_record, store_config
+from shoal_device.salvage.records import Order, read_order, read_record, store_config
 from shoal_device.uploads import RESERVE_BYTES, Uploads
 
 _BACKUP_BYTES: Final = 2**40
@@ -54,9 +54,9 @@ class SalvageOrders:
         self._lock = threading.Lock()
         self.backups = backup_uploads(paths)
 
-    def status(self, system: SystemStatus) -> SalvageStatus:
-        """The state of the latest salvage."""
-        found = self._latest()
+    def status(self, system: SystemStatus, *, of_restore: bool = False) -> SalvageStatus:
+        """The state of the latest salvage, or of the latest restore."""
+        found = self._latest(of_restore=of_restore)
         if found.state == "running" and system.data not in _WRITABLE:
             found = SalvageStatus("failed", found.id, error=_unwritable(system))
         node_port = split_address(store_config(self._paths).listen)[1]
@@ -80,36 +80,67 @@ class SalvageOrders:
                 self._require_single()
             self._require_space([self.backups.file(each) for each in request.backups])
             if not request.check_only:
-                paths.salvage.mkdir(0o700, exist_ok=True)
-                sync_directory(paths.data)
-                paths.salvage_result.unlink(missing_ok=True)
-                write_durably(
-                    paths.salvage_order, msgspec.json.encode(Order(request, paths.store.stat().st_ino))
+                self._place(request)
+
+    def start_restore(self, request: StartRestore, system: SystemStatus, update: UpdateStatus | None) -> None:
+        """Order a restore. A refused request changes nothing, and the node keeps running."""
+        from shoal.salvage.run import replaceable_node
+
+        with self._lock:
+            if self._latest(of_restore=True).id == request.id:
+                return
+            self._require_idle()
+            _require_ready(system, update)
+            replaceable_node(store_config(self._paths))
+            # The unpacked files and the new databases each need at least the size of the upload.
+            missing = 2 * sum(request.sizes) + RESERVE_BYTES - shutil.disk_usage(self._paths.data).free
+            if missing > 0:
+                raise DiskFull(
+                    f"the restore needs at least {missing // MIB + 1} MiB more on the card: use a larger one, or "
+                    "delete data that was set aside, with `shoal device salvage --delete-damaged`"
                 )
+            if request.sha256 is not None:
+                if _size(self.backups.file(request.sha256)) != sum(request.sizes):
+                    raise InvalidRequest("the sizes must add up to that of the upload", pointer="sizes")
+                if self._paths.before_restore(request.id).exists():
+                    raise AlreadyExists("an earlier restore had this id: choose another")
+                self._place(request)
+
+    def _place(self, request: StartSalvage | StartRestore) -> None:
+        paths = self._paths
+        order = Order(request, paths.store.stat().st_ino)
+        paths.salvage.mkdir(0o700, exist_ok=True)
+        sync_directory(paths.data)
+        order.result_file(paths).unlink(missing_ok=True)
+        write_durably(paths.salvage_order, msgspec.json.encode(order))
 
     def delete_damaged(self) -> None:
-        """Delete the damaged directory, the report and any uploaded backups."""
+        """Delete the directories that were set aside, the reports and any uploaded backups."""
         with self._lock:
             self._require_idle()
             if self._paths.salvage.exists():
                 shutil.rmtree(self._paths.salvage)
 
-    def _latest(self) -> SalvageStatus:
+    def _latest(self, *, of_restore: bool = False) -> SalvageStatus:
         paths = self._paths
-        if (order := read_record(paths.salvage_order, Order)) is not None:
+        file = paths.restore_result if of_restore else paths.salvage_result
+        if (order := read_order(paths)) is not None and order.result_file(paths) == file:
             progress = read_record(paths.salvage_progress, SalvageStatus)
             if progress is not None and progress.id == order.request.id:
                 return progress
             return SalvageStatus("running", order.request.id, "stopping the node")
-        result = read_record(paths.salvage_result, SalvageStatus)
+        result = read_record(file, SalvageStatus) or SalvageStatus("none")
+        aside = paths.before_restore(result.id) if of_restore else paths.damaged_store
         # A report is written before the directories are exchanged, and counts only afterwards.
-        if result is None or (result.state == "done" and not paths.damaged_store.exists()):
+        if result.state == "done" and not aside.exists():
             return SalvageStatus("none")
         return result
 
     def _require_idle(self) -> None:
         if self._paths.salvage_order.exists():
-            raise AlreadyExists("a salvage is running: `shoal device salvage --report` waits for its result")
+            raise AlreadyExists(
+                "a salvage or a restore is running: `shoal device logs salvage` shows its steps"
+            )
 
     def _require_single(self) -> None:
         # Imported late, because the agent runs all the time and rarely needs the storage code.
@@ -153,6 +184,6 @@ def _require_ready(system: SystemStatus, update: UpdateStatus | None) -> None:
         raise InvalidRequest("the board has no usable settings for its node: see `shoal device status`")
     if update is not None and update.phase == "trying":
         raise InvalidRequest(
-            "the board's firmware is on trial, and the previous version may be unable to read a salvaged store: "
+            "the board's firmware is on trial, and the previous version may be unable to read the new data: "
             "keep this version with `shoal ota confirm` first"
         )

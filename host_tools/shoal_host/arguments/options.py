@@ -90,18 +90,7 @@ def _addresses(ctx: click.Context, param: click.Parameter, urls: tuple[str, ...]
     return urls
 
 
-_TARGET_OPTIONS: Final = (
-    click.option(
-        "--url",
-        multiple=True,
-        default=[DEFAULT_URL],
-        envvar="SHOAL_URL",
-        show_envvar=True,
-        show_default=True,
-        metavar="URL",
-        callback=_addresses,
-        help="Address of a node. Repeat it to name several; in SHOAL_URL, separate them with spaces.",
-    ),
+_ACCESS_OPTIONS: Final = (
     click.option(
         "--ca-file",
         type=click.Path(dir_okay=False, path_type=Path),
@@ -125,6 +114,20 @@ _TARGET_OPTIONS: Final = (
         metavar="TEXT",
         help="Access token. Other users can see options with `ps`, so prefer --token-file or the environment.",
     ),
+)
+_TARGET_OPTIONS: Final = (
+    click.option(
+        "--url",
+        multiple=True,
+        default=[DEFAULT_URL],
+        envvar="SHOAL_URL",
+        show_envvar=True,
+        show_default=True,
+        metavar="URL",
+        callback=_addresses,
+        help="Address of a node. Repeat it to name several; in SHOAL_URL, separate them with spaces.",
+    ),
+    *_ACCESS_OPTIONS,
     click.option(
         "--store",
         type=NAME,
@@ -145,6 +148,26 @@ def with_options(command: Callable[..., Any], *options: Callable[..., Any]) -> C
     return command
 
 
+def access_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add --ca-file, --token-file and --token, for a command that has its own --url."""
+    return with_options(command, *_ACCESS_OPTIONS)
+
+
+def chosen_token(token: str | None, token_file: Path | None) -> str | None:
+    """Return the token that the `access_options` name."""
+    source = click.get_current_context().get_parameter_source
+    if (source("token_file"), source("token")) == (
+        ParameterSource.COMMANDLINE,
+        ParameterSource.ENVIRONMENT,
+    ):
+        token = None  # an option takes precedence over the variable SHOAL_TOKEN
+    if not token and token_file is not None:
+        from shoal.client.environment import token_in
+
+        token = token_in(token_file, "--token-file")
+    return token
+
+
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add --url, --token, --store, --json and related options. The command receives `target` and `as_json`."""
 
@@ -160,17 +183,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         # Raise UnicodeError now if the store name is not valid Unicode. The CLI explains that error, whereas the client
         # would only report a bad name.
         store.encode()
-        source = click.get_current_context().get_parameter_source
-        if (source("token_file"), source("token")) == (
-            ParameterSource.COMMANDLINE,
-            ParameterSource.ENVIRONMENT,
-        ):
-            token = None  # an option takes precedence over the variable SHOAL_TOKEN
-        if not token and token_file is not None:
-            from shoal.client.environment import token_in
-
-            token = token_in(token_file, "--token-file")
-        return command(target=Target(url, token, store, ca_file), **rest)
+        return command(target=Target(url, chosen_token(token, token_file), store, ca_file), **rest)
 
     return with_options(with_target, json_option, *_TARGET_OPTIONS)
 

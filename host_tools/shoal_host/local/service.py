@@ -19,6 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import msgspec
+
 from shoal.__main__ import read_config
 from shoal.base.address import is_loopback, join_address, split_address
 from shoal.config import Config
@@ -90,6 +92,30 @@ class System(NamedTuple):
             raise Failure(f"{program} is missing: install systemd", USAGE)
         command = [program, *([] if self.running else [f"--root={self.root}"]), *arguments]
         return Step(f"run {shlex.join(command)}", partial(_run, command))
+
+
+def system_at(root: Path, *, dry_run: bool) -> System:
+    """Return the system below `root`. Raises Failure if this process cannot manage its services."""
+    if root != Path("/"):
+        return System(root, running=False)
+    if not Path("/run/systemd/system").is_dir():  # the test of sd_booted(3)
+        raise Failure("systemd is not running on this machine: start a node with `shoal up` instead", USAGE)
+    # Even a dry run needs root if shoal is already installed, because only root can read its tokens and settings.
+    if os.geteuid() != 0 and (not dry_run or DATA_DIR.exists() or SETTINGS.parent.exists()):
+        raise Failure("this command needs root: run it again with sudo", USAGE)
+    return System(root, running=True)
+
+
+def installed_config(system: System) -> Config:
+    """Return the settings of the installed node, with the path of its data on `system`. Raises Failure, ConfigError."""
+    _refuse_foreign_units(system)
+    config = _config(system, _read(system.path(SETTINGS)))
+    data_dir = system.path(DATA_DIR / config.data_dir)
+    if not (system.path(_UNIT_DIR / NODE).exists() and data_dir.is_dir()):
+        raise Failure(
+            f"no service is installed with data in {data_dir}: run `sudo shoal service install` first", USAGE
+        )
+    return msgspec.structs.replace(config, data_dir=data_dir)
 
 
 def plan_install(system: System, installation: Installation, listen: str | None) -> Plan:

@@ -53,7 +53,7 @@ def calls(root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         )
         fake.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
-    monkeypatch.setattr(command, "_system", lambda *_, **__: System(root, running=True))
+    monkeypatch.setattr(command, "system_at", lambda *_, **__: System(root, running=True))
     monkeypatch.setattr(service, "DEFAULT_LISTEN", f"127.0.0.1:{free_port()}")
     return tmp_path / "calls"
 

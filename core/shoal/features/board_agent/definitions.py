@@ -11,7 +11,6 @@ from shoal.firmware.device import (
     SERVICE_PATTERN,
     SHA256_PATTERN,
     ApproveDisk,
-    UsbDisks,
     DeviceStatus,
     Install,
     InstallBundle,
@@ -20,8 +19,10 @@ from shoal.firmware.device import (
     RemoveAppQuery,
     RestartQuery,
     SalvageStatus,
+    StartRestore,
     StartSalvage,
     Upload,
+    UsbDisks,
 )
 from shoal.firmware.update import UpdateStatus
 from shoal.http.protocol.negotiation import BINARY
@@ -90,8 +91,10 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _route("GET", "/disk", "List the USB disks", UsbDisks),
     _route("PUT", "/disk", "Approve a USB disk for backups", status=204, body=Body(ApproveDisk, (JSON,))),
     _route("DELETE", "/disk", "Stop using the approved USB disk", status=204),
-    *_upload_routes("/backups/{sha256}", "a backup for a salvage"),
+    *_upload_routes("/backups/{sha256}", "a backup for a salvage or a restore"),
+    _start_route("/restore", "Stop the node, and replace its data with a backup", StartRestore),
+    _route("GET", "/restore", "Get the progress or the result of the latest restore", SalvageStatus),
     _start_route("/salvage", "Stop the node, and begin to salvage its data", StartSalvage),
     _route("GET", "/salvage", "Get the progress or the result of the latest salvage", SalvageStatus),
-    _route("DELETE", "/salvage", "Delete the damaged data directory that a salvage has kept", status=204),
+    _route("DELETE", "/salvage", "Delete the data that a salvage or a restore has set aside", status=204),
 )

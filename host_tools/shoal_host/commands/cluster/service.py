@@ -9,16 +9,13 @@ import click
 
 from shoal_host.arguments.options import examples
 from shoal_host.local.service import (
-    DATA_DIR,
     DEFAULT_LISTEN,
-    SETTINGS,
     Plan,
-    System,
     plan_install,
     plan_uninstall,
+    system_at,
 )
 from shoal_host.local.service_python import require_usable, this_installation
-from shoal_host.terminal.exits import USAGE, Failure
 from shoal_host.terminal.output import print_status
 
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Show the steps, and change nothing.")
@@ -64,7 +61,7 @@ def install(*, listen: str | None, dry_run: bool, root: Path) -> None:
     """
     installation = this_installation()
     require_usable(installation)
-    _execute(plan_install(_system(root, dry_run=dry_run), installation, listen), dry_run=dry_run)
+    _execute(plan_install(system_at(root, dry_run=dry_run), installation, listen), dry_run=dry_run)
 
 
 @service.command(epilog=examples("shoal service uninstall --dry-run", "sudo shoal service uninstall"))
@@ -75,18 +72,7 @@ def uninstall(*, dry_run: bool, root: Path) -> None:
 
     The events, tokens, settings and system user are kept, so a later installation can use them again.
     """
-    _execute(plan_uninstall(_system(root, dry_run=dry_run)), dry_run=dry_run)
-
-
-def _system(root: Path, *, dry_run: bool) -> System:
-    if root != Path("/"):
-        return System(root, running=False)
-    if not Path("/run/systemd/system").is_dir():  # the test of sd_booted(3)
-        raise Failure("systemd is not running on this machine: start a node with `shoal up` instead", USAGE)
-    # Even a dry run needs root if shoal is already installed, because only root can read its tokens and settings.
-    if os.geteuid() != 0 and (not dry_run or DATA_DIR.exists() or SETTINGS.parent.exists()):
-        raise Failure("this command needs root: run it again with sudo", USAGE)
-    return System(root, running=True)
+    _execute(plan_uninstall(system_at(root, dry_run=dry_run)), dry_run=dry_run)
 
 
 def _execute(plan: Plan, *, dry_run: bool) -> None:

@@ -1,17 +1,25 @@
-"""`shoal restore`: restores backup files into a new data directory, or into a log in JetStream."""
+"""`shoal restore`: restores backup files to a new data directory, a card, a service or a log in JetStream."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
+import msgspec
 
 from shoal.errors import DiskFull
 from shoal.types import timestamp
-from shoal_host.arguments.options import DIRECTORY, examples, json_option
+from shoal_host.arguments.options import (
+    DIRECTORY,
+    Target,
+    access_options,
+    chosen_token,
+    examples,
+    json_option,
+)
 from shoal_host.arguments.times import When
 from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_json
@@ -19,17 +27,28 @@ from shoal_host.terminal.progress import ProgressBar
 
 if TYPE_CHECKING:
     from shoal.config import Config
+    from shoal.firmware.device import Restored
 
 SET_AGAIN: Final = (
     "access tokens: create them with `shoal tokens create`",
     "the secrets of alarms, inputs and outputs: set each one that has a login or a webhook again",
     "the keys of microcontrollers: run `shoal mp provision --all`",
 )
+_IN_PLACE: Final = (
+    "access tokens that only the backup's node had; those of this node stay valid",
+    *SET_AGAIN[1:],
+)
+_ON_A_NEW_CARD: Final = (
+    "on a new card, the USB disk for backups: approve it with `shoal device disk`",
+    "on a new card, your program: run `shoal app push`",
+)
 
 
 @click.command(
     epilog=examples(
         "shoal restore ./backups --until 2h --data-dir ./restored",
+        "shoal restore /media/stick/shoal/backups --url https://barn.local:4589",
+        "sudo shoal restore /mnt/usb --service",
         "shoal restore monday.shoal --data-dir ./restored",
         "shoal restore monday.shoal tuesday.shoal wednesday.shoal --data-dir ./restored",
         "shoal restore monday.shoal --nats tls://a:4222 --nats-credentials shoal.creds",
@@ -47,6 +66,16 @@ SET_AGAIN: Final = (
     type=DIRECTORY,
     help="An empty directory, or one that does not exist yet.",
 )
+@click.option("--url", metavar="URL", help="Replace the data of this shoal card. SHOAL_URL is never used.")
+@access_options
+@click.option("--service", is_flag=True, help="Replace the data of this machine's service. Needs sudo.")
+@click.option(
+    "--root",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    metavar="DIR",
+    help="With --service: change the system below this directory, and start or stop nothing.",
+)
+@click.option("--yes", is_flag=True, help="Do not ask.")
 @click.option(
     "--nats",
     metavar="URLS",
@@ -79,6 +108,61 @@ def restore(
     files: tuple[Path, ...],
     *,
     until: int | None,
+    url: str | None,
+    ca_file: Path | None,
+    token_file: Path | None,
+    token: str | None,
+    service: bool,
+    root: Path | None,
+    yes: bool,
+    as_json: bool,
+    **for_new_node: Any,
+) -> None:
+    """Restore backup FILES to a directory, a card, a service or JetStream.
+
+    Pass a directory of backups, or a full backup and then its increments in the order they were made. If a restore
+    is interrupted, run the same command again.
+
+    With --url or --service, a single node keeps its identity, keys and tokens, and its former data is set aside.
+    --url needs an admin token for all streams.
+
+    Start the result of --data-dir with `shoald --data-dir DIR`.
+    It is a new node with the events, streams, snapshots and
+    subscriptions from the backup, but without access tokens. To start a cluster from the new node, pass the --node-id
+    and --cluster-id that are in the new node's certificate, and start shoald with --mode cluster.
+
+    With --nats, the backup fills the empty log that --cluster-id names. Start the nodes only afterwards, with empty
+    data directories. The databases are built in the temporary directory (TMPDIR) first, which needs space for them.
+
+    With --json it prints one document: {"data_dir", "node_id", "cluster_id", "set_again"}. With --nats, the first two
+    are null. With --url or --service, "former_data" takes the place of "data_dir".
+    """
+    if root is not None and not service:
+        raise click.UsageError("--root needs --service")
+    if url is None and not service:
+        _restore_new(files, until=until, as_json=as_json, **for_new_node)
+        return
+    if others := [name for name, value in {**for_new_node, "url": service and url}.items() if value]:
+        raise click.UsageError(
+            f"--{others[0].replace('_', '-')} does not go with --{'service' if service else 'url'}"
+        )
+    if url is not None and "://" not in url:
+        raise click.UsageError("--url needs a scheme, as in https://barn.local:4589")
+    from shoal_host.commands.data.restore_in_place import into_service, onto_card
+
+    paths = chosen_files(files, until)
+    if url is None:
+        restored = into_service(paths, root or Path("/"), yes=yes)
+    else:
+        target = Target((url,), chosen_token(token, token_file), "main", ca_file)
+        restored = onto_card(paths, target, yes=yes, quiet=as_json)
+    _report_in_place(restored, on_card=url is not None, as_json=as_json)
+
+
+def _restore_new(
+    files: tuple[Path, ...],
+    *,
+    until: int | None,
     data_dir: Path | None,
     nats: str | None,
     nats_credentials: str | None,
@@ -89,21 +173,6 @@ def restore(
     cluster_id: str | None,
     as_json: bool,
 ) -> None:
-    """Restore backup FILES to a directory or to JetStream.
-
-    Pass a directory of backups, or a full backup and then its increments in the order they were made. If a restore
-    is interrupted, run the same command again.
-
-    Start the result with `shoald --data-dir DIR`. It is a new node with the events, streams, snapshots and
-    subscriptions from the backup, but without access tokens. To start a cluster from the new node, pass the --node-id
-    and --cluster-id that are in the new node's certificate, and start shoald with --mode cluster.
-
-    With --nats, the backup fills the empty log that --cluster-id names. Start the nodes only afterwards, with empty
-    data directories. The databases are built in the temporary directory (TMPDIR) first, which needs space for them.
-
-    With --json it prints one document: {"data_dir", "node_id", "cluster_id", "set_again"}. With --nats, the first two
-    are null.
-    """
     from shoal.node.restore import restore as fill
     from shoal.storage.backups.selection import open_files
     from shoal.storage.dependencies import Dependencies
@@ -165,7 +234,7 @@ def _settings(data_dir: Path | None, for_nats: dict[str, str | None], given: dic
     from shoal.__main__ import read_config
 
     if (data_dir is None) == (for_nats["nats.servers"] is None):
-        raise click.UsageError("give either --data-dir or --nats")
+        raise click.UsageError("give either --data-dir or --nats, or else --url or --service")
     if data_dir is None:
         if given["node_id"]:
             raise click.UsageError("leave out --node-id, because --nats creates no node")
@@ -193,10 +262,25 @@ def _report(data_dir: Path | None, node_id: str | None, cluster_id: str | None, 
     else:
         click.echo(one_line(f"{data_dir} is restored, as node {node_id} of cluster {cluster_id}"))
         note(one_line(f"start it with: shoald --data-dir {data_dir}"))
+    _note_next_steps(SET_AGAIN)
+
+
+def _report_in_place(restored: Restored, *, on_card: bool, as_json: bool) -> None:
+    set_again = (*_IN_PLACE, *(_ON_A_NEW_CARD if on_card else ()))
+    if as_json:
+        print_json({**msgspec.structs.asdict(restored), "set_again": set_again})
+        return
+    click.echo(one_line(f"node {restored.node_id} is restored"))
+    how = ", with `shoal device salvage --delete-damaged`" if on_card else ""
+    note(one_line(f"its former data stays in {restored.former_data} until you delete it{how}"))
+    _note_next_steps(set_again)
+
+
+def _note_next_steps(set_again: tuple[str, ...]) -> None:
     note(
         "event positions from before the restore are no longer valid: "
         "clients must discard their saved positions"
     )
     note("a backup holds no secrets, so set these again:")
-    for item in SET_AGAIN:
+    for item in set_again:
         note(f"  - {item}")

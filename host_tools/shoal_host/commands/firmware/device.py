@@ -42,7 +42,7 @@ def _status_lines(found: DeviceStatus) -> Iterator[str]:
     if system.release.interfaces:
         yield f"Enabled interfaces: {', '.join(system.release.interfaces)}"
     if "salvage" in system.services:
-        yield "The board is salvaging its data: `shoal device salvage --report` shows the progress."
+        yield "The board is salvaging or restoring its data: `shoal device logs salvage` shows the steps."
     elif system.repair:
         yield "The board is waiting for repair."
     for name, service in sorted(system.services.items()):

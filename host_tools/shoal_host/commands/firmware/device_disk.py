@@ -68,7 +68,9 @@ async def _await_restart(client: DeviceClient, former_pid: int | None) -> None:
             if system.store_ready and (store := system.services.get("store")) and store.pid != former_pid:
                 return
         await asyncio.sleep(0.5)
-    raise Failure("the disk is changed, but the node has not restarted: see `shoal device status`", UNAVAILABLE)
+    raise Failure(
+        "the disk is changed, but the node has not restarted: see `shoal device status`", UNAVAILABLE
+    )
 
 
 def _lines(found: UsbDisks) -> Iterator[str]:

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import click
 import msgspec
 
-from shoal.errors import DiskFull, NotFound, Unavailable
+from shoal.errors import NotFound
 from shoal.firmware.device import SALVAGE_BACKUPS, SalvageStatus, StartSalvage
 from shoal.security.tokens import token_id
+from shoal_host.admin.board_job import BoardJob, Show
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.admin.salvage_output import (
     backups_option,
@@ -24,16 +23,9 @@ from shoal_host.admin.salvage_output import (
     showing_progress,
 )
 from shoal_host.arguments.options import Target, examples, target_options
-from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, exiting_with
+from shoal_host.terminal.exits import DAMAGED, Failure, exiting_with
 from shoal_host.terminal.output import note, print_result
 
-T = TypeVar("T")
-Show = Callable[[str, int, int], None]
-
-POLL_S: Final = 1.0
-SILENCE_S: Final = 600.0
-"""How long a board may be unreachable, which is long enough for a restart with a check of its file system."""
-START_S: Final = 300.0
 _AGAIN: Final = (
     "a salvage that has begun continues on the board, and `shoal device salvage --report` shows its result"
 )
@@ -53,7 +45,7 @@ _AGAIN: Final = (
 @click.option(
     "--report", is_flag=True, help="Start nothing, but wait for the latest salvage and show its result."
 )
-@click.option("--delete-damaged", is_flag=True, help="Only delete the damaged directory and its report.")
+@click.option("--delete-damaged", is_flag=True, help="Only delete what a salvage or a restore has set aside.")
 @target_options
 def salvage(
     *,
@@ -92,71 +84,28 @@ def salvage(
     _print_report(found, ready=ready, as_json=as_json)
 
 
-class _Board:
-    """Reaches a board on whichever port responds, because its node stops and starts during a salvage."""
-
-    def __init__(self, client: DeviceClient, status: SalvageStatus, show: Show) -> None:
-        others = (client.at_port(port) for port in (status.repair_port, status.node_port))
-        self._clients = [client, *(other for other in others if other.url != client.url)]
-        self._show = show
-
-    async def ask(self, call: Callable[[DeviceClient], Awaitable[T]]) -> T:
-        """Make a call that is safe to repeat. Raises Failure if the board stays silent for `SILENCE_S`."""
-        deadline_s = time.monotonic() + SILENCE_S
-        while True:
-            for _ in range(len(self._clients)):
-                try:
-                    return await call(self._clients[0])
-                except DiskFull:
-                    raise
-                except Unavailable as error:
-                    if time.monotonic() >= deadline_s:
-                        raise Failure(
-                            f"the board does not respond ({error}); {_AGAIN}", UNAVAILABLE
-                        ) from error
-                    self._clients.append(self._clients.pop(0))
-            self._show("waiting for the board to respond", 0, 0)
-            await asyncio.sleep(POLL_S)
-
-
 async def _salvage(
     client: DeviceClient, request: StartSalvage | None, backups: Sequence[Path], show: Show
 ) -> tuple[SalvageStatus, bool]:
     """Send `request` unless it is None. Return the finished salvage, and whether the node has started afterwards."""
     status = await _first_status(client)
-    board, names = _Board(client, status, show), {}
+    board, names = BoardJob(client, status, show, _AGAIN), {}
     if request is not None:
         # Ask before the uploads, which may take long.
         await client.change("POST", "/salvage", msgspec.structs.replace(request, check_only=True))
         for file in backups:
-            names[await _upload(board, file, show)] = file
+            names[await board.upload(file, str(file))] = file
         order = msgspec.structs.replace(request, backups=tuple(names))
         await board.ask(lambda each: each.change("POST", "/salvage", order))
     elif status.state == "none":
         raise NotFound("the board has no report: `shoal device salvage` starts a salvage")
-    while (status := await board.ask(lambda each: each.get("/salvage", SalvageStatus))).state == "running":
-        show(status.step, status.done, status.total)
-        await asyncio.sleep(POLL_S)
+    status = await board.result("/salvage")
     if status.state != "done":
         reason = status.error or "see `shoal device logs salvage`"
         for sha256, file in names.items():
             reason = reason.replace(sha256, f"{sha256[:8]} ({file})")
         raise Failure(f"the salvage failed, and the board has its former data: {reason}")
-    deadline_s = time.monotonic() + START_S
-    while not (ready := (await board.ask(DeviceClient.status)).system.store_ready):
-        if time.monotonic() >= deadline_s:
-            break
-        show("starting the node", 0, 0)
-        await asyncio.sleep(POLL_S)
-    return status, ready
-
-
-async def _upload(board: _Board, file: Path, show: Show) -> str:
-    return await board.ask(
-        lambda client: client.upload(
-            "/backups", file, lambda done, total: show(f"sending {file}", done, total)
-        )
-    )
+    return status, await board.node_starts()
 
 
 async def _first_status(client: DeviceClient) -> SalvageStatus:

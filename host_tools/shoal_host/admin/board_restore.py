@@ -1,0 +1,70 @@
+"""Sends backups to a board that runs the firmware image, and has it replace its data with them."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from shoal.errors import NotFound, Unreachable
+from shoal.firmware.device import Restored, SalvageStatus, StartRestore
+from shoal.firmware.status import REPAIR_PORT
+from shoal.storage.transfer.pieces import open_joined
+from shoal_host.admin.board_job import BoardJob, Show
+from shoal_host.admin.device_client import DeviceClient
+from shoal_host.terminal.exits import UNAVAILABLE, Failure
+
+AGAIN = "a restore that has begun continues on the board, and it is safe to run the same command again"
+
+
+def join_files(files: Sequence[Path], joined: Path) -> tuple[int, ...]:
+    """Write the files one after another, and return their sizes. A day has too many files to upload each alone."""
+    sizes = []
+    with joined.open("wb") as target:
+        for file in files:
+            start = target.tell()
+            with open_joined(file) as source:
+                shutil.copyfileobj(source, target)
+            sizes.append(target.tell() - start)
+    return tuple(sizes)
+
+
+async def check_board(client: DeviceClient, sizes: tuple[int, ...], show: Show) -> str:
+    """Wait for any restore that is running, and return the board's name. Raises ShoalError if it would refuse."""
+    job = await _job(client, show)
+    await job.result("/restore")
+    request = StartRestore(secrets.token_hex(8), sizes)
+    await job.ask(lambda each: each.change("POST", "/restore", request))
+    return (await job.ask(DeviceClient.status)).system.name
+
+
+async def restore_board(client: DeviceClient, joined: Path, sizes: tuple[int, ...], show: Show) -> Restored:
+    """Restore the result of `join_files`, and wait for the node. Raises Failure and ShoalError."""
+    job = await _job(client, show)
+    request = StartRestore(secrets.token_hex(8), sizes, await job.upload(joined, "the backup"))
+    await job.ask(lambda each: each.change("POST", "/restore", request))
+    status = await job.result("/restore")
+    if (status.state, status.id) != ("done", request.id):
+        reason = status.error or "see `shoal device logs salvage`"
+        raise Failure(f"the restore failed, and the board has its former data: {reason}")
+    if not await job.node_starts():
+        raise Failure(
+            "the data is restored, but the node has not started: see `shoal device status`", UNAVAILABLE
+        )
+    return msgspec.convert(status.report, Restored)
+
+
+async def _job(client: DeviceClient, show: Show) -> BoardJob:
+    try:
+        return BoardJob(client, await client.get("/restore", SalvageStatus), show, AGAIN)
+    except Unreachable as error:
+        error.add_note(f"during a restore, a board responds only on port {REPAIR_PORT}: use that, or wait")
+        raise
+    except NotFound:
+        raise Failure(
+            f"{client.url} is not a shoal card, or its firmware is too old for a restore. Update a card with "
+            "`shoal ota push`. On any other machine, restore with --service or --data-dir"
+        ) from None

@@ -1,0 +1,61 @@
+"""`shoal restore --url` and `--service`: replace the data of a node that keeps its identity, keys and tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from shoal.firmware.device import Restored
+from shoal.storage.backups.selection import open_files
+from shoal.storage.transfer.backup_file import require_chain
+from shoal_host.admin.board_restore import AGAIN, check_board, join_files, restore_board
+from shoal_host.admin.device_client import with_device
+from shoal_host.admin.salvage_output import explaining_failure, showing_progress
+from shoal_host.arguments.options import Target
+from shoal_host.terminal.exits import Failure, one_line
+from shoal_host.terminal.progress import ProgressBar
+from shoal_host.terminal.prompts import ask_yes_no
+
+
+def onto_card(files: Sequence[Path], target: Target, *, yes: bool, quiet: bool) -> Restored:
+    """Restore `files` onto the board at `target`."""
+    _check(files)
+    with TemporaryDirectory() as directory, explaining_failure(after_ctrl_c=AGAIN):
+        joined = Path(directory, "backup")
+        with showing_progress(quiet=quiet) as show:
+            show("preparing the upload", 0, 0)
+            sizes = join_files(files, joined)
+            name = with_device(target, lambda client: check_board(client, sizes, show))
+        if not yes:
+            _confirm(f"the board {name} at {target.urls[0]}")
+        with showing_progress(quiet=quiet) as show:
+            return with_device(target, lambda client: restore_board(client, joined, sizes, show))
+
+
+def into_service(files: Sequence[Path], root: Path, *, yes: bool) -> Restored:
+    """Restore `files` into the service of the system below `root`."""
+    # Imported late, because these modules need Linux.
+    from shoal_host.local.service import system_at
+    from shoal_host.local.service_restore import ServiceRestore
+
+    restore = ServiceRestore(system_at(root, dry_run=False))
+    restore.check()
+    _check(files)
+    if not yes:
+        _confirm(f"the service in {restore.data_dir}")
+    with (
+        explaining_failure(after_ctrl_c="the restore is not complete: run the same command again"),
+        ProgressBar("restoring", in_bytes=True) as work,
+    ):
+        return restore.run(files, work.advance)
+
+
+def _check(files: Sequence[Path]) -> None:
+    with ProgressBar("checking the files", in_bytes=True) as work:
+        require_chain(open_files(files, work.advance)[0])
+
+
+def _confirm(whose: str) -> None:
+    if not ask_yes_no(one_line(f"Set all data of {whose} aside, and replace it with the backup?")):
+        raise Failure("nothing was changed; to restore without this question, pass --yes")

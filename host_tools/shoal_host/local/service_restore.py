@@ -1,0 +1,108 @@
+"""Replaces the data of the systemd service with a backup.
+
+The data directory may be a mount point, and may hold keys and settings, so it stays and its entries are replaced. The
+new data is built in `restoring` while the node runs. One atomic exchange then brings in databases that are marked as
+incomplete, so that no node starts until their journal has followed. The next restore finishes an interrupted one.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+from shoal.firmware.device import Restored
+from shoal.node.replacement import KEPT_FILES, build_replacement, copy_kept_files, exchange
+from shoal.salvage.run import replaceable_node
+from shoal.storage.disk.generation import CURRENT, FIRST_GENERATION, RESTORING
+from shoal.storage.recovery import Lock
+from shoal.system.durable import locked, move_durably, sync_directory, write_durably
+from shoal.system.node_files import LOCK_FILE, on_salvage
+from shoal.system.ownership import make_directories
+from shoal_host.local.service import AGENT, NODE, SETTINGS, System, installed_config
+
+_INCOMPLETE: Final = f"{RESTORING} with --service".encode()
+
+
+class ServiceRestore:
+    """The restore of an installed service. All methods may raise Failure, ShoalError or OSError."""
+
+    def __init__(self, system: System) -> None:
+        self._system = system
+        self._config = installed_config(system)
+        self.data_dir = self._config.data_dir
+        self._new = self.data_dir / "restoring"
+        self._former = self._new / "former"
+        self._current = self.data_dir / "db" / CURRENT
+
+    def check(self) -> None:
+        """Raise InvalidRequest if the node's data must not be replaced."""
+        if not self._is_exchanged():
+            replaceable_node(self._config)
+
+    def run(self, files: Sequence[Path], progress: Callable[[int], None]) -> Restored:
+        """Restore `files`, and start the node on them. A second restore waits for the first."""
+        with locked(self._system.path(SETTINGS.parent)):
+            try:
+                if self._is_exchanged():
+                    with self._stopped():
+                        self._finish()
+                self._discard_new()
+                node = build_replacement(
+                    files, self._config, replaceable_node(self._config), self._new, progress
+                )
+                with self._stopped():
+                    self.check()  # a member may have joined meanwhile
+                    self._exchange()
+                    return Restored(node.node_id, node.cluster_id, str(self._finish()))
+            finally:
+                self._discard_new()
+
+    @contextmanager
+    def _stopped(self) -> Iterator[None]:
+        try:
+            self._systemctl("stop")
+            with closing(Lock(self.data_dir)):
+                yield
+        finally:
+            if not self._is_exchanged():
+                self._systemctl("start")
+
+    def _systemctl(self, action: str) -> None:
+        if self._system.running:
+            self._system.command("systemctl", action, NODE, AGENT).apply()
+
+    def _is_exchanged(self) -> bool:
+        return self._new.exists() and self._current.exists() and self._current.read_bytes() == _INCOMPLETE
+
+    def _discard_new(self) -> None:
+        if self._new.exists() and not self._is_exchanged():
+            shutil.rmtree(self._new)
+
+    def _exchange(self) -> None:
+        for directory in (self._former, self.data_dir / "db"):
+            make_directories(directory)
+        # A node that is started on the former data must still demand tokens.
+        copy_kept_files(self.data_dir, self._former)
+        write_durably(self._new / "db" / CURRENT, _INCOMPLETE)
+        move_durably(self._new / "db", self._former / "db")
+        sync_directory(self._new)
+        exchange(self._former / "db", self.data_dir / "db")
+        sync_directory(self.data_dir)
+
+    def _finish(self) -> Path:
+        """Do what is left after the exchange, and return the directory of the former data."""
+        if (self._new / "journal").exists():
+            for entry in sorted(self.data_dir.iterdir()):
+                if on_salvage(entry.name) and entry.name not in {"db", LOCK_FILE, *KEPT_FILES}:
+                    move_durably(entry, self._former / entry.name)
+            move_durably(self._new / "journal", self.data_dir / "journal")
+        names = (self.data_dir / f"before-restore-{number}" for number in count(1))
+        aside = next(each for each in names if not each.exists())
+        if self._former.exists():
+            move_durably(self._former, aside)
+        write_durably(self._current, FIRST_GENERATION.encode())
+        return aside

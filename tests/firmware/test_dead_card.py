@@ -1,0 +1,80 @@
+"""A card records to a USB disk and dies. One flash and one restore bring everything back."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from pathlib import Path
+from typing import Any
+from urllib.request import Request, urlopen
+
+from shoal import ANY_VERSION, NewEvent
+from shoal_host.image.programs import run
+from shoal_host.qemu.machine import virt_arguments
+from tests.support.processes.emulated_board import EmulatedBoard, until
+from tests.support.processes.usb_ports import UsbPorts
+
+
+def flashed(image: Path, directory: Path) -> EmulatedBoard:
+    directory.mkdir()
+    return EmulatedBoard(image, directory, reading_interval_s=30, shoald={"backup_every": "2s"})
+
+
+def get(board: EmulatedBoard, path: str) -> Any:
+    request = Request(f"{board.url}/v1/{path}", headers={"Authorization": f"Bearer {board.token}"})  # noqa: S310 - http
+    with urlopen(request) as response:  # noqa: S310 - http
+        return json.load(response)
+
+
+def record(board: EmulatedBoard) -> None:
+    """Append readings, and wait for a backup that began after them."""
+    with board.connect() as store:
+        store.streams.append("freezer", ANY_VERSION, [NewEvent("measured", {"t": -n}) for n in range(20)])
+    seen = set()
+    until(lambda: seen.add(get(board, "health").get("last_backup_at")) or len(seen) > 2)
+
+
+def events_and_chart(board: EmulatedBoard) -> object:
+    with board.connect() as store:
+        events = [(each.event_id, each.data) for each in store.streams.read("freezer")]
+        assert len(events) == 40
+        return events, store.series("freezer", "t", every="1d").points
+
+
+def test_a_new_card_gets_all_that_a_dead_one_recorded(image: Path, tmp_path: Path, figure) -> None:
+    started_s, usb = time.monotonic(), UsbPorts()
+    old, new = flashed(image, tmp_path / "old"), flashed(image, tmp_path / "new")
+    stick, clone = tmp_path / "stick.img", tmp_path / "clone.img"
+    run("mkfs.vfat", "-C", stick, 65536)
+    old.power_on(virt_arguments(old.card, 1, old.ports) + usb.arguments)
+    new.power_on()  # at the same time, because booting is slow
+    with old.machine, new.machine:
+        old.expect("READY")
+        until(lambda: "agent" in old.ssh("ls /run/shoal").split())
+        usb.plug(stick)
+        (disk,) = until(lambda: [each for each in get(old, "device/disk")["disks"] if each["file_system"]])
+        assert "is in use" in old.shoal("device", "disk", "--approve", disk["id"])
+        old.shoal("alarm", "set", "thawing", "value", "--stream", "freezer", "--field", "t", "--above", 5)
+        record(old)
+
+        usb.pull(stick)
+        until(lambda: "USB disk is missing" in str(get(old, "health")))
+        shutil.copy(stick, clone)
+        run("mdel", "-i", clone, "::shoal-key")
+        untouched = clone.read_bytes()
+        usb.plug(clone, serial=stick.stem)
+        until(lambda: "lacks this board's key" in get(old, "device/disk")["problem"])
+        usb.plug(stick)
+        record(old)
+        recorded = events_and_chart(old)
+        old.machine.cut_power()
+        old.card.unlink()
+        assert clone.read_bytes() == untouched
+
+        run("mcopy", "-s", "-i", stick, "::shoal/backups", tmp_path)
+        new.expect("READY")
+        new.shoal("restore", tmp_path / "backups", input="y\n")
+        assert events_and_chart(new) == recorded
+        assert "thawing" in new.shoal("alarm", "list")
+    figure(f"a card is backed up, dies and is replaced: {time.monotonic() - started_s:.0f} s")
