@@ -78,7 +78,7 @@ def test_the_verification_says_how_far_it_is(data: Path) -> None:
 
 def test_wrong_arguments_are_explained_and_change_nothing(data: Path, original: Path) -> None:
     before, backup = contents(data), data.with_name("cut.shoal")
-    backup.write_bytes((original / "monday.shoal").read_bytes()[:-100])
+    backup.write_bytes((original / "monday.shoal").read_bytes()[:30])
     assert "without this file" in salvage(data, "--backup", backup, code=2).stderr
     shutil.rmtree(data.with_name("new"))  # it holds only the mark that keeps nodes out
     assert "holds no data" in salvage(data.with_name("typo"), code=4).stderr

@@ -24,7 +24,7 @@ PASTS = 4
 """These are stopped and killed nodes, each with and without shared tokens."""
 MAY_EXCUSE = 16
 """The limit on `Case.excused` for drawn damage. Examine a case that needs more, and list it with the rare ones."""
-EXCUSED = {2021: 4, 31048: 4, 41565: 3, 107010: 272}
+EXCUSED = {2021: 4, 31048: 4, 41565: 3}
 """The limits of the rare cases, by seed. The others get no excuse."""
 Aged = Callable[[int], tuple[Past, Oracle]]
 
@@ -100,12 +100,8 @@ def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("emptied", "miscounted", "kept"), [(2, False, True), (2, True, False), (3, False, False)]
-)
-def test_counted_rows_outweigh_two_empty_indexes_but_not_three(
-    aged: Aged, home: Path, emptied: int, miscounted: bool, kept: bool
-) -> None:
+@pytest.mark.parametrize("emptied", [2, 3])
+def test_events_that_empty_indexes_deny_are_exported(aged: Aged, home: Path, emptied: int) -> None:
     past, oracle = aged(85002)
     (name,) = (name for name in past.files if "second" in name and name.endswith(".db"))
     blocks, data = state_of(past.files[name], b"").blocks, bytearray(past.files[name])
@@ -115,19 +111,5 @@ def test_counted_rows_outweigh_two_empty_indexes_but_not_three(
         page = data[empty * BLOCK : (empty + 1) * BLOCK] if count < emptied else bytes(BLOCK)
         data[block * BLOCK : (block + 1) * BLOCK] = page
     files = {**past.files, name: bytes(data)}
-    hits = oracle.hits(files)
-    if miscounted:  # The count of a type follows its name.
-        (_, kind, events), [(start, _)] = state_of(past.files[name], b"").rows["type"][0]
-        data[data.index(kind.encode() + bytes([events]), start) + len(kind)] -= 1
-        files[name] = bytes(data)
-    assert (
-        faults_of(
-            Case(past, Harm(files, stale={name}), hits, 0),
-            home / "replaced",
-            may_excuse=0 if kept else len(past.stores["second"].events),
-        )
-        == []
-    )
-    # Unless it is told of the replaced pages, the check accepts no loss, and so shows whether there is one.
-    faults = faults_of(Case(past, Harm(files), hits, 0), home / "strict")
-    assert any("lost, although not hit" in fault for fault in faults) != kept
+    assert faults_of(Case(past, Harm(files, stale={name}), oracle.hits(files), 0), home) == []
+    assert (home / "new" / "unplaced-second.jsonl").exists()

@@ -14,7 +14,7 @@ import msgspec
 
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.salvage.digests import resembles
-from shoal.salvage.evidence import Candidate, Source
+from shoal.salvage.evidence import Candidate
 from shoal.storage.tables.hash_chain import GENESIS, link
 from shoal.types import LOST_MARK
 
@@ -83,9 +83,6 @@ def _step(
     hoped: Tips = {}
     for row, event_type in copies:
         pick = Pick(row.position, row.version, row.number, verified=True)
-        if row.source == Source.BACKUP and row.chain is not None:  # the backup's own digest covers it
-            good.append((row, pick))
-            proven[row.chain] = None
         for previous, hope in tips.items() if event_type is not None else ():
             fields = row.hashed(name, event_type or "")
             computed = link(previous, fields, bool(row.own_id), row.reading, row.occurred_us)
@@ -121,6 +118,8 @@ def _is_plausible(row: Candidate) -> bool:
             if payload is not None and media_type is None:
                 _decode_json(payload.decode())
     except ValueError:
+        return False
+    if isinstance(row.event_id, bytes) and len(row.event_id) != 16:
         return False
     times = (row.epoch_us, row.occurred_us or row.epoch_us)
     return row.position > 0 and row.version >= 0 and all(_FIRST_US <= each <= _LAST_US for each in times)

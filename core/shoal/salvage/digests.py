@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import sha256
 from typing import Any, Final
 
@@ -24,17 +24,25 @@ def resembles(computed: bytes, stored: bytes | None) -> bool:
 def mended(fields: Sequence[Any], digest: bytes) -> Sequence[Any] | None:
     """Return the fields from which `row_digest` computed `digest`, or None if more than one bit of them is wrong."""
     try:
-        encoded = bytearray(msgspec.msgpack.encode(fields))
+        encoded = msgspec.msgpack.encode(fields)
     except UnicodeEncodeError:
         return None
     if resembles(sha256(encoded).digest(), digest):
         return fields
-    for bit in range(8 * len(encoded) if len(encoded) <= MENDED_BYTES else 0):
-        encoded[bit // 8] ^= 1 << bit % 8
-        if sha256(encoded).digest()[:16] == digest:
-            return tuple(msgspec.msgpack.decode(encoded))
-        encoded[bit // 8] ^= 1 << bit % 8
+    for each in flips(encoded) if len(encoded) <= MENDED_BYTES else ():
+        if sha256(each).digest()[:16] == digest:
+            return tuple(msgspec.msgpack.decode(each))
     return None
+
+
+def flips(content: bytes) -> Iterator[bytearray]:
+    """Yield the content with each of its bits flipped in turn. The same buffer is used again."""
+    changed = bytearray(content)
+    for at, byte in enumerate(content):
+        for bit in range(8):
+            changed[at] = byte ^ 1 << bit
+            yield changed
+        changed[at] = byte
 
 
 def checked_meta(rows: Iterable[Sequence[Any]]) -> dict[str, Any] | None:

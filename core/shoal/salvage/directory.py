@@ -24,7 +24,7 @@ from shoal.model.machine.feature_levels import require_supported
 from shoal.model.machine.shared_tokens import change, decode_shared
 from shoal.raft.log import Configuration, Kind, feature_level_of
 from shoal.salvage.digests import checked_meta
-from shoal.salvage.journal_records import read_journal
+from shoal.salvage.journal_records import JournalRecords, read_journal
 from shoal.salvage.sources import Opener, read_around_errors
 from shoal.salvage.sqlite_pages import Found, open_database
 from shoal.storage.disk.files import RealFiles
@@ -86,7 +86,7 @@ class DamagedDirectory:
         self.path = config.data_dir
         self.opener = opener
         self._layout = layout_of(config)
-        if not self._layout.root.is_dir() and not (self.path / "journal").is_dir():
+        if not self.path.is_dir():
             raise ConfigError("data_dir", f"{self.path} holds no store; pass the node's data directory")
         self.journal = read_journal(self.path / "journal", opener=opener)
         self._generation = _generation_in_use(self._layout, opener)
@@ -106,6 +106,15 @@ class DamagedDirectory:
         self._levels: dict[int, int] = {}
         self.vanished: list[str] = []
         """After `stores`, those that only an outdated catalogue knows."""
+        self.is_replaced = False
+
+    def replace_by_backup(self, index: int, level: int, stores: dict[str, int]) -> None:
+        """Take the state of a backup in place of that of the directory, in which no store can be read."""
+        self.is_replaced, self.identity = True, None
+        self.catalog_index, self._listed = index, stores
+        self.configuration = Configuration(feature_level=level)
+        self.journal = JournalRecords([], self.opener)
+        self.journal.first_index, self.journal.last_index, self.journal.problems = index + 1, index, []
 
     def _configuration(self) -> Configuration:
         stored = (self.catalog or {}).get("configuration")
@@ -169,13 +178,16 @@ class DamagedDirectory:
         return max(earlier, default=self.configuration.feature_level)
 
     def stores(self) -> list[DamagedStore]:
-        """Return the stores that exist at the end of the log, and bring `shared_tokens` up to date. Call it once."""
+        """Return the stores that exist at the end of the log, and bring `shared_tokens` up to date."""
         files = sorted(self._store_files(), key=lambda each: each[1])
         after = 0 if self._listed is None else self.catalog_index
         # A file that the catalogue does not list was either dropped before its last commit, or created after that.
         later = [(name, index) for name, index in files if index > after]
         created = dict(self._listed or {})
-        self._levels = dict(self._levels_in_headers())
+        self._levels = (
+            {0: self.configuration.feature_level} if self.is_replaced else dict(self._levels_in_headers())
+        )
+        self.shared_tokens, self.vanished = decode_shared((self.catalog or {}).get(TOKENS)), []
         for record in self.journal.entries():
             while later and later[0][1] <= record.index:
                 created.update([later.pop(0)])

@@ -73,6 +73,10 @@ _SCRATCH: Final = """
     );
     CREATE TABLE run (before INTEGER, stream INTEGER, last INTEGER, first INTEGER, after INTEGER);
     CREATE INDEX run_by_end ON run (before);
+    CREATE TABLE theirs (kind, id, name, PRIMARY KEY (kind, id)) WITHOUT ROWID;
+    CREATE TABLE used_id (stream, event_id, PRIMARY KEY (stream, event_id)) WITHOUT ROWID;
+    CREATE TABLE unplaced (position INTEGER, digest BLOB, stream TEXT, fields BLOB, UNIQUE (digest, position));
+    CREATE INDEX unplaced_by_position ON unplaced (position);
     CREATE TABLE guess (position INTEGER PRIMARY KEY, stream INTEGER, version INTEGER)
 """
 """The tables of the scratch database.
@@ -89,6 +93,7 @@ _SCRATCH: Final = """
 - `kept` has the events of the new store. One without a candidate is lost, and gets a placeholder. It is
   `verified` if its position is known.
 - `stream` has the streams of the new store, whose rows begin at version `first`, chained to `chain`.
+- `theirs` has the names in one backup, `unplaced` the events of the export, and `used_id` reveals repeated ids.
 - `run` and `guess` serve to find positions for lost events.
 """
 COPIED: Final = {"snapshot": 2, "subscription": 1, "parked": 2, "removed": 2, "deleted_id": 2}
@@ -151,8 +156,6 @@ class Evidence:
         self.gaps: defaultdict[str, list[Gap]] = defaultdict(list)
         self.unlinked_pages: set[int] = set()
         """The pages of streams that are not known to be free, but that the seemingly whole table does not lead to."""
-        self.counted_events = 0
-        """The number of event rows, according to the table of types."""
         self.vacated: dict[str, int] = {}
         """The streams whose lost versions lack placeholders, each with the first version that the replay leaves."""
         try:
@@ -247,8 +250,6 @@ class Evidence:
             source = Source.FREE
             if tree == "stream":
                 self.unlinked_pages.add(item.page)
-        if tree == "type" and source is Source.TREE:
-            self.counted_events += item.values[2]
         if len(item.trees) > 1 and tree not in (
             "stream",
             "deletion",

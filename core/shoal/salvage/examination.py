@@ -10,9 +10,9 @@ from shoal.model.lost import LOST_STREAM
 from shoal.model.machine.commands import Append, AppendAndSave, SaveSnapshot
 from shoal.model.machine.feature_levels import CUTS
 from shoal.model.machine.machine import StoreState
-from shoal.salvage.backups import Backup, add_copied, add_names, add_rows, chain_of, shared_through
+from shoal.salvage.backups.rows import Backup, add_copied, add_names, add_rows, chain_of, shared_through
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
-from shoal.salvage.evidence import COPIED, ROLL_UP_TREES, Evidence, Source
+from shoal.salvage.evidence import COPIED, EVENT_TREES, ROLL_UP_TREES, Evidence, Source
 from shoal.salvage.gaps import Gaps
 from shoal.salvage.logged import Matcher, Reached, add_logged_names, commands_of
 from shoal.salvage.losses import Losses, listed
@@ -20,7 +20,7 @@ from shoal.salvage.names import Names
 from shoal.salvage.replay import Start
 from shoal.salvage.roll_ups.choice import RollUpChooser
 from shoal.salvage.roll_ups.copies import add_backed_up, add_logged
-from shoal.salvage.sqlite_pages import Found, open_database
+from shoal.salvage.sqlite_pages import Found, Gap, open_database
 from shoal.salvage.streams import Streams
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import CORRECTIONS, RECHAINED, STORE_MIGRATIONS
@@ -82,7 +82,11 @@ class Examination:
             self.evidence.read_removals(file)
         for _, _, command in commands_of(self._directory, self._store):
             saved = command.document if isinstance(command, AppendAndSave) else command
-            if isinstance(saved, SaveSnapshot) and _has_secrets(saved.stream_id):
+            if (
+                isinstance(saved, SaveSnapshot)
+                and _has_secrets(saved.stream_id)
+                and saved.metadata is not None
+            ):
                 fields = (saved.stream_id, saved.version, 0, saved.data, None, saved.metadata, None)
                 documents[fields[:2]] = fields
         self._add_backups(chain)
@@ -95,8 +99,21 @@ class Examination:
                 if own is not None and own[3] == row[3]:
                     whole = (*row[:5], *own[5:7])
                     self.evidence.add(table, Source.TREE, (*whole, row_digest(whole)))
-            self.evidence.add(table, source, row)
-        self._decide(chain[0].meta(self._store.name), None, level, current_backup=True)
+            if not self.evidence.add(table, source, row):
+                self.losses.report.dropped.append(f"A row of the table {table} is altered in the backup.")
+        newest, name = chain[0], self._store.name
+        if (
+            not newest.whole
+        ):  # Only a stream that still has its row in this backup is known not to be deleted.
+            for tree in (*EVENT_TREES, *COPIED, "stream", "deletion", "reclaim"):
+                self.evidence.gaps[tree].append(Gap(tree, 0, None, None, "the backup is damaged"))
+            for table, row in newest.rows(name, "stream"):
+                self.evidence.add(table, Source.TREE, row)
+            self.losses.report.dropped.append(
+                "Snapshots, subscriptions, alarms, policies or roll-ups may be lost, because the backup is damaged."
+            )
+        meta = newest.meta(name) or {"applied_index": newest.index, "position": newest.stores[self._key]}
+        self._decide(meta, None, level, current_backup=newest.whole)
         self._choose_roll_ups(chain, current=True)
 
     def of_file(self, backups: Sequence[Backup], level: int, progress: Callable[[int, int], None]) -> None:
@@ -124,7 +141,7 @@ class Examination:
         self._add_backups(earlier, [each for each in backups if each not in earlier])
         reached = Matcher(evidence, self.names).match(self._directory, store)
         newest, meta = next(iter(earlier), None), store.meta
-        current = newest is not None and newest.index == file_index
+        current = newest is not None and newest.whole and newest.index == file_index
         current &= not self._directory.precedes_journal(file_index)
         if newest is not None and (left_out := add_copied(evidence, newest, store.name, current=current)):
             self.losses.report.dropped.append(
@@ -199,8 +216,7 @@ class Examination:
             add_names(evidence, backup, self._store.name, heads=backup in earlier)
         self.names.resolve()
         for backup, position in through.items():
-            total = max(store.after for store in backup.file.foot.stores if store.key == self._key)
-            tick = self._step(f"reading {backup.file.path.name}", total)
+            tick = self._step(f"reading {backup.file.path.name}", backup.stores[self._key])
             add_rows(evidence, self.names, backup, self._key, position, tick)
         if WITHHELD in meta or not meta:
             evidence.execute(

@@ -14,6 +14,7 @@ import msgspec
 from shoal.accel.hash import xxh3_64
 from shoal.raft.log import Configuration, Kind
 from shoal.salvage.sources import BLOCK_BYTES, Opener, open_source, read_around_errors
+from shoal.storage.backups.round_file import readable_records
 from shoal.storage.journal.segment import (
     HEADER_BYTES,
     HEADER_LEAD,
@@ -81,10 +82,42 @@ class JournalRecords:
             self.end_may_be_lost = not segment.ends_cleanly
             checksum, sequence = segment.records[-1].checksum if segment.records else None, int(path.stem)
         self.first_index = self.first_index or 1
+        self.missing = self._gaps()
+        self.problems += [f"entries {gap.start} to {gap.stop - 1} cannot be read" for gap in self.missing]
+        self.last_from_rounds = 0
+
+    def _gaps(self) -> list[range]:
         starts = [run.indexes.start for run in self._runs] + [self.last_index + 1]
         stops = [self.first_index] + [run.indexes.stop for run in self._runs]
-        self.missing = [range(stop, start) for stop, start in zip(stops, starts, strict=True) if stop < start]
-        self.problems += [f"entries {gap.start} to {gap.stop - 1} cannot be read" for gap in self.missing]
+        return [range(stop, start) for stop, start in zip(stops, starts, strict=True) if stop < start]
+
+    def add_rounds(self, paths: list[Path], after: int) -> None:
+        """Take the entries after `after` that the journal lacks from rounds, which omit tokens and secrets."""
+        for path in paths:
+            indexes = [each.index for each in self._records_in(path) if each.index > after]
+            near = [r.indexes for r in self._runs if indexes and r.indexes.stop > indexes[0]]
+            for index in indexes:
+                if not any(index in each for each in near):
+                    self._extend(path, index)
+                    self.last_from_rounds = max(self.last_from_rounds, index)
+        if self.last_from_rounds:
+            self._runs.sort(key=lambda run: run.indexes.start)
+            self.first_index = min(self.first_index, self._runs[0].indexes.start)
+            self.last_index = max(self.last_index, self.last_from_rounds)
+            self.missing = self._gaps()
+
+    def _records_in(self, path: Path) -> list[Record]:
+        if path.name.endswith(SUFFIX):
+            return live_entries(_read_segment(path, self._opener).records)
+        with open_source(path) as source:
+            return list(readable_records(read_around_errors(source, 0, _MOST_SEGMENT_BYTES)[0]))
+
+    def _extend(self, path: Path, index: int) -> None:
+        last = self._runs[-1] if self._runs else None
+        if last and last.path is path and last.indexes.stop == index:
+            last.indexes = range(last.indexes.start, index + 1)
+        else:
+            self._runs.append(_Run(path, range(index, index + 1)))
 
     def entries(self, after: int = 0) -> Iterator[Record]:
         """Yield the readable entries after index `after` in order, without those that a later record replaced.
@@ -95,7 +128,7 @@ class JournalRecords:
         for run in self._runs:
             if run.indexes.stop > after + 1:
                 if run.path != path:
-                    path, records = run.path, live_entries(_read_segment(run.path, self._opener).records)
+                    path, records = run.path, self._records_in(run.path)
                 yield from (each for each in records if each.index > after and each.index in run.indexes)
 
     def _begin_segment(self, head: SegmentHead, *, follows: bool) -> None:
@@ -117,11 +150,7 @@ class JournalRecords:
         for record in live_entries(records):
             self._forget_from(record.index)
             self.last_index = record.index
-            last = self._runs[-1] if self._runs else None
-            if last and last.path is path and last.indexes.stop == record.index:
-                last.indexes = range(last.indexes.start, record.index + 1)
-            else:
-                self._runs.append(_Run(path, range(record.index, record.index + 1)))
+            self._extend(path, record.index)
             if record.kind is Kind.CONFIGURATION:
                 self.configuration = msgspec.msgpack.decode(record.payload, type=Configuration)
 

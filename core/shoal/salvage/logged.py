@@ -27,7 +27,7 @@ class Reached(NamedTuple):
     position: int
 
 
-class _Logged(NamedTuple):
+class Logged(NamedTuple):
     """An event in the journal. `earliest_us` is the least timestamp it can have got, which is usually the real one."""
 
     entry: int
@@ -50,12 +50,13 @@ def commands_of(directory: DamagedDirectory, store: DamagedStore) -> Iterator[tu
 
 def add_logged_names(evidence: Evidence, directory: DamagedDirectory, store: DamagedStore) -> None:
     """Offer the names in the journal to the ids whose names are lost."""
-    for logged in _events(directory, store):
+    for logged in logged_events(directory, store):
         evidence.claim("stream", 0, logged.stream_id, "journal")
         evidence.claim("type", 0, logged.event.event_type, "journal")
 
 
-def _events(directory: DamagedDirectory, store: DamagedStore) -> Iterator[_Logged]:
+def logged_events(directory: DamagedDirectory, store: DamagedStore) -> Iterator[Logged]:
+    """Yield the events of all readable appends."""
     saved_us = 0
     for number, (index, proposal, command) in enumerate(commands_of(directory, store)):
         if isinstance(command, SaveSnapshot):
@@ -63,7 +64,7 @@ def _events(directory: DamagedDirectory, store: DamagedStore) -> Iterator[_Logge
         earliest_us = max(saved_us + 1, proposal.clock_us)
         for write in command.writes if isinstance(command, Append) else ():
             for event in write.events:
-                yield _Logged(index, number, write.stream_id, event, earliest_us, proposal.reading_us)
+                yield Logged(index, number, write.stream_id, event, earliest_us, proposal.reading_us)
 
 
 class Matcher:
@@ -83,9 +84,9 @@ class Matcher:
             (Source.ORPHAN,),
         )
         reached: Reached | None = None
-        waiting: list[_Logged] = []
+        waiting: list[Logged] = []
         stated = int((store.meta or {}).get("position", 0))
-        for logged in _events(directory, store):
+        for logged in logged_events(directory, store):
             position = self._position_of(logged)
             if position is not None and logged.entry > store.applied_index and position <= stated:
                 continue  # a retry
@@ -101,7 +102,7 @@ class Matcher:
             return None
         return Reached(reached.entry, reached.position + sum(each.entry == reached.entry for each in waiting))
 
-    def _position_of(self, logged: _Logged) -> int | None:
+    def _position_of(self, logged: Logged) -> int | None:
         """Return where the event was stored, None if that is unknown, or 0 if another append stored its id."""
         stream = self._names.id_of(logged.stream_id)
         sql = "SELECT position FROM by_id WHERE event_id = ? AND stream = ?"
@@ -116,13 +117,13 @@ class Matcher:
         )
         return next((each for each in positions if self._evidence.one(confirmed, each)), None)
 
-    def _fill(self, waiting: list[_Logged], reached: Reached | None, end: int) -> None:
+    def _fill(self, waiting: list[Logged], reached: Reached | None, end: int) -> None:
         """Give the positions before `end` to the events that left no trace, unless some of those were refused."""
         if reached is None or reached.position + len(waiting) + 1 == end:
             for position, logged in enumerate(waiting, end - len(waiting)):
                 self._add(logged, position)
 
-    def _add(self, logged: _Logged, position: int) -> None:
+    def _add(self, logged: Logged, position: int) -> None:
         evidence, event, stream = self._evidence, logged.event, self._names.id_of(logged.stream_id)
         if logged.command != self._command:
             sql = "SELECT epoch_us FROM candidate WHERE position = ? ORDER BY source DESC"

@@ -51,6 +51,11 @@ class Losses:
         """Whether nothing has been recorded."""
         return self.report.complete and not (self._lost or self._unverified or self._doubted)
 
+    @property
+    def has_gaps(self) -> bool:
+        """Whether an event is lost."""
+        return bool(self._lost or self.report.lost_positions)
+
     def finish(self, first_readable: Callable[[str], int]) -> StoreReport:
         """Return the report, without the events that the journal has deleted since. Call it once."""
         report = self.report

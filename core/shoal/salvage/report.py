@@ -56,6 +56,10 @@ class StoreReport(msgspec.Struct):
     """The numbers of snapshots, subscriptions, policies and so on that were kept, by their plural noun."""
     dropped: list[str] = []
     """Sentences that name what was lost apart from events, such as a snapshot or a subscription."""
+    export: str | None = None
+    """The name of the file in the new directory with the events that could not be placed. Some may be deleted ones."""
+    exported: int = 0
+    """The number of events in that file."""
 
     @property
     def lost_events(self) -> int:
@@ -65,7 +69,9 @@ class StoreReport(msgspec.Struct):
     @property
     def complete(self) -> bool:
         """Whether the store is certain to have lost nothing."""
-        return not (self.lost or self.lost_positions or self.unverified or self.unknown or self.dropped)
+        return not (
+            self.lost or self.lost_positions or self.unverified or self.unknown or self.dropped or self.export
+        )
 
 
 class Report(msgspec.Struct):

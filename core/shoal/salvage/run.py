@@ -19,13 +19,15 @@ from shoal.node.replacement import require_replaceable
 from shoal.node.restore import begin_restoring, claiming, make_journal
 from shoal.raft.history import history_id
 from shoal.raft.log import Configuration
-from shoal.salvage.backups import Backup, recognise
+from shoal.salvage.backups.given import open_backups
+from shoal.salvage.backups.rows import Backup, recognise, stand_in
 from shoal.salvage.directory import DamagedDirectory, DamagedStore, Role
 from shoal.salvage.losses import listed
 from shoal.salvage.report import Report, StoreReport
 from shoal.salvage.small_files import carry_files, carry_tokens
 from shoal.salvage.sources import Opener, open_source
 from shoal.salvage.stores import CACHE_BYTES, Progress, StoreSalvage
+from shoal.salvage.unplaced import EXPORT
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.free_space import is_disk_full
@@ -38,6 +40,7 @@ from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import (
     CATALOG_MIGRATIONS,
     RECHAINED,
+    RESTORED_FROM,
     SALVAGED,
     SCHEMAS,
     STORE_MIGRATIONS,
@@ -48,6 +51,7 @@ from shoal.storage.transfer.chunk_format import TransferState
 from shoal.storage.verify import Verification, verify_file
 from shoal.system.node_files import LOCK_FILE
 from shoal.system.ownership import make_directory_like
+from shoal.types import MAX_VERSION
 
 __all__ = ["Progress", "Role", "mark_incomplete", "role_of", "salvage"]
 
@@ -91,7 +95,7 @@ def mark_incomplete(damaged: Config, target: Config, files: Files) -> None:
 def salvage(
     damaged: Config,
     target: Config,
-    backups: Sequence[BackupFile],
+    backups: Sequence[BackupFile | Path],
     dependencies: Dependencies,
     progress: Progress,
     *,
@@ -99,6 +103,7 @@ def salvage(
 ) -> Report:
     """Make a healthy data directory in the empty `target.data_dir` from what can be read in `damaged.data_dir`.
 
+    `backups` may be damaged files, and directories of backups. With them, the damaged directory may be empty.
     The damaged directory is never changed. No node starts on the target until it is complete, and an interrupted
     salvage can be repeated. Raises ConfigError for unusable directories, DataDirLocked if a node uses one of them,
     InvalidRequest for a backup of another store, DiskFull, and StorageError if nothing can be salvaged.
@@ -113,16 +118,8 @@ def salvage(
             raise StorageError(
                 f"{damaged.data_dir} belongs to a witness, which stores no events: remove the member and add it again"
             )
-        stores = directory.stores()
-        if not stores and not directory.knows_stores:
-            raise StorageError(
-                f"no store can be read in {damaged.data_dir}: restore a backup with `shoal restore`"
-            )
-        identity = directory.identity
-        history = None if identity is None else history_id(directory.configuration, identity.cluster_id, 0)
-        given = [Backup(file, history) for file in backups]
-        if history is None:
-            recognise(given, stores)
+        paths = [each if isinstance(each, Path) else each.path for each in backups]
+        stores, given, notes = _survey(directory, paths, progress)
         stack.enter_context(claiming(layout))
         stack.enter_context(_explaining(target.data_dir))
         begin_restoring(dependencies.files, layout)
@@ -133,7 +130,39 @@ def salvage(
             _clear(layout, dependencies.files)  # the target may be on the same disk, which must not stay full
             raise
         write_current(dependencies.files, layout.root, FIRST_GENERATION)
+        report.notes += notes
         return report
+
+
+def _survey(
+    directory: DamagedDirectory, paths: Sequence[Path], progress: Progress
+) -> tuple[list[DamagedStore], list[Backup], list[str]]:
+    """Return the stores, the backups and notes about them, and complete the journal from rounds."""
+    stores, identity = directory.stores(), directory.identity
+    history = None if identity is None else history_id(directory.configuration, identity.cluster_id, 0)
+    given, rounds, notes = open_backups(paths, history, progress)
+    if not stores and (identity is None or not directory.knows_stores):
+        if not given:
+            raise StorageError(f"no store can be read in {directory.path}: pass a full backup with --backup")
+        newest = stand_in(given)
+        directory.replace_by_backup(newest.index, newest.level, dict([*newest.stores]))
+    elif history is None:
+        recognise(given, stores)
+    own = [each for each in given if each.same_history]
+    after = min(directory.catalog_index, max((each.index for each in own if stores), default=MAX_VERSION))
+    for name, files in rounds.items():
+        if name == history or any(each.is_of(name) for each in own):
+            progress("reading the rounds", 0, 1)
+            directory.journal.add_rounds(files, after)
+    if directory.is_replaced or directory.journal.last_from_rounds:
+        stores = directory.stores()
+        notes.append("Backups hold no tokens, passwords or keys: set those again that are missing.")
+    if directory.role == "member":
+        notes.append(
+            "To form the cluster again, move the other members' data directories aside, and follow 'From one node "
+            "to three' in docs/operate/cluster.md with this result as the single node, and with new certificates."
+        )
+    return stores, given, notes
 
 
 def _fill(
@@ -168,7 +197,7 @@ def _fill(
     )
     if directory.journal.problems:
         report.notes.append(f"The journal is damaged: {listed(directory.journal.problems)}.")
-    if directory.catalog is None:
+    if directory.catalog is None and not directory.is_replaced:
         report.notes.append(
             "The catalogue is damaged, so the stores were found by their files and in the journal."
         )
@@ -177,7 +206,7 @@ def _fill(
     members = directory.configuration if own else Configuration()
     configuration = msgspec.structs.replace(members, feature_level=report.level)
     state = TransferState(index, _last_term(directory, stores), configuration, index, ())
-    meta: dict[str, bytes | int] = {}
+    meta: dict[str, bytes | int | str] = {}
     if writer.rechained or any(
         RECHAINED in (each or {}) for each in (directory.catalog, *(s.meta for s in stores))
     ):
@@ -193,6 +222,8 @@ def _fill(
         "configuration": msgspec.msgpack.encode(configuration),
         "configuration_index": index,
     }
+    if directory.is_replaced:
+        meta[RESTORED_FROM] = stand_in(backups).history
     if report.tokens == "kept" and directory.shared_tokens.index:
         meta[TOKENS] = encode_shared(directory.shared_tokens)
     _seal(layout.directory(FIRST_GENERATION) / CATALOG, identity, state, dependencies, meta, rows)
@@ -203,7 +234,9 @@ def _fill(
 def _level_of(directory: DamagedDirectory, stores: Sequence[DamagedStore]) -> int:
     """Return the feature level of the damaged directory. If the log does not say, the stores' schemas do."""
     stated = directory.configuration.feature_level
-    if directory.configuration.members and not directory.journal.problems:
+    if directory.journal.last_from_rounds:
+        stated = max(stated, directory.level_after(MAX_VERSION))
+    if directory.is_replaced or (directory.configuration.members and not directory.journal.problems):
         return stated
     schemas = [store.schema or 0 for store in stores]
     if not directory.configuration.members and not all(schemas):
@@ -228,7 +261,11 @@ def _unknown(directory: DamagedDirectory, reached: int) -> list[str]:
     """Return what may be lost outside any one store. `reached` is the last entry that a database or backup has."""
     found = []
     journal = directory.journal
-    if directory.end_may_be_lost or journal.last_index < reached:
+    if directory.is_replaced:
+        found.append(
+            "Only backups were read. Any appends and deletes after their last readable part are lost."
+        )
+    elif directory.end_may_be_lost or journal.last_index < reached:
         found.append(
             f"The end of the journal cannot be read. Any appends and deletes after entry "
             f"{max(reached, journal.last_index)} are lost."
@@ -256,7 +293,7 @@ def _seal(
     identity: Identity,
     state: TransferState,
     dependencies: Dependencies,
-    meta: Mapping[str, bytes | int],
+    meta: Mapping[str, bytes | int | str],
     stores: Sequence[tuple[str, int]] = (),
 ) -> None:
     """Durably mark a database with its node, feature level and last entry. `stores` is for the catalogue."""
@@ -325,6 +362,7 @@ def _clear(layout: DataLayout, files: Files) -> None:
     """Remove what an interrupted salvage or restore has left."""
     databases = [layout.directory(FIRST_GENERATION), *layout.other_directories]
     left = [path for each in databases for path in each.glob("*.db*")] + [*layout.data_dir.glob("*.json")]
+    left += layout.data_dir.glob(EXPORT.format("*"))
     for path in (*left, *databases[0].glob("*.scratch"), *layout.data_dir.glob("journal/*")):
         files.unlink(path)
     files.mkdir(databases[0])

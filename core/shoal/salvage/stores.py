@@ -15,14 +15,16 @@ import msgspec
 
 from shoal.model.encoding.names import COLLECTIONS, PRIVATE_PREFIX
 from shoal.model.machine.feature_levels import FIRST_LEVEL
-from shoal.salvage.backups import Backup, chain_of
+from shoal.salvage.backups.rows import Backup, chain_of
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
-from shoal.salvage.evidence import Evidence
+from shoal.salvage.evidence import Evidence, Source
 from shoal.salvage.examination import Examination, is_session
+from shoal.salvage.logged import logged_events
 from shoal.salvage.losses import Losses, listed
 from shoal.salvage.rebuild import Rebuilder
 from shoal.salvage.replay import Replayer
 from shoal.salvage.report import StoreReport
+from shoal.salvage.unplaced import EXPORT, Unplaced
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import make_directory
 from shoal.storage.disk.generation import FIRST_GENERATION, DataLayout
@@ -53,7 +55,7 @@ class StoreSalvage:
         progress: Progress,
     ) -> None:
         self._directory = directory
-        self._backups = sorted(backups, key=lambda each: each.index, reverse=True)
+        self._backups = sorted(backups, key=lambda each: (each.index, each.whole), reverse=True)
         self._layout = layout
         self._level = level
         self._dependencies = dependencies
@@ -84,7 +86,21 @@ class StoreSalvage:
             with self._open(store) as new:
                 self.rechained |= not losses.nothing or losses.report.from_backups > 0
                 self._count(new, losses.finish(partial(_first_readable, new)))
+                self._export(examination, losses, store, new)
         return losses
+
+    def _export(self, examination: Examination, losses: Losses, store: DamagedStore, new: StoreDb) -> None:
+        key, report = (store.name, store.created_index), losses.report
+        backups = [each for each in self._backups if key in each.stores]
+        ahead = any(each.same_history and each.stores[key] > new.state.position for each in backups)
+        if ahead or losses.has_gaps or report.unknown:
+            total = examination.evidence.one("SELECT 2 * count(*) FROM candidate")
+            unplaced = Unplaced(examination, new, self._step(f"exporting what {store.name} lacks", total))
+            unplaced.add_rows(backups, key)
+            unplaced.add_logged(logged_events(self._directory, store), losses)
+            report.exported = unplaced.write(self._layout.data_dir / EXPORT.format(store.name))
+            report.export = EXPORT.format(store.name) if report.exported else None
+            self._dependencies.files.sync_dir(self._layout.data_dir)
 
     def _open(self, store: DamagedStore) -> closing[StoreDb]:
         schema, vfs = SCHEMAS[self._level].store, self._dependencies.vfs
@@ -114,8 +130,13 @@ class StoreSalvage:
         directory, key = self._directory, (store.name, store.created_index)
         reached = max(store.applied_index, directory.catalog_index)
         ends_well = not directory.end_may_be_lost or store.meta is not None
-        backups = [each for each in self._backups if each.has(key)]
+        backups = [each for each in self._backups if key in each.stores]
         examination = self._begin(store, stack)
+        if directory.is_replaced:
+            if usable := [each for each in backups if each.same_history and each.index <= reached]:
+                usable.sort(key=lambda each: not (each.whole or each.has_heads))
+                examination.of_backups(usable, usable[0].level)
+            return examination
         if (
             ends_well
             and directory.covers(store.created_index - 1, reached)
@@ -134,7 +155,7 @@ class StoreSalvage:
             return examination
         if ends_well and directory.covers(store.created_index - 1, reached):
             return self._begin(store, stack)
-        for backup in (each for each in backups if each.same_history):
+        for backup in (each for each in backups if each.same_history and each.whole):
             continued = ends_well and directory.covers(backup.index, reached)
             newer = (
                 backup.index >= reached
@@ -144,8 +165,14 @@ class StoreSalvage:
             if (continued or (newer and reached >= store.created_index)) and (
                 chain := chain_of(backup, backups)
             ):
+                has_rows = examination.evidence.one(
+                    "SELECT 1 FROM candidate WHERE source != ?", Source.BACKUP
+                )
                 examination = self._begin(store, stack)
                 examination.of_backups(chain, min(self._level, directory.level_after(backup.index)))
+                if has_rows and examination.losses.has_gaps:  # The file may have what the backups lack.
+                    examination = self._begin(store, stack)
+                    examination.of_file(backups, level, self._throttled(f"reading {store.name}"))
                 break
         return examination
 

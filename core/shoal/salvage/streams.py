@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from functools import cached_property, lru_cache, partial
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -106,6 +106,19 @@ class Streams:
             if not (stream.tombstoned or self._current_backup):
                 self._rule_out_deletes(stream)
             self._store(stream)
+        self._drop_repeated_ids()
+
+    def _drop_repeated_ids(self) -> None:
+        """Keep one event for each id in a stream. An outdated page of the index lets a node store an id twice."""
+        sql = (
+            "SELECT k.position, k.stream, event_id FROM kept k CROSS JOIN candidate ON number = candidate "
+            "CROSS JOIN stream s ON s.id = k.stream WHERE k.version >= first AND verified = ? ORDER BY k.position"
+        )
+        for verified in (True, False):
+            for position, *key in self._execute(sql, (verified,)):
+                self._execute("INSERT OR IGNORE INTO used_id VALUES (?, ?)", key)
+                if not self._evidence.connection.changes():
+                    self._execute("UPDATE kept SET candidate = NULL WHERE position = ?", (position,))
 
     def _heads(self, name: str) -> list[_Head]:
         sql = "SELECT source, page, version, visible_from, tombstoned, chain FROM head WHERE name = ?"
@@ -286,28 +299,6 @@ class Streams:
         denying = [tree for tree, first in firsts.items() if first >= confirmed]
         return seen, confirmed, sum(map(self._evidence.is_readable, denying))
 
-    @cached_property
-    def _rows_add_up(self) -> bool:
-        """Whether the event table has as many rows as the table of types counts, and all that the indexes list.
-
-        Every removal lowers those counts, so an outdated page with deleted events makes the rows too many.
-        """
-        rows = self._one("SELECT count(*) FROM candidate WHERE source = ?", Source.TREE)
-        absent = "x WHERE NOT EXISTS (SELECT 1 FROM candidate WHERE position = x.position AND source = ?)"
-        return (
-            all(map(self._evidence.is_whole, ("event", "type", "deletion")))
-            and rows == self._evidence.counted_events
-            and not any(
-                self._one(f"SELECT 1 FROM {index} {absent}", Source.TREE)
-                for index in ("by_stream", "by_type")
-            )
-        )
-
-    def _is_counted(self, stream: _Stream, version: int) -> bool:
-        """Whether the event table has this version, and the table of types vouches for its rows."""
-        sql = "SELECT 1 FROM candidate WHERE stream = ? AND version = ? AND source = ?"
-        return bool(self._one(sql, stream.number, version, Source.TREE)) and self._rows_add_up
-
     def _rule_out_deletes(self, stream: _Stream) -> None:
         """Keep only the events that are known not to be deleted.
 
@@ -329,9 +320,6 @@ class Streams:
         seen, confirmed, denials = self._first_confirmed(stream)
         denied = denials > 1
         if stream.certain:
-            # The stream's row, the event table and the counts outweigh two indexes, but not all three.
-            if seen < confirmed and denials == 2 and not pending and self._is_counted(stream, seen):
-                confirmed = seen
             # Even a row that looks current may be outdated, so events that two readable trees deny are withheld.
             safe_from = confirmed if denied else first if witnesses else stream.visible_from
         elif pending or not self._records_deletes(stream):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -27,13 +28,13 @@ _LINE_PERCENT: Final = 10
 """The progress is shown in steps of this size, because each is a line of its own in a log file."""
 
 
-def backups_option(which: str) -> Callable[[Command], Command]:
+def backups_option(which: str, *, directories: bool = False) -> Callable[[Command], Command]:
     """Return the option --backup. `which` says which backups the command takes."""
     return click.option(
         "--backup",
         "backups",
         multiple=True,
-        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        type=click.Path(exists=True, dir_okay=directories, path_type=Path),
         metavar="FILE",
         help=f"A backup {which}, to fill the gaps from. May be repeated.",
     )
@@ -81,10 +82,15 @@ def showing_progress(*, quiet: bool) -> Iterator[Progress]:
         yield progress
 
 
-def report_lines(report: Report, *, without_tokens: str) -> Iterator[str]:
+def report_lines(report: Report, *, without_tokens: str, directory: Path = Path()) -> Iterator[str]:
     """Yield the report as lines for people. `without_tokens` says what to do if the tokens were dropped."""
     for store in report.stores:
         yield from _store_lines(store)
+        if store.export:
+            path = visible(shlex.quote(str(directory / store.export)))
+            yield f"  exported: {_events(store.exported)} that could be read but not placed, in {path}"
+            yield "  Warning: that file may hold deleted events, and ones that were refused or are altered."
+            yield f"  Read it. To append it to the running node: shoal import {path} --store {visible(store.name)}"
     for sentence in report.unknown:
         yield f"Cannot be known: {sentence}"
     yield from report.notes
@@ -110,7 +116,8 @@ def _verdict(report: Report) -> str:
     if report.complete:
         return "Nothing was lost."
     if lost := sum(store.lost_events for store in report.stores):
-        return f"Lost in all: {_events(lost)}."
+        exported = sum(store.exported for store in report.stores)
+        return f"Lost in all: {_events(lost)}." + (f" Exported: {_events(exported)}." if exported else "")
     return "No event is known to be lost, but the result may be incomplete, as listed above."
 
 

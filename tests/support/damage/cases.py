@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from io import BytesIO
 from pathlib import Path
 from random import Random
 
@@ -18,6 +19,7 @@ from shoal.salvage.report import Report, StoreReport, Versions
 from shoal.salvage.run import salvage
 from shoal.security.tokens import TokenFile
 from shoal.storage.verify import verify
+from shoal.store.transfer.export_file import Reader
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, Event, NewEvent
 from tests.support.damage.contents import Contents, contents_of
@@ -91,7 +93,7 @@ async def _node_faults(case: Case, report: Report, target: Path, dependencies: D
         faults = []
         for listed in report.stores:
             if listed.name in past.stores:
-                judge = _StoreJudge(case, report, listed, stores[listed.name])
+                judge = _StoreJudge(case, report, listed, stores[listed.name], exported_by(listed, target))
                 faults += [f"{listed.name}: {fault}" for fault in judge.faults()]
             # In an outdated catalogue, a dropped store looks like one that has lost its file.
             elif listed.events or listed.complete or not case.hits.catalog.rows:
@@ -117,6 +119,11 @@ async def _node_faults(case: Case, report: Report, target: Path, dependencies: D
         if (await main.streams.read("afterwards"))[0].position <= before.head:
             faults.append("a new event reuses a position")
     return faults
+
+
+def exported_by(listed: StoreReport, target: Path) -> list[Event]:
+    """Return the events in the export that the report names."""
+    return list(Reader(BytesIO((target / listed.export).read_bytes()))) if listed.export else []
 
 
 def _token_faults(case: Case, report: Report, file: TokenFile) -> Iterator[str]:
@@ -154,7 +161,10 @@ def _key(event: Event) -> tuple[str, int]:
 class _StoreJudge:
     """Compares one salvaged store with its past and with the report."""
 
-    def __init__(self, case: Case, report: Report, listed: StoreReport, now: Contents) -> None:
+    def __init__(
+        self, case: Case, report: Report, listed: StoreReport, now: Contents, exported: list[Event]
+    ) -> None:
+        self.exported = {(key, each.data_raw) for each in exported for key in (each.id_raw, each.position)}
         self.case, self.report, self.listed, self.now = case, report, listed, now
         self.truth, self.lives = case.past.stores[listed.name], case.past.lives[listed.name]
         self.hits = case.hits.stores[listed.name]
@@ -198,8 +208,8 @@ class _StoreJudge:
         return bool(trees & {"reclaim", "stream_size"}) or len(trees & _EVENT_TREES) > 2
 
     def _indexes_deny(self, life: Life) -> bool:
-        """Whether replaced pages of all three indexes look like a delete, and the report names the stream."""
-        all_hit = self.stale and self.hits.trees >= _EVENT_TREES - {"event"}
+        """Whether replaced pages of two trees look like a delete, and the report names the stream."""
+        all_hit = self.stale and len(self.hits.trees & _EVENT_TREES) > 1
         return all_hit and self._is_named(life.event, _WITHHELD) and _key(life.event) in self.lost
 
     def _is_named(self, event: Event, sentence: str) -> bool:
@@ -225,7 +235,7 @@ class _StoreJudge:
     def _may_be_withheld(self, life: Life) -> bool:
         # An outdated page casts doubt on all its streams.
         outdated = self.stale and self.hits.streams and self.in_doubt and self._may_hide_a_delete()
-        return (outdated or self._indexes_deny(life)) and self._excuse(life.event.position)
+        return bool(outdated or self._indexes_deny(life))
 
     def _may_be_lost(self, life: Life) -> bool:
         if life.born > self.case.backup_index:
@@ -241,6 +251,10 @@ class _StoreJudge:
                 "a backup has it" if life.born <= self.case.backup_index else "not hit"
             )
         position = life.event.position
+        in_file = life.born <= self.hits.applied_index and position not in self.hits.positions
+        exported = any((key, life.event.data_raw) in self.exported for key in (position, life.event.id_raw))
+        if (in_file or life.born <= self.case.backup_index) and not exported:
+            yield "readable, but neither in the store nor in the export"
         there = self.now.events.get(position)
         if (there is not None and there.lost) or (
             _key(life.event) in self.estimated and self._excuse(position)

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from shoal.model.machine.commands import DeleteStream, RemoveRollUps, RollUpAndCut
-from shoal.salvage.backups import Backup, chain_of
+from shoal.salvage.backups.rows import Backup, chain_of
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import Evidence, Source
 from shoal.salvage.logged import commands_of

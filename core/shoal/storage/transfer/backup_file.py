@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import base64
 import os
+import shlex
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import sha256
@@ -251,6 +252,12 @@ class BackupFile:
             f"{self.path} is damaged, or was not copied completely: its content does not match its digest. "
             "Use another copy of it"
         )
+
+
+def salvage_remedy(paths: Sequence[Path]) -> str:
+    """Return the sentence that says how to get the data out of damaged backups."""
+    options = " ".join(f"--backup {shlex.quote(str(path))}" for path in paths)
+    return f"To save what is left, run `mkdir -p empty && shoal salvage --data-dir empty --to salvaged {options}`"
 
 
 def require_chain(files: Sequence[BackupFile]) -> None:

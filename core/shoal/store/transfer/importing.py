@@ -229,7 +229,7 @@ class Import:
 
     async def _append(self, batch: Mapping[str, list[Event]], deletion: int | None = None) -> None:
         writes = [
-            StreamWrite(name, ANY_VERSION, [*map(_new, events)], deletion) for name, events in batch.items()
+            StreamWrite(name, ANY_VERSION, [*map(as_new, events)], deletion) for name, events in batch.items()
         ]
         self.in_flight = True
         try:
@@ -248,7 +248,9 @@ class Import:
         known = count if result.duplicate else result.skipped
         self.stored += count - known
         for appended in result.results if known else ():
-            await self.duplicates.add(self._store.streams, appended, [*map(_new, batch[appended.stream_id])])
+            await self.duplicates.add(
+                self._store.streams, appended, [*map(as_new, batch[appended.stream_id])]
+            )
 
     async def _without_known(self, events: list[Event], error: EventIdReused) -> list[Event]:
         """Return those of `events` that are not stored yet, by comparing them with one page of their stream.
@@ -281,7 +283,7 @@ class Import:
         """
         count = len(events)
         while count:
-            timed = [*map(_new, events[:count])]
+            timed = [*map(as_new, events[:count])]
             for sent in ([replace(event, occurred_at=None) for event in timed], timed):
                 with suppress(EventIdReused, WrongExpectedVersion):
                     result = await self._store.streams.append(
@@ -366,7 +368,8 @@ def _why_not_continued(last: Event, first: Event, held: int | None, recreated_fr
     return None
 
 
-def _new(event: Event) -> NewEvent:
+def as_new(event: Event) -> NewEvent:
+    """Return what an import appends for an event."""
     return NewEvent(
         event.event_type,
         event.data_raw,

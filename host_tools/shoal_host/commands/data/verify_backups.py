@@ -18,7 +18,7 @@ from shoal.storage.backups.round_file import decode_round
 from shoal.storage.backups.selection import flaw_of, open_files, select
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.tables.verify_store import Verification
-from shoal.storage.transfer.backup_file import BackupFile, LaterFormat, require_chain
+from shoal.storage.transfer.backup_file import BackupFile, LaterFormat, require_chain, salvage_remedy
 from shoal.storage.transfer.chunk_format import ChunkReader, Manifest
 from shoal.storage.transfer.importer import is_supported
 from shoal.storage.transfer.verify_backups import verify_backups
@@ -38,6 +38,8 @@ def report_on_backups(paths: Sequence[Path], *, as_json: bool) -> None:
         backups = [backup for path in paths if (backup := _opened(path, work, found))]
         while found.ok and (base := _base_of(backups[0], paths, work, found)):
             backups.insert(0, base)
+    bases = [each.path.parent / Path(each.head.base_name).name for each in backups]
+    bases = [each for each in bases if each.is_file()]
     if found.ok:
         paths, found = [backup.path for backup in backups], _verified(backups)
     counts = {name: getattr(found, name) for name in _COUNTED}
@@ -54,6 +56,7 @@ def report_on_backups(paths: Sequence[Path], *, as_json: bool) -> None:
             click.echo(
                 "the backup is damaged: use another copy, or verify the node and make a new full backup"
             )
+            click.echo(one_line(salvage_remedy([*dict.fromkeys([*bases, *paths])])))
 
 
 def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool) -> None:
@@ -71,7 +74,10 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
             backups, rounds = open_files(chosen.paths, work.advance)
             made_at = timestamp(chosen.made_us)
         appended = sum(map(_appended, rounds))
-    verdict = "the backup is damaged: use another copy, or move the damaged files away and back up again"
+    verdict = (
+        "the backup is damaged: use another copy, or move the damaged files away and back up again. "
+        + one_line(salvage_remedy([directory]))
+    )
     if backups:
         found.merge(content := _verified(backups))
         if content.ok and chosen.is_latest:

@@ -3,25 +3,53 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
+
+import msgspec
 
 from shoal.errors import InvalidRequest, StorageError
 from shoal.model.encoding.names import PRIVATE_PREFIX
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.salvage.backups.reading import Chunks
+from shoal.salvage.digests import mended, resembles
 from shoal.salvage.directory import DamagedStore
 from shoal.salvage.evidence import COPIED, Evidence, Source
 from shoal.salvage.names import Names
-from shoal.storage.transfer.backup_file import BackupFile
-from shoal.storage.transfer.chunk_format import ChunkReader, Events, Manifest, Rows
+from shoal.storage.tables.event_row import EventRow
+from shoal.storage.transfer.chunk_format import Events, Manifest, Rows, TransferState
 from shoal.storage.transfer.importer import is_supported
 from shoal.types import LOST_MARK, MAX_VERSION
 
 _CHAIN_COLUMN = 13
+_THEIRS = "SELECT name FROM theirs WHERE kind = ? AND id = ?"
 _DISPLACED = (
     f"SELECT 1 FROM candidate WHERE position = ?1 AND metadata_type = '{LOST_MARK}' AND (stream, version) != (?2, ?3) "
     "UNION ALL SELECT 1 FROM by_stream x WHERE stream = ?2 AND version = ?3 AND position != ?1 "
     "AND EXISTS (SELECT 1 FROM candidate WHERE position = x.position AND stream = ?2 AND version = ?3)"
 )
 """Finds what an earlier salvage has put at an event's position or version, but not at both."""
+
+
+_SHAPES: dict[str, Any] = {
+    "stream": tuple[int, str, int, int, int, bytes, bytes],
+    "type": tuple[int, str, int],
+}
+"""The tables that are read even in a damaged chunk, because digests or the hashes of events check their rows."""
+
+
+class _Event(EventRow[bytes], frozen=True, array_like=True, forbid_unknown_fields=True):
+    event_id: Any
+
+
+def _fits(row: Any, shape: Any) -> bool:
+    with suppress(msgspec.ValidationError):
+        msgspec.convert(row, shape, builtin_types=(bytes,))
+        return all(
+            each <= MAX_VERSION if isinstance(each, int) else isinstance(each, str | bytes | None)
+            for each in row
+        )
+    return False
 
 
 class Backup:
@@ -31,21 +59,37 @@ class Backup:
     last event that both have.
     """
 
-    def __init__(self, file: BackupFile, history: str | None) -> None:
-        manifest = ChunkReader().read(next(file.chunks()))
-        if not isinstance(manifest, Manifest) or not is_supported(manifest):
-            raise StorageError(
-                f"{file.path} was made by shoal {file.head.release}, whose database format this release cannot "
-                "read: install that release or a later one"
+    def __init__(self, file: Chunks, history: str | None, own: str = "") -> None:
+        self.file, self.history = file, own or file.head.history
+        self.index, self.level = 0, LATEST_LEVEL
+        self.whole, self.has_heads = True, False
+        self.stores: dict[tuple[str, int], int] = {}
+        """The last known position of each store, by its name and index of creation."""
+        for body, checked in file:
+            self.whole &= checked
+            if checked and isinstance(body, Manifest) and not is_supported(body):
+                raise StorageError(
+                    f"{file.path} was made by shoal {file.head.release}, whose database format this release cannot "
+                    "read: install that release or a later one"
+                )
+            if checked and isinstance(body, Manifest | TransferState):
+                self.index, self.level = body.index, body.configuration.feature_level
+                self.stores = {each.key: self.stores.get(each.key, each.after) for each in body.stores}
+            elif checked and isinstance(body, Events):
+                self.stores[body.name, body.created_index] = body.rows[-1][0]
+            self.has_heads |= isinstance(body, Rows) and body.table == "stream"
+        if not (self.stores or self.whole or own):
+            raise InvalidRequest(
+                f"{file.path} is no backup, or nothing in it can be read: salvage without this file. For regular "
+                "backups, name their directory"
             )
-        self.file = file
-        self.index = file.foot.index
-        self.same_history = file.head.history == history
-        self.related = self.same_history
+        self.same_history = self.related = self.is_of(history)
 
-    def has(self, key: tuple[str, int]) -> bool:
-        """Whether the backup has the store with this name and index of creation."""
-        return any(store.key == key for store in self.file.foot.stores)
+    def is_of(self, history: str | None) -> bool:
+        """Whether the backup has this history. Histories are random, so one character can differ only by damage."""
+        if history is None or len(history) != len(self.history):
+            return False
+        return sum(one != other for one, other in zip(history, self.history, strict=True)) <= 1
 
     def require_related(self) -> None:
         """Raise InvalidRequest if no event has shown that the backup belongs to the damaged directory."""
@@ -58,19 +102,35 @@ class Backup:
 
     def rows(self, name: str, *tables: str) -> Iterator[tuple[str, Sequence[Any]]]:
         """Yield the rows of some tables of a store, each with the name of its table."""
-        reader = ChunkReader()
-        for chunk in self.file.chunks():
-            body = reader.read(chunk)
+        for body, checked in self.file:
             if isinstance(body, Rows) and body.store == name and body.table in tables:
-                yield from ((body.table, row) for row in body.rows)
+                shape = _SHAPES.get(body.table)
+                yield from (
+                    (body.table, row) for row in body.rows if (_fits(row, shape) if shape else checked)
+                )
 
     def events(self, key: tuple[str, int]) -> Iterator[Sequence[Any]]:
-        """Yield the event rows of a store."""
-        reader = ChunkReader()
-        for chunk in self.file.chunks():
-            body = reader.read(chunk)
+        """Yield the event rows of a store. Only their hashes show whether they are unchanged."""
+        for body, _ in self.file:
             if isinstance(body, Events) and (body.name, body.created_index) == key:
-                yield from body.rows
+                yield from (
+                    row for row in body.rows if _fits(row, _Event) and isinstance(row[4], str | bytes)
+                )
+
+    def named_events(
+        self, evidence: Evidence, key: tuple[str, int]
+    ) -> Iterator[tuple[Sequence[Any], str | None, str | None]]:
+        """Yield each event row with the names of its stream and type, which stay in the table `theirs`."""
+        evidence.execute("DELETE FROM theirs")
+        for table, (number, name, *rest) in self.rows(key[0], "stream", "type"):
+            head = table == "stream" and mended((name, *rest[:2], bool(rest[2]), rest[3]), rest[4])
+            evidence.execute(
+                "INSERT OR IGNORE INTO theirs VALUES (?,?,?)", (table, number, head[0] if head else name)
+            )
+        if self.same_history and not self.whole:
+            evidence.execute("INSERT OR IGNORE INTO theirs SELECT * FROM named")
+        for row in self.events(key):
+            yield row, evidence.one(_THEIRS, "stream", row[1]), evidence.one(_THEIRS, "type", row[3])
 
     def meta(self, name: str) -> dict[str, Any]:
         """Return the meta table of a store."""
@@ -79,12 +139,12 @@ class Backup:
 
 def chain_of(last: Backup, backups: Sequence[Backup]) -> list[Backup]:
     """Return `last` and the backups that it continues, or nothing if one of those is missing."""
-    by_digest = {each.file.digest: each for each in backups}
     chain = [last]
     while base := chain[-1].file.head.base:
-        if base not in by_digest:
+        found = [each for each in backups if each not in chain and resembles(base, each.file.digest)]
+        if not found:
             return []
-        chain.append(by_digest[base])
+        chain.append(found[0])
     return chain
 
 
@@ -100,9 +160,18 @@ def recognise(backups: Sequence[Backup], stores: Sequence[DamagedStore]) -> None
                 theirs = backup.meta(store.name)
                 if all(theirs.get(key) == own.get(key) for key in ("position", "epoch_us")):
                     for each in backups:
-                        if each.file.head.history == backup.file.head.history:
+                        if each.is_of(backup.history):
                             each.same_history = each.related = True
                     return
+
+
+def stand_in(backups: Sequence[Backup]) -> Backup:
+    """Return the backup that takes the place of a lost directory, and mark those of its history."""
+    newest = max(backups, key=lambda each: (each.whole or each.has_heads, each.index, each.whole))
+    history = newest.history or max(each.history for each in backups)
+    for each in backups:
+        each.same_history = each.related = each.is_of(history) or not each.history
+    return newest
 
 
 def shared_through(evidence: Evidence, backup: Backup, key: tuple[str, int]) -> int:
@@ -131,24 +200,18 @@ def add_rows(
     tick: Callable[[], None],
 ) -> None:
     """Add a backup's events up to position `through`, and its deletions too if that is MAX_VERSION."""
-    execute = evidence.execute
-    execute("CREATE TABLE theirs (kind, id, own, PRIMARY KEY (kind, id)) WITHOUT ROWID")
-    for table, (number, name, *_) in backup.rows(key[0], "stream", "type"):
-        execute(
-            "INSERT INTO theirs VALUES (?,?,?)",
-            (table, number, name if table == "type" else names.id_of(name)),
-        )
-    own = "SELECT own FROM theirs WHERE kind = ? AND id = ?"
-    for position, stream, version, event_type, *rest in backup.events(key):
-        number, type_name = evidence.one(own, "stream", stream), evidence.one(own, "type", event_type)
+    for (position, _, version, _, *rest), stream, type_name in backup.named_events(evidence, key):
+        number = names.id_of(stream or "")
         usable = position <= through and number is not None and type_name is not None
         if usable and (through == MAX_VERSION or not evidence.one(_DISPLACED, position, number, version)):
             evidence.add("event", Source.BACKUP, (position, number, version, type_name, *rest))
         tick()
-    for _, (stream, *fields, _) in backup.rows(key[0], "deletion") if through == MAX_VERSION else ():
-        number = evidence.one(own, "stream", stream)
-        execute("INSERT INTO deletion VALUES (?,?,?,?,?,?,?,?,?)", (Source.BACKUP, number, *fields))
-    execute("DROP TABLE theirs")
+    for _, row in backup.rows(key[0], "deletion") if through == MAX_VERSION else ():
+        if fields := mended(row[:-1], row[-1]):
+            number = names.id_of(evidence.one(_THEIRS, "stream", fields[0]))
+            evidence.execute(
+                "INSERT INTO deletion VALUES (?,?,?,?,?,?,?,?,?)", (Source.BACKUP, number, *fields[1:])
+            )
 
 
 def add_copied(evidence: Evidence, backup: Backup, name: str, *, current: bool) -> list[str]:

@@ -1,0 +1,1 @@
+"""Reads backups, even damaged ones, and adds their rows to the evidence about a store."""

@@ -1,0 +1,119 @@
+"""Finds what can be read in a backup file. Each chunk has a checksum, so damage costs at most its own chunk."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from shoal.accel.hash import is_native, xxh3_64
+from shoal.errors import InvalidRequest, StorageError
+from shoal.salvage.digests import flips
+from shoal.salvage.sources import read_around_errors
+from shoal.storage.transfer.backup_file import DIGEST_BYTES, BackupFile, BackupHead, LaterFormat
+from shoal.storage.transfer.chunk_format import CHUNK_BYTES, HEAD_BYTES, MAGIC, Body, End
+from shoal.storage.transfer.pieces import joined_size, open_joined
+
+_FRAME: Final = struct.Struct("<I4sIQ")
+_HEAD_AT: Final = 16
+_HEAD_BYTES: Final = 2048
+_LARGEST_CHUNK: Final = 64 * 1024 * 1024
+_SEARCHED_BYTES: Final = 2 * CHUNK_BYTES if is_native() else 2048
+_SEARCHES: Final = 8
+"""In how many chunks of a file a flipped bit is searched, which takes seconds for each."""
+
+
+class Chunks:
+    """The chunks of a file. `head` has no history if it is lost, and in a `damaged` file any field may be wrong."""
+
+    def __init__(self, path: Path, progress: Callable[[str, int, int], None]) -> None:
+        self.path, self.size = path, joined_size(path)
+        self._progress: Callable[[int], None] = lambda at: progress(f"checking {path.name}", at, self.size)
+        self._mended: dict[int, bytes | None] = {}
+        self.digest = self._bytes(max(0, self.size - DIGEST_BYTES), DIGEST_BYTES)
+        self._first = _HEAD_AT + int.from_bytes(self._bytes(_HEAD_AT - 4, 4), "little")
+        self.damaged = False
+        self._progress(0)
+        try:
+            self.head = BackupFile(path).head
+        except (LaterFormat, PermissionError):
+            raise
+        except (StorageError, InvalidRequest, OSError):
+            self.damaged = True
+            start = self._bytes(0, _HEAD_BYTES)
+            found = start.find(MAGIC + bytes(4), _HEAD_AT)
+            self._first = found - 4 if found > 0 else min(self._first, len(start))
+            self.head = _head_in(start[_HEAD_AT : self._first])
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Read the file and its pieces as a `Source`."""
+        with open_joined(self.path) as file:
+            file.seek(offset)
+            return file.read(length)
+
+    def _bytes(self, offset: int, length: int) -> bytes:
+        return read_around_errors(self, offset, length)[0]
+
+    def __iter__(self) -> Iterator[tuple[Body | None, bool]]:
+        """Yield each chunk, or None if it cannot be decoded, and whether its checksum vouches for it."""
+        at, number, before = self._first, 0, 0
+        while at + _FRAME.size <= self.size:
+            length, _, _, stored = _FRAME.unpack(self._bytes(at, _FRAME.size))
+            seed = xxh3_64(MAGIC + number.to_bytes(4, "little"), before)
+            content = self._checked(at, length, stored, seed)
+            if content is None:
+                yield _decoded(self._content(at, length)), False
+                (at, number), before = self._following(at, number), stored
+                continue
+            yield (body := _decoded(content)), body is not None
+            if isinstance(body, End):
+                return
+            at, number, before = at + _FRAME.size + len(content), number + 1, xxh3_64(content, seed)
+        yield None, False
+
+    def _content(self, at: int, length: int) -> bytes:
+        return self._bytes(at + _FRAME.size, length - HEAD_BYTES) if length <= _LARGEST_CHUNK else b""
+
+    def _checked(self, at: int, length: int, stored: int, seed: int) -> bytes | None:
+        """Return the content of a chunk, unless more than one bit of its length, checksum and content is wrong."""
+        for each in (length, *(length ^ 1 << bit for bit in range(32))):
+            content = self._content(at, each)
+            if (xxh3_64(content, seed) ^ stored).bit_count() <= 1:
+                return content
+        if at not in self._mended and len(self._mended) < _SEARCHES and length <= _SEARCHED_BYTES:
+            self._progress(at)
+            right = (
+                bytes(each) for each in flips(self._content(at, length)) if xxh3_64(each, seed) == stored
+            )
+            self._mended[at] = next(right, None)
+        return self._mended.get(at)
+
+    def _following(self, at: int, number: int) -> tuple[int, int]:
+        """Return the offset and number of the next chunk, without relying on a length."""
+        for start in range(at + 1, self.size, CHUNK_BYTES):
+            window, found = self._bytes(start, CHUNK_BYTES + _FRAME.size), 3
+            while 0 < (found := window.find(MAGIC, found + 1)) <= len(window) - HEAD_BYTES:
+                later = _FRAME.unpack_from(window, found - 4)[2]
+                if 0 < later - number <= (start + found - at) // _FRAME.size:
+                    return start + found - 4, later
+        return self.size, number
+
+
+def _decoded(content: bytes) -> Body | None:
+    with suppress(ValueError, TypeError, OverflowError, RecursionError):
+        msgspec.msgpack.decode(content, type=msgspec.Raw)  # so that a wrong count allocates nothing
+        body: Body = msgspec.msgpack.decode(content, type=Body)
+        return body
+    return None
+
+
+def _head_in(content: bytes) -> BackupHead:
+    for each in chain([content], map(bytes, flips(content))):
+        with suppress(ValueError, RecursionError):
+            return msgspec.msgpack.decode(each, type=BackupHead)
+    return BackupHead("", 0, "")

@@ -1,0 +1,153 @@
+"""Exports the readable events that the new store lacks, and that nothing proves to be deleted."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.errors import ShoalError
+from shoal.model.encoding.names import check_stream_id
+from shoal.model.machine.payload import prepare
+from shoal.model.machine.stored_ids import encode_tags
+from shoal.salvage.backups.rows import Backup
+from shoal.salvage.evidence import Source
+from shoal.salvage.examination import Examination
+from shoal.salvage.logged import Logged
+from shoal.salvage.losses import Losses
+from shoal.storage.engine.sql_view import SqlView
+from shoal.storage.engine.store_db import StoreDb
+from shoal.storage.tables.event_row import EventRow
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.store.transfer.export_file import Header, Writer
+from shoal.store.transfer.importing import as_new
+from shoal.system.ownership import give_to_owner, if_supported
+from shoal.types import LOST_MARK, MAX_VERSION, Event, Limits, timestamp
+
+EXPORT: Final = "unplaced-{}.jsonl"
+_LIMITS: Final = Limits(event_bytes=MAX_VERSION)
+
+
+class Unplaced:
+    """Collects each such event once. Its copies may be in backups, in the damaged file and in the journal."""
+
+    def __init__(self, examination: Examination, new: StoreDb, tick: Callable[[], None]) -> None:
+        self._evidence, self._names = examination.evidence, examination.names
+        self._new, self._view, self._tick = new, SqlView(new), tick
+        self._deleted_before = lru_cache(maxsize=20_000)(self._proven_removal)
+
+    def add_rows(self, backups: Sequence[Backup], key: tuple[str, int]) -> None:
+        """Add the events of the backups, and then those of the file, whose names are less certain."""
+        name_of = lru_cache(maxsize=20_000)(self._names.name_of)
+        for backup in backups:
+            for row, stream, kind in backup.named_events(self._evidence, key):
+                self._add_row(EventRow(*row), stream, kind)
+        for each in self._evidence.candidates("source != ?", Source.BACKUP):
+            self._add_row(each, name_of("stream", each.stream), name_of("type", each.type))
+
+    def _add_row(self, row: EventRow[Any], stream: str | None, kind: str | None) -> None:
+        self._tick()
+        if row.metadata_type == LOST_MARK or (stream and row.version < self._deleted_before(stream)):
+            return
+        sql = "SELECT 1 FROM event WHERE position = ? AND (event_id = ? OR chain = ?)"
+        if self._new.connection.execute(sql, (row.position, row.event_id, row.chain)).get:
+            return
+        fields = row.hashed(stream or f"unknown-stream-{row.stream}", kind or f"unknown-type-{row.type}")
+        self._add((*fields, row.reading, row.occurred_us), stream)
+
+    def add_logged(self, events: Iterator[Logged], losses: Losses) -> None:
+        """Add the journal's events of each stream that may lack some. An entry does not say if it was accepted."""
+        report, position = losses.report, self._new.state.position
+        lacking = {each.stream for each in report.lost}
+        sql = "SELECT 1 FROM unplaced WHERE digest = ? AND coalesce(stream = ?, 1)"
+        for _, _, stream, event, epoch_us, reading_us in events:
+            self._tick()
+            if (
+                (stream in lacking or report.lost_positions or report.unknown)
+                and self._deleted_before(stream) < MAX_VERSION
+                and self._view.stored_id(stream, event.event_id) is None
+                and not self._evidence.one(sql, row_digest((event.event_id, event.data)), stream)
+            ):
+                position += 1
+                leading = (stream, 0, position, event.event_id, event.event_type, epoch_us)
+                content = (event.data, event.content_type, event.metadata, event.metadata_type)
+                tags = encode_tags(event.tags) if event.tags else None
+                self._add((*leading, *content, tags, reading_us, event.occurred_us), stream)
+
+    def _add(self, row: tuple[Any, ...], stream: str | None) -> None:
+        event = Event.of_row(row)
+        self._evidence.execute(
+            "INSERT OR IGNORE INTO unplaced VALUES (?,?,?,?)",
+            (event.position, row_digest((event.id_raw, event.data_raw)), stream, msgspec.msgpack.encode(row)),
+        )
+
+    def _proven_removal(self, stream: str) -> int:
+        """Return the version before which a row with a digest, or a replayed command, has removed the events."""
+        one, end = self._evidence.one, f"SELECT max(iif(tombstoned, {MAX_VERSION}, visible_from))"
+        assumed, *proven = (
+            one(f"{end} FROM {table} WHERE name = ?", stream) or 0 for table in ("stream", "head", "removal")
+        )
+        proven.append(
+            one("SELECT max(version) + 1 FROM deletion WHERE stream = ?", self._names.id_of(stream)) or 0
+        )
+        now = self._new.connection.execute(f"{end} FROM stream WHERE name = ?", (stream,)).get or 0
+        return int(max(*proven, now if now > assumed else 0))
+
+    def write(self, path: Path) -> int:
+        """Write the export if it has any events, and return their number."""
+        if not self._evidence.one("SELECT 1 FROM unplaced"):
+            return 0
+        writer = Writer(Header(origin={"salvage": True}), None)
+        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            give_to_owner(file.fileno(), path.parent)
+            with if_supported():
+                os.fchmod(file.fileno(), 0o600)
+            for (row,) in self._evidence.execute("SELECT fields FROM unplaced ORDER BY position"):
+                event = _valid(Event.of_row(tuple(msgspec.msgpack.decode(row))))
+                file.write(writer.encode([self._without_conflict(event)]))
+                self._tick()
+            file.write(writer.end())
+            file.flush()
+            os.fsync(file.fileno())
+        return writer.events
+
+    def _without_conflict(self, event: Event) -> Event:
+        """Change the stream or id of an event if the new store, or an earlier line, would make an import refuse it."""
+        if (head := self._view.head(event.stream_id)) is not None and head.tombstoned:
+            event = replace(event, stream_id=f"unplaced-{event.stream_id[:120]}")
+        sql = "INSERT OR IGNORE INTO used_id VALUES (?, ?) RETURNING 1"
+        while (
+            self._view.stored_id(event.stream_id, event.id_raw) is not None
+            or not self._evidence.execute(sql, (event.stream_id, event.id_raw)).fetchall()
+        ):
+            event = replace(event, id_raw=row_digest((event.id_raw, event.position)))
+        return event
+
+
+def _valid(event: Event) -> Event:
+    """Return the event without the fields that damage has made invalid. Invalid data is kept as bytes."""
+    if _is_valid(event):
+        return event
+    event_id, numbers = row_digest((event.id_raw,)), (max(event.version, 0), max(event.position, 1))
+    valid = Event(
+        "unknown-stream", *numbers, event_id, "unknown-type", 0, event.data_raw, "application/octet-stream"
+    )
+    for name in ("metadata_type", *event.__struct_fields__):
+        if _is_valid(better := replace(valid, **{name: getattr(event, name)})):
+            valid = better
+    return valid
+
+
+def _is_valid(event: Event) -> bool:
+    with suppress(ShoalError, ValueError, OverflowError, RecursionError):
+        check_stream_id(event.stream_id, _LIMITS)
+        prepare(as_new(event), _LIMITS, b"")
+        timestamp(event.epoch_us)
+        return event.version >= 0 and event.position > 0
+    return False
