@@ -156,9 +156,10 @@ class RemoteStore(AsyncOnly):
         every: str | timedelta | None = None,
         zone: str | tzinfo | None = None,
         increase: bool = False,
+        time_mean: bool = False,
         consistency: Consistency | None = None,
     ) -> Series:
-        asked = SeriesRequest(stream, field, since, until, every, zone, increase)
+        asked = SeriesRequest(stream, field, since, until, every, zone, increase, time_mean)
         return warned_if_sampled(await _fetch_series(self._transport, asked, consistency))
 
     async def ask(self, method: str, path: str) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from shoal.model.descriptions.discovered import Entry, shard_of
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.overrides import OverrideChange
 from shoal.model.descriptions.types import Override, StreamDescription
-from shoal.model.machine.feature_levels import DESCRIPTIONS, require_level
+from shoal.model.machine.feature_levels import DESCRIPTIONS, MENDING, require_level
 from shoal.store.documents import RevisedDocuments, Revision
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.streams import LocalStreams
@@ -119,6 +119,11 @@ class LocalDescriptions:
             source: [each for each in descriptions if each.stream not in deleted]
             for source, descriptions in sources.items()
         }
+        if self._context.leadership.feature_level < MENDING:
+            kept = {
+                source: [msgspec.structs.replace(each, continues=None) for each in descriptions]
+                for source, descriptions in kept.items()
+            }
         values = [shard.value for shard in shards]
         changed, refused = await self._context.compute(discovered.replaced, values, input_name, kept)
         for number, entries in changed.items():
@@ -126,6 +131,8 @@ class LocalDescriptions:
         return refused
 
     async def _change_override(self, stream_id: str, change: OverrideChange) -> None:
+        if change.mends:
+            require_level(self._context.leadership.feature_level, MENDING, "`valid`, `ignore` or `continues`")
         shards = await self._overrides()
         shard = shards[shard_of(stream_id, overrides.SHARDS)]
         override = overrides.changed(shard.value.get(stream_id, Override()), change)

@@ -151,9 +151,12 @@ class LocalStore:
         every: str | timedelta | None = None,
         zone: str | tzinfo | None = None,
         increase: bool = False,
+        time_mean: bool = False,
         consistency: Consistency | None = None,
     ) -> Series:
-        query = await SeriesRequest(stream, field, since, until, every, zone, increase).query(self.limits)
+        query = await SeriesRequest(stream, field, since, until, every, zone, increase, time_mean).query(
+            self.limits
+        )
         await self._context.read_barrier(consistency)
         await check_bounds(self.streams, {"since": since, "until": until}, "local")
         return warned_if_sampled(await read_series(self.scans, query))

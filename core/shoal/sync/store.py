@@ -80,6 +80,7 @@ class Store:
         every: str | timedelta | None = None,
         zone: str | tzinfo | None = None,
         increase: bool = False,
+        time_mean: bool = False,
         consistency: Consistency | None = None,
     ) -> Series:
         return self._loop.call(
@@ -91,6 +92,7 @@ class Store:
                 every=every,
                 zone=zone,
                 increase=increase,
+                time_mean=time_mean,
                 consistency=consistency,
             )
         )

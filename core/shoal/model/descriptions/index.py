@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from functools import reduce
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from msgspec.structs import asdict, replace
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.model.descriptions.types import FieldDescription, Override, StreamDescription
+from shoal.model.descriptions.types import FieldDescription, FieldOverride, Override, StreamDescription
+from shoal.model.series.series import FieldPath, field_name, interpretations
+
+MAX_CHAIN: Final = 8
 
 D = TypeVar("D", FieldDescription, StreamDescription)
 
@@ -51,6 +54,25 @@ class DescriptionIndex:
         for key in dict.fromkeys((stream_id.rpartition("/")[2], "")):
             found += (each for matches, each in self._by_ending.get(key, ()) if matches(stream_id))
         return self.with_device(reduce(_merged, found)) if found else StreamDescription(stream_id)
+
+    def continued(self, stream_id: str) -> str | None:
+        """Return the stream that has this stream's earlier readings, if there is one."""
+        chosen = self.overrides.get(stream_id, Override()).continues
+        return (self.described(stream_id).continues if chosen is None else chosen) or None
+
+    def chain(self, stream_id: str, allows: Callable[[str], bool]) -> list[str]:
+        """Return a stream and those that it continues, newest first, up to a repeat or one that is not allowed."""
+        names = [stream_id]
+        while len(names) < MAX_CHAIN and (other := self.continued(names[-1])):
+            if other in names or not allows(other):
+                break
+            names.append(other)
+        return names
+
+    def field_override(self, stream_id: str, path: FieldPath) -> FieldOverride:
+        """Return what an admin has set for the field that a series finds at `path`."""
+        fields = self.overrides.get(stream_id, Override()).fields
+        return next(filter(None, map(fields.get, map(field_name, interpretations(path)))), FieldOverride())
 
     def groups(self, allows: Callable[[str], bool]) -> list[str]:
         """Return the groups that are stored for the streams that `allows` accepts."""

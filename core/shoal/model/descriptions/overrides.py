@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Annotated, Any, Final
 
@@ -13,20 +14,27 @@ from shoal.base.text import without_controls
 from shoal.errors import InvalidRequest
 from shoal.model.descriptions.types import MAX_RANK, MAX_TITLE, MAX_UNIT, FieldOverride, Override
 from shoal.model.series.series import field_name, field_path
+from shoal.model.series.sieve import Sieve
+from shoal.model.time.timestamps import Span, parse_timestamp
 
 SHARDS: Final = 16
 """The number of documents. It is part of the stored format."""
 MAX_OVERRIDES: Final = 2_000
 MAX_FIELDS: Final = 256
+MAX_PERIODS: Final = 100
 MAX_SHARD_BYTES: Final = 128 * 1024
 
 _Name = Annotated[str, Meta(min_length=1, max_length=MAX_TITLE)]
+_Periods = Annotated[tuple[tuple[int | str, int | str], ...], Meta(max_length=MAX_PERIODS)]
 
 
 class FieldChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Changes how a field is shown. Null restores the default, and an empty `unit` means none.
 
     A lower `rank` comes first. A field with a rank is no diagnostic, unless `diagnostic` says so.
+
+    Series and latest values leave out the numbers outside `valid`, which is `[low, high]`, and the readings within
+    `ignore`, which is `[[from, until], ...]`. Ranges include their ends.
     """
 
     label: _Name | UnsetType | None = UNSET
@@ -34,21 +42,31 @@ class FieldChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rank: Annotated[int, Meta(ge=0, le=MAX_RANK)] | UnsetType | None = UNSET
     diagnostic: bool | UnsetType | None = UNSET
     counter: bool | UnsetType | None = UNSET
+    valid: tuple[float | None, float | None] | UnsetType | None = UNSET
+    ignore: _Periods | UnsetType | None = UNSET
 
 
 class OverrideChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Changes how a stream is shown. What is absent stays, null restores the default, and an empty `group` means none.
 
-    The keys of `fields` are the names of fields in `/v1/latest`.
+    The keys of `fields` are the names of fields in `/v1/latest`. `continues` names the stream whose series is shown
+    before this stream's first reading, and is empty for none.
     """
 
     title: _Name | UnsetType | None = UNSET
     group: Annotated[str, Meta(max_length=MAX_TITLE)] | UnsetType | None = UNSET
     hidden: bool | UnsetType | None = UNSET
     fields: Annotated[dict[str, FieldChange | None], Meta(max_length=MAX_FIELDS)] | UnsetType | None = UNSET
+    continues: str | UnsetType | None = UNSET
+
+    @property
+    def mends(self) -> bool:
+        """Whether the change sets `valid`, `ignore` or `continues`."""
+        fields = filter(None, (self.fields or {}).values())
+        return isinstance(self.continues, str) or any(each.valid or each.ignore for each in fields)
 
 
-RESET: Final = OverrideChange(None, None, None, None)
+RESET: Final = OverrideChange(None, None, None, None, None)
 
 
 def changed(override: Override, change: OverrideChange) -> Override:
@@ -57,7 +75,7 @@ def changed(override: Override, change: OverrideChange) -> Override:
     for written, each in (change.fields or {}).items():
         name = field_name(field_path(written, "/fields"))
         before = fields.pop(name, FieldOverride())
-        if each is not None and (after := replace(before, **_given(each, "/fields"))) != FieldOverride():
+        if each is not None and (after := changed_field(before, each, "/fields")) != FieldOverride():
             fields[name] = after
     if len(fields) > MAX_FIELDS:
         raise InvalidRequest(
@@ -67,10 +85,34 @@ def changed(override: Override, change: OverrideChange) -> Override:
     return replace(override, **_given(change, "") | {"fields": dict(sorted(fields.items()))})
 
 
+def changed_field(override: FieldOverride, change: FieldChange, pointer: str) -> FieldOverride:
+    """Return a field's `override` after `change`. Raises InvalidRequest, with `pointer`."""
+    after = replace(override, **_given(change, pointer))
+    low, high, periods = sieve_of(after, pointer) or Sieve()
+    if low > high or not all(math.isfinite(each or 0) for each in after.valid or ()):
+        raise InvalidRequest(
+            "`valid` is [low, high]: give two finite numbers, the lower one first", pointer=pointer
+        )
+    if any(since_us > until_us for since_us, until_us in periods):
+        raise InvalidRequest(
+            "each item of `ignore` is [from, until]: give the earlier time first", pointer=pointer
+        )
+    return replace(after, ignore=after.ignore or None)
+
+
+def sieve_of(override: FieldOverride, pointer: str = "") -> Sieve | None:
+    """Return what `override` takes out of its field, if anything. Raises InvalidRequest if a time is invalid."""
+    if not (override.valid or override.ignore):
+        return None
+    low, high = override.valid or (None, None)
+    periods = (Span(*(parse_timestamp(end, pointer) for end in each)) for each in override.ignore or ())
+    return Sieve(-math.inf if low is None else low, math.inf if high is None else high, (*periods,))
+
+
 def _given(change: FieldChange | OverrideChange, pointer: str) -> dict[str, Any]:
     given = {name: value for name, value in asdict(change).items() if value is not UNSET}
     for name, value in given.items():
-        if not isinstance(value, str):
+        if not isinstance(value, str) or name == "continues":
             continue
         given[name] = value.strip()
         if without_controls(value) != value or (name in {"title", "label"} and not given[name]):

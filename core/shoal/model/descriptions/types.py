@@ -35,6 +35,7 @@ class StreamDescription(msgspec.Struct, frozen=True, omit_defaults=True):
 
     The keys of `fields` are names as /v1/latest gives them. Descriptions with the same `device` share their `group` and
     `device_name`. Without a `title`, the title is made from `device_name`. `topic` is the MQTT topic or filter.
+    `continues` names the stream that has the sensor's earlier readings.
     """
 
     stream: str
@@ -45,6 +46,7 @@ class StreamDescription(msgspec.Struct, frozen=True, omit_defaults=True):
     device: str | None = None
     device_name: str | None = None
     topic: str | None = None
+    continues: str | None = None
 
 
 class FieldOverride(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -55,12 +57,15 @@ class FieldOverride(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     rank: int | None = None
     diagnostic: bool | None = None
     counter: bool | None = None
+    valid: tuple[float | None, float | None] | None = None
+    ignore: tuple[tuple[int | str, int | str], ...] | None = None
 
 
 class Override(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What an admin has set for one stream. An empty `group` means none."""
+    """What an admin has set for one stream. An empty `group` or `continues` means none."""
 
     title: str | None = None
     group: str | None = None
     hidden: bool | None = None
     fields: dict[str, FieldOverride] = {}
+    continues: str | None = None

@@ -61,7 +61,11 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "An input can gather messages, so that they share a write to the disk (`shoal input set --gather`).",
         "The store keeps the titles, labels and units that an input discovers (`--discover`) or an admin sets.",
     ),
-    5: ("An alarm can fire for the problems that a node finds (`shoal alarm set NAME problem`).",),
+    5: (
+        "An alarm can fire for the problems that a node finds (`shoal alarm set NAME problem`).",
+        "Roll-ups keep `time_mean`, and recognise a counter's false readings at the ends of their intervals.",
+        "Overrides can take readings out of series (`valid`, `ignore`), and join two streams (`continues`).",
+    ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
 
@@ -131,6 +135,12 @@ ROLL_UPS: Final = 4
 
 PROBLEM_ALARMS: Final = 5
 """From this level on, an alarm can have the condition `problem`."""
+
+TIMED_ROLL_UPS: Final = 5
+"""From this level on, roll-ups are written in their second format."""
+
+MENDING: Final = 5
+"""From this level on, overrides can have `valid`, `ignore` and `continues`, and descriptions `continues`."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

@@ -12,7 +12,8 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
 
     The interval begins at `time`, which has the UTC offset of the requested zone, or at `epoch_us` in microseconds
     since 1970. `last_epoch_us` is the time of `last`. `increase` is None unless it was requested and the series is
-    exact. `mean` is None if the sum is too large for a float.
+    exact. `mean` is None if the sum is too large for a float. `time_mean` weights each value by how long it held. It
+    is None like `increase`, and for roll-ups from before feature level 5.
     """
 
     time: datetime
@@ -24,6 +25,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     last_epoch_us: int | None
     count: int
     increase: float | None = None
+    time_mean: float | None = None
 
 
 class Series(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,6 +36,7 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
     - `rolled_up_until` and `roll_up_us` are set if the intervals are finer than the roll-ups or not aligned with them.
       Before that time, the series is only as detailed as intervals of that length.
     - `lost` is the number of events that damage has destroyed, and that could have had values.
+    - `ignored` is the number of readings that the overrides `valid` and `ignore` have taken out.
     - If the range has events but none has a number in the field, `events_without_value` is their number, and
       `numeric_fields` suggests other fields.
     """
@@ -46,3 +49,4 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
     lost: int = 0
     events_without_value: int = 0
     numeric_fields: tuple[str, ...] = ()
+    ignored: int = 0

@@ -87,6 +87,7 @@ class Store(Protocol):
         every: str | timedelta | None = None,
         zone: str | tzinfo | None = None,
         increase: bool = False,
+        time_mean: bool = False,
         consistency: Consistency | None = None,
     ) -> Series:
         """Return the minimum, maximum, mean, count and last value of a numeric field for each interval of time.
@@ -99,6 +100,7 @@ class Store(Protocol):
         - `zone` is the time zone of that calendar (default: UTC): a name such as "Europe/Berlin", a ZoneInfo, or a
           `datetime.timezone`.
         - `increase` adds to each point how much a counter grew in the interval.
+        - `time_mean` adds the mean in which each value counts until the next reading, and for 25 hours at most.
 
         The first request for a long series builds its summaries. An embedded store waits for them, and a remote store
         waits for up to its `timeout_ms`. A result that is still only a sample has `sampled` set, and issues a

@@ -42,6 +42,7 @@ class SeriesRequest(NamedTuple):
     every: str | timedelta | None
     zone: str | tzinfo | None
     increase: bool
+    time_mean: bool = False
 
     async def query(self, limits: Limits) -> SeriesQuery:
         """Validate the arguments, and convert them as the HTTP route does. Raises InvalidRequest."""

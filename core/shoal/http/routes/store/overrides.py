@@ -49,6 +49,7 @@ class StreamDefaults(msgspec.Struct, frozen=True):
     group: str | None
     hidden: bool
     fields: dict[str, FieldDefaults]
+    continues: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class StreamOverride(msgspec.Struct, frozen=True):
@@ -79,7 +80,7 @@ async def show(call: Call, query: OverrideRead) -> web.StreamResponse:
     "PATCH",
     "/overrides",
     "admin",
-    "Change the title or group of a stream, hide it, or change how its fields are shown",
+    "Change the title or group of a stream, hide it, mend its history, or change how its fields are shown",
     _OVERRIDE,
     Body(OverrideChange),
     problems=(StreamNotFound,),
@@ -89,6 +90,8 @@ async def change(call: Call, query: OverrideTarget) -> web.StreamResponse:
     """Change only what the body names, so that concurrent changes of other attributes are kept."""
     stream_id = _checked(call, query.stream)
     sent = await call.decoded(OverrideChange)
+    if sent.continues:
+        check_stream_id(sent.continues, call.context.limits, "/continues")
     if await call.store.streams.get_version(stream_id) < 0:
         raise StreamNotFound(stream_id)
     await call.store.descriptions.change_override(stream_id, sent)
@@ -126,9 +129,13 @@ async def _override_of(call: Call, stream_id: str) -> StreamOverride:
             )
     index = await call.store.descriptions.index()
     title, group, _ = heading(stream_id, index.described(stream_id), Override())
+    override, other = index.overrides.get(stream_id, Override()), index.described(stream_id).continues
+    if override.continues and not call.access.allows(override.continues):
+        override = msgspec.structs.replace(override, continues=None)
+    continues = other if other and call.access.allows(other) else msgspec.UNSET
     return StreamOverride(
         stream_id,
-        index.overrides.get(stream_id, Override()),
-        StreamDefaults(title, group, hidden=False, fields=fields),
+        override,
+        StreamDefaults(title, group, hidden=False, fields=fields, continues=continues),
         index.groups(call.access.allows),
     )
