@@ -262,7 +262,9 @@ def test_a_board_whose_node_cannot_start_is_salvaged_with_a_backup(
     until_responding(board, board.repair_url)
     shoal(board, "device", "salvage", url=board.repair_url, token="unknown", code=6)
     assert "`shoal device salvage`" in shoal(board, "device", "logs", url=board.repair_url, code=0).stdout
-    backup = ("--backup", original / "monday.shoal")
+    worn = board.paths.root / "worn.shoal"  # only its digest is damaged, so it still has every event
+    worn.write_bytes((original / "monday.shoal").read_bytes()[:-4] + b"worn")
+    backup = ("--backup", worn)
     document = json.loads(
         shoal(board, "device", "salvage", *backup, "--json", url=board.repair_url, code=0).stdout
     )

@@ -25,7 +25,6 @@ from shoal.salvage.run import Progress, replaceable_node, salvage
 from shoal.security.tokens import TokenFile
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import layout_of
-from shoal.storage.transfer.backup_file import BackupFile
 from shoal.system.durable import move_durably, sync_directory, write_durably
 from shoal.system.safe_output import print_line
 from shoal_device.paths import BoardPaths
@@ -111,10 +110,7 @@ def _salvaged(paths: BoardPaths, request: StartSalvage, progress: Progress) -> R
     if layout_of(damaged).other_directories:
         raise ConfigError("stores", "a store has its own directory: run `shoal salvage` on another computer")
     token = admin_token(paths.store, request.token_id)
-    backups = []
-    for number, sha256 in enumerate(request.backups):
-        progress("checking the backups", number, len(request.backups))
-        backups.append(BackupFile(backup_uploads(paths).file(sha256)))
+    backups = [backup_uploads(paths).file(sha256) for sha256 in request.backups]
     target = msgspec.structs.replace(damaged, data_dir=paths.salvaged_store)
     report = salvage(damaged, target, backups, Dependencies(), progress)
     # Tokens are made only on the board, so without this one nobody could ever reach the board again.

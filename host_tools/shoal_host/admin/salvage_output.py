@@ -13,13 +13,12 @@ import click
 
 from shoal.errors import DiskFull, StorageError
 from shoal.model.encoding.names import SYSTEM_PREFIX
-from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure, Interrupted, one_line, visible
-from shoal_host.terminal.progress import SHOW_AFTER_S, ProgressBar, steps
+from shoal_host.terminal.exits import UNAVAILABLE, Failure, Interrupted, one_line, visible
+from shoal_host.terminal.progress import SHOW_AFTER_S, steps
 
 if TYPE_CHECKING:
     from shoal.salvage.report import Positions, Report, StoreReport, Versions
     from shoal.salvage.run import Progress
-    from shoal.storage.transfer.backup_file import BackupFile
 
 Command = TypeVar("Command", bound=Callable[..., None])
 
@@ -53,17 +52,6 @@ def explaining_failure(*, after_ctrl_c: str) -> Iterator[None]:
         interrupted = Interrupted()
         interrupted.add_note(after_ctrl_c)
         raise interrupted from None
-
-
-def checked_backups(files: Sequence[Path]) -> list[BackupFile]:
-    """Read and check backup files. A damaged one is a usage error, because exit code 7 means a finished salvage."""
-    from shoal.storage.transfer.backup_file import BackupFile
-
-    with ProgressBar("checking the backups", in_bytes=True) as work:
-        try:
-            return [BackupFile(path, work.advance) for path in files]
-        except StorageError as error:
-            raise Failure(f"{error.detail}; salvage without this file", USAGE) from error
 
 
 @contextmanager

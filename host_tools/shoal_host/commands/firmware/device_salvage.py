@@ -17,7 +17,6 @@ from shoal_host.admin.board_job import BoardJob, Show
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.admin.salvage_output import (
     backups_option,
-    checked_backups,
     explaining_failure,
     report_lines,
     showing_progress,
@@ -75,7 +74,6 @@ def salvage(
         with_device(target, _delete_damaged)
         print_result({"deleted": True}, "The board has no damaged directory now.", as_json=as_json)
         return
-    checked_backups(backups)
     request = (
         None if report else StartSalvage(secrets.token_hex(8), token_id(target.token or ""), alone=alone)
     )
@@ -131,12 +129,18 @@ def _print_report(found: SalvageStatus, *, ready: bool, as_json: bool) -> None:
     document = {"store_ready": ready, "complete": report.complete} | (found.report or {})
     others = "Only the token that started the salvage is still valid."
     with exiting_with(0 if report.complete else DAMAGED):
-        print_result(document, *report_lines(report, without_tokens=others), as_json=as_json)
+        print_result(
+            document,
+            *report_lines(report, without_tokens=others, directory=Path("/data/store")),
+            as_json=as_json,
+        )
         if not as_json:
             note(
                 "The node is running again."
                 if ready
                 else "The node has not started: see `shoal device status`."
             )
+            if any(store.export for store in report.stores):
+                note("The export is on the board. Fetch it first: ssh root@BOARD cat FILE > unplaced.jsonl")
             note("Make a backup now, and replace the card soon, because a worn card gets worse.")
             note("`shoal device salvage --delete-damaged` frees the space of the damaged directory.")
