@@ -415,11 +415,13 @@ async def test_a_member_or_a_cache_becomes_a_new_single_node_without_tokens(old:
     await asyncio.to_thread(TokenFile(old.data_dir).add, "admin")
     if role == "member":
         await asyncio.to_thread(add_member, old, witness=False)
+        (old.data_dir / "db" / "g1" / "DAMAGE").write_text("[]")
     else:
         (old.data_dir / "CACHE").write_text("plant\n")
     assert await asyncio.to_thread(role_of, old) == role
     report, new = await salvaged(old)
     assert (report.identity_kept, report.new_history, report.tokens) == (False, True, "dropped")
+    assert any("form the cluster again" in note for note in report.notes) == (role == "member")
     file = TokenFile(new.data_dir)
     assert await asyncio.to_thread(lambda: (file.requires_token(), file.tokens())) == (True, ())
     async with opened(new) as node:

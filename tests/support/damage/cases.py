@@ -175,6 +175,13 @@ class _StoreJudge:
         self.in_doubt = bool(listed.unknown or report.unknown)
         self.end_is_lost = self.safe_index < case.past.last_index
         self.stale = any(listed.name in name for name in case.harm.stale)
+        unindexed = self.hits.positions if self.hits.trees >= {"event_by_stream", "event_by_id"} else set()
+        self.placeless = {
+            _key(life.event)
+            for position, life in self.lives.items()
+            if life.born > self.safe_index or (position in unindexed and life.born > case.backup_index)
+        }
+        """The events whose entry, or whose row and indexes, were hit, so that a position can only be estimated."""
 
     def faults(self) -> Iterator[str]:
         """Yield one description for each kind of fault, with its first positions."""
@@ -257,7 +264,8 @@ class _StoreJudge:
             yield "readable, but neither in the store nor in the export"
         there = self.now.events.get(position)
         if (there is not None and there.lost) or (
-            _key(life.event) in self.estimated and self._excuse(position)
+            _key(life.event) in self.estimated
+            and (_key(life.event) in self.placeless or self._excuse(position))
         ):
             return
         # Without its entry or the record of the last position, nothing may show that an event ever existed.
@@ -275,7 +283,7 @@ class _StoreJudge:
             if life is not None and life.died is not None and not self.hits.rows and not self.end_is_lost:
                 yield "a deleted event has a placeholder, although no row was hit"
         elif _key(event) in self.estimated:
-            if life is None or _key(life.event) != _key(event):
+            if (life is None or _key(life.event) != _key(event)) and _key(event) not in self.placeless:
                 self._excuse(event.position)
             if not self.in_doubt:
                 yield "a placeholder's position is a guess, and the report has no doubt"
