@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 from collections.abc import Iterable
+from datetime import datetime
 from decimal import Decimal
 from typing import Final
 
@@ -45,6 +46,11 @@ def _cell(value: object) -> object:
     if value is None or (isinstance(value, (int, float, Decimal)) and not isinstance(value, bool)):
         return value
     return escape_formulas(as_text(value))
+
+
+def wall_clock(local: datetime) -> str:
+    """Return the cell of a column `local_time`. It has no offset, because spreadsheets would take that for text."""
+    return local.replace(tzinfo=None).isoformat(" ", "seconds")
 
 
 def as_text(value: object) -> str:

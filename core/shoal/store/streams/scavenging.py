@@ -40,8 +40,8 @@ from shoal.types import RetentionPolicy, Scavenged
 ARCHIVED_EVENTS: Final = 10_000
 ARCHIVED_BYTES: Final = 2 * 1024 * 1024
 """The maximum size of a batch of events that is archived and then removed. This limit bounds memory use."""
-BATCHES_MS: Final = 3_000
-"""How long a removal request with a `limit` may keep starting batches, so that it does not time out."""
+BATCHES_MS: Final = 1_500
+"""How long a request with a `limit` keeps starting streams, and how long each stream keeps starting batches."""
 
 
 async def first_retained(context: StoreContext, stream_id: str, head: Head, before_us: int) -> int | None:

@@ -229,7 +229,7 @@ class LocalStreams(Streams):
         deadline_ms = self._context.now_ms() + scavenging.BATCHES_MS
         async for stream_id in self._ids_from(pattern, start):
             slow = archive is not None and len(done) == removals.ARCHIVED_STREAMS_AT_ONCE
-            slow |= bool(done) and self._context.now_ms() > deadline_ms
+            slow |= visited > 0 and self._context.now_ms() > deadline_ms
             if limit is not None and (events >= limit or visited == removals.STREAMS_AT_ONCE or slow):
                 return ScavengedStreams(done, uncovered, stream_id)
             visited += 1

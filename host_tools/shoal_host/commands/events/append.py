@@ -163,8 +163,8 @@ def append(
     A file can be sent again after an interruption, or with more events at its end: events that the stream already
     has are not stored twice. With --time-column, this also holds for files that overlap. Other options would
     store rows again, so the command compares a file, but not a pipe, with samples of the stream, and warns if it finds
-    such rows. On a terminal it then asks, as it does if the column names look like data or the last line may be half
-    written.
+    such rows, or unknown ones of a time that is rolled up. On a terminal it then asks, as it does if the column names
+    look like data or the last line may be half written.
     """
     _check_stream(stream_id, file, table)
     common = NewEvent(
@@ -230,12 +230,14 @@ def _checked_file(target: Target, source: _Source, *, once: bool, asks: bool) ->
         append_checks.confirm_names(file, table)
     if asks and not source.growing:
         source = source._replace(growing=append_checks.holds_back_last_line(file, is_table=table is not None))
-    if not once:
+    are_timed = table is not None and bool(table.time_columns)
+    if not (once or are_timed):
         return source, []
     with append_checks.rewound(file), ProgressBar("comparing with the stored events") as work:
         streams, _ = source.read(Report(None), work)
-        are_timed = table is not None and bool(table.time_columns)
-        warnings, repeats = append_checks.repeat_warnings(target, streams, work, are_timed=are_timed)
+        warnings, repeats = append_checks.repeat_warnings(
+            target, streams, work, are_timed=are_timed, once=once
+        )
     if not (asks and repeats):
         return source, warnings
     warn(warnings)

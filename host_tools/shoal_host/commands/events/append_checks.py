@@ -27,6 +27,7 @@ from shoal.store.api import Store, Streams
 from shoal.types import MAX_VERSION, Event, NewEvent, timestamp
 from shoal_host.arguments.options import Target, environment
 from shoal_host.commands.events.append_lines import Appender
+from shoal_host.commands.events.history_checks import ImportCheck
 from shoal_host.event_files.event_ids import RowIds, with_chained_ids
 from shoal_host.event_files.layout import TableOptions, find_layout
 from shoal_host.event_files.lines import Lines
@@ -43,6 +44,7 @@ SPREAD_PAGES: Final = 100
 SPREAD_EVENTS: Final = 2 * RUN_ROWS
 LOOKUP_ROWS: Final = 250
 """One in this many rows is also looked up by its time, which finds it in a stream of any length."""
+ORDER_ROWS: Final = 5_000
 NOTHING_STORED: Final = "nothing was appended"
 
 
@@ -83,28 +85,50 @@ def not_compared(why: str) -> list[str]:
 
 
 def repeat_warnings(
-    target: Target, streams: Iterable[tuple[str, Iterator[Record]]], work: ProgressBar, *, are_timed: bool
+    target: Target,
+    streams: Iterable[tuple[str, Iterator[Record]]],
+    work: ProgressBar,
+    *,
+    are_timed: bool,
+    once: bool,
 ) -> tuple[list[str], bool]:
-    """Return warnings, and whether the import would store rows that a stream seems to have. Raises Unavailable."""
-    connection = AsyncExitStack()
+    """Return warnings, and whether the import would store rows that a stream seems to have. Raises Unavailable.
+
+    `once` says that the import gives ids to the rows, by which the stream recognises them.
+    """
+    connection, warnings = AsyncExitStack(), list[str]()
     with asyncio.Runner() as runner:
         store = runner.run(connection.enter_async_context(environment().connect(target)))
         try:
             for number, (stream_id, records) in enumerate(streams, 1):
-                rows = (row for row in with_chained_ids(records, stream_id) if not row.is_units)
+                rows = (
+                    row
+                    for row in (with_chained_ids(records, stream_id) if once else records)
+                    if not row.is_units
+                )
                 if not (first := list(islice(rows, RUN_ROWS))):
                     continue
                 # A file for many streams has the same history in all of them, so the later ones need fewer pages.
                 spread = -(-SPREAD_PAGES // number)
-                if not (pages := runner.run(_sample(store.streams, stream_id, first[0].event, spread))):
-                    continue
-                repeats = Repeats(pages, first)
-                look_up = partial(_at_time_of, runner, store.streams, stream_id)
-                _compare(repeats, chain(first, rows), pages, look_up, work, are_timed=are_timed)
-                if repeat := runner.run(_first_new(store, repeats.found())):
-                    return [_described(repeat)], True
+                pages = runner.run(_sample(store.streams, stream_id, first[0].event, spread))
+                times = [event.clock_us for page in pages for event in page if not event.lost]
+                history = ImportCheck(store, stream_id, times, has_row_ids=once and are_timed)
+                watched = history.watching(chain(first, rows))
+                if pages and once:
+                    repeats = Repeats(pages, first)
+                    look_up = partial(_at_time_of, runner, store.streams, stream_id)
+                    _compare(repeats, watched, pages, look_up, work, are_timed=are_timed)
+                    if repeat := runner.run(_first_new(store, repeats.found())):
+                        return [*warnings, _described(repeat)], True
+                else:
+                    with suppress(InvalidRequest):  # in a new stream, the first rows show the file's order
+                        for _ in islice(watched, None if pages else ORDER_ROWS):
+                            work.advance(1)
+                warnings = warnings or runner.run(history.of_limits())
+                if pages and (doubled := runner.run(history.of_roll_ups())):
+                    return warnings + doubled, True
         except (InvalidRequest, StreamTombstoned):  # the import reports what is wrong with the file or stream
-            return [], False
+            return warnings, False
         except Forbidden:  # a token that may not read can still append
             return not_compared("the token does not allow it"), False
         except Unavailable as error:
@@ -115,7 +139,7 @@ def repeat_warnings(
             return [f"the rows could not be compared with the stored events: {error.detail}"], False
         finally:
             runner.run(connection.aclose())
-    return [], False
+    return warnings, False
 
 
 async def _sample(streams: Streams, stream_id: str, first: NewEvent, spread: int) -> list[list[Event]]:

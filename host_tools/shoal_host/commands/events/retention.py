@@ -15,6 +15,7 @@ from shoal.store.api import Store
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
 from shoal_host.arguments.amounts import DURATIONS_MS, SIZES_BYTES, Age, Amount, WarnOfMinutes, duration_us
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
+from shoal_host.commands.events.history_checks import disorder_warnings
 from shoal_host.terminal.exits import Failure, visible
 from shoal_host.terminal.output import note, print_json, print_result, print_table
 from shoal_host.terminal.prompts import ask_yes_no
@@ -105,7 +106,8 @@ def set_(
     synchronised for 24 hours, so pass --max-bytes too for boards without a network.
 
     All policies that match a stream apply, so the strictest one decides. The command warns if the new policy overrules
-    another one, or if an age such as 6m (minutes) may mean months. On a terminal, it also asks for confirmation.
+    another one, if it would remove newer readings before older ones, or if an age such as 6m (minutes) may mean months.
+    On a terminal, it also asks for confirmation.
     """
     if max_age is None and max_count is None and max_bytes is None:
         raise click.UsageError("set a limit with --max-age, --max-count or --max-bytes")
@@ -116,6 +118,7 @@ def set_(
     wanted = with_roll_up(with_archive(wanted, archive), kept_ms if roll_up_ms is None else roll_up_ms)
     warnings = [] if max_age is None or max_age.warning is None else [max_age.warning]
     warnings += _losses(wanted, others)
+    warnings += with_store(target, lambda store: disorder_warnings(store, wanted))
     for warning in warnings:
         note(f"warning: {warning}")
     _note_others(wanted, others)

@@ -22,6 +22,7 @@ from shoal_host.arguments.times import When
 from shoal_host.commands.events.retention import archive_option
 from shoal_host.terminal.exits import ERROR, visible
 from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.progress import steps
 
 _MAX_STREAMS_NAMED = 5
 """The maximum number of streams to name when explaining why events were not removed."""
@@ -120,7 +121,9 @@ def scavenge(
             what = "roll-ups" if roll_ups else "events"
             raise click.UsageError(f"removed {what} cannot be brought back: pass --yes as well, or --dry-run")
         _confirm(_streams(with_store(target, partial(remove, preview=True))), archive)
-    done: Scavenged | ScavengedStreams = with_store(target, partial(remove, preview=dry_run))
+    with steps(quiet=as_json or not sys.stderr.isatty()) as show:
+        show("checking" if dry_run else "removing")
+        done: Scavenged | ScavengedStreams = with_store(target, partial(remove, preview=dry_run))
     if as_json:
         print_json(done)
     else:

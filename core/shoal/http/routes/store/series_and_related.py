@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from shoal.base.csv_text import CsvWriter
+from shoal.base.csv_text import CsvWriter, wall_clock
 from shoal.errors import DatabaseCorrupt, InvalidRequest
 from shoal.http.formats import responses
 from shoal.http.protocol.context import Call
@@ -36,6 +36,7 @@ from shoal.sensors.latest import read_latest
 from shoal.sensors.search import matches, with_candidates
 from shoal.sensors.shown import ShownStream, shortened
 from shoal.store.common.ports import Relation, Scope
+from shoal.store.series.field_series import local_time
 from shoal.store.series.scans import calendar, check_series
 from shoal.types import MAX_VERSION, Direction, Limits, timestamp
 
@@ -217,7 +218,11 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     lost = await call.store.scans.lost(scope, query.stream, query.stream_pattern)
     if query.stream_pattern is None:
         one = _with_lost(await _series(call, checked, scope, previous=query.previous), lost)
-        return await _csv(call, [one], query, {}, one.lost or 0) if in_csv else call.respond_with_data(one)
+        return (
+            await _csv(call, [one], query, checked, {}, one.lost or 0)
+            if in_csv
+            else call.respond_with_data(one)
+        )
     page = _with_lost(await _series_of_streams(call, query, checked, scope, whole=in_csv), lost)
     headers = {"Link": _next_link(call, page.next)} if page.next else {}
     if not in_csv:
@@ -229,7 +234,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
             "or set `limit` and follow the header `Link`",
             pointer="stream_pattern",
         )
-    return await _csv(call, page.series or [], query, headers, page.lost or 0)
+    return await _csv(call, page.series or [], query, checked, headers, page.lost or 0)
 
 
 def _with_lost(found: SeriesPoints, lost: int) -> SeriesPoints:
@@ -379,18 +384,21 @@ def _next_link(call: Call, after: str) -> str:
 
 
 async def _csv(
-    call: Call, found: list[SeriesPoints], query: SeriesRead, headers: dict[str, str], lost: int
+    call: Call,
+    found: list[SeriesPoints],
+    query: SeriesRead,
+    checked: SeriesQuery,
+    headers: dict[str, str],
+    lost: int,
 ) -> web.StreamResponse:
     """Respond with one CSV row per stream and time interval.
 
     The column `lost` is added only if events were lost, `increase` only on request, and `roll_up_us` only if roll-ups
-    did not fit into the intervals. Other tables keep their columns.
+    did not fit into the intervals. `local_time` comes with a zone. Other tables keep their columns.
     """
-    gap = {"lost": lost} if lost else {}
     is_coarse = any(one.roll_up_us for one in found)
-    added = [
-        name for name, is_wanted in (("increase", query.increase), ("roll_up_us", is_coarse)) if is_wanted
-    ]
+    wanted = {"increase": query.increase, "roll_up_us": is_coarse, "lost": lost, "local_time": query.zone}
+    added = [name for name in wanted if wanted[name]]
     rows: dict[int, list[tuple[object, ...]]] = defaultdict(list)
     for one in found:
         name = one.stream_id or query.stream
@@ -399,16 +407,18 @@ async def _csv(
             extra = {
                 "increase": None if point.increase is UNSET else point.increase,
                 "roll_up_us": one.roll_up_us if point.time < (one.rolled_up_until or "") else None,
+                "lost": lost,
+                "local_time": query.zone and wall_clock(local_time(point.epoch_us, checked)),
             }
             rows[point.epoch_us].append(
-                (name, point.time, *values, point.count, one.sampled, *map(extra.get, added), *gap.values())
+                (name, point.time, *values, point.count, one.sampled, *map(extra.get, added))
             )
             if index % _TURN_POINTS == 0:
                 await asyncio.sleep(0)  # a large table must not block other requests
-    columns = ("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *added, *gap)
+    columns = ("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *added)
     table = CsvWriter(columns, bom=query.bom)
     if lost and not rows:
-        table.add((query.stream, *[None] * 5, 0, False, *[None] * len(added), lost))
+        table.add((query.stream, *[None] * 5, 0, False, *map({"lost": lost}.get, added)))
     # Grafana splits a table into one line for each stream only if the rows are sorted by time.
     for start_us in sorted(rows):
         for row in rows.pop(start_us):

@@ -1,0 +1,196 @@
+"""Finds out whether old readings would harm a stream that has newer ones, or that has roll-ups of their time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from typing import Any, Final
+
+import msgspec
+
+from shoal.errors import (
+    DatabaseCorrupt,
+    EventDeleted,
+    EventIdReused,
+    Forbidden,
+    NotFound,
+    StreamNotFound,
+    StreamTombstoned,
+    WrongExpectedVersion,
+)
+from shoal.model.machine.retention_policies import governs
+from shoal.model.series.series import number_in
+from shoal.model.time.timestamps import EARLIEST_US, parse_timestamp
+from shoal.store.api import Store
+from shoal.types import MAX_VERSION, NewEvent, RetentionPolicy, StreamInfo, timestamp
+from shoal_host.event_files.event_ids import RowIds
+from shoal_host.event_files.records import Record
+from shoal_host.terminal.exits import visible
+
+SAMPLE_ROWS: Final = 16
+CHECKED_STREAMS: Final = 200
+"""A new policy is checked against this many streams: the longest of the first thousand that match."""
+JITTER_US: Final = 3_600_000_000
+"""Readings that arrive out of order by less than this are ordinary."""
+_DAY_US: Final = 86_400_000_000
+_OWN_STREAM: Final = "Keep history in its own stream, which the sensor `continues` (docs/guide/importing.md)"
+
+
+class _Sample:
+    """Keeps the first and the last of the rows that it gets, and some at equal distances between them."""
+
+    def __init__(self) -> None:
+        self._kept: list[Record] = []
+        self._last: list[Record] = []
+        self._count, self._step = 0, 1
+
+    def add(self, row: Record) -> None:
+        """Take the next row."""
+        self._last = [row] if self._count % self._step else []
+        if not self._last:
+            self._kept.append(row)
+        self._count += 1
+        if len(self._kept) > SAMPLE_ROWS:
+            self._kept, self._step = self._kept[::2], 2 * self._step
+
+    def rows(self) -> list[Record]:
+        """Return the kept rows, in their order."""
+        return self._kept + self._last
+
+
+class ImportCheck:
+    """Looks at the rows for one stream, whose stored events have the times `stored_us`, as far as they were read."""
+
+    def __init__(self, store: Store, stream_id: str, stored_us: Sequence[int], *, has_row_ids: bool) -> None:
+        self._store = store
+        self._stream_id = stream_id
+        self._has_row_ids = has_row_ids
+        self._oldest_us, self._newest_us = (
+            min(stored_us, default=EARLIEST_US),
+            max(stored_us, default=EARLIEST_US),
+        )
+        self._early, self._others, self._late = _Sample(), _Sample(), _Sample()
+
+    def watching(self, rows: Iterable[Record]) -> Iterator[Record]:
+        """Yield `rows`, and take samples of them."""
+        for row in rows:
+            if row.event.occurred_at is not None:
+                time_us = parse_timestamp(row.event.occurred_at, "occurred_at")
+                # Roll-ups mostly lie before the remaining events, where a file may have only a few of its rows.
+                (self._early if time_us < self._oldest_us else self._others).add(row)
+                if time_us < self._newest_us - JITTER_US:
+                    self._late.add(row)
+                self._newest_us = max(self._newest_us, time_us)
+            yield row
+
+    async def of_roll_ups(self) -> list[str]:
+        """Warn if the import would store a row of a time that is rolled up."""
+        if not (rows := [*self._early.rows(), *self._others.rows()]):
+            return []
+        listed = (await self._store.streams.list_page(self._stream_id, None, None, 1)).streams
+        for row in (
+            rows if any(each.has_roll_ups and each.stream_id == self._stream_id for each in listed) else ()
+        ):
+            if await self._is_rolled_up(row.event) and await self._is_unknown(row.event):
+                return [
+                    (
+                        f"{visible(self._stream_id)} has roll-ups of the time of line {row.line}, and does not know "
+                        "that row. If such rows were imported before, they count twice from now on: remove them "
+                        "from the file"
+                    )
+                ]
+        return []
+
+    async def of_limits(self) -> list[str]:
+        """Warn if the import would store a row behind newer ones, which a limit then removes first."""
+        policies = []
+        with suppress(Forbidden, NotFound):  # the token or the node's release shows no policies
+            policies = await self._store.retention.list() if self._late.rows() else []
+        limits = [each for each in policies if _limits_size(each) and governs(each, self._stream_id)]
+        for row in self._late.rows() if limits else ():
+            if await self._is_unknown(row.event):
+                return [
+                    (
+                        f"line {row.line} is older than readings that come before it in {visible(self._stream_id)}. "
+                        f"The policy '{visible(limits[0].name)}' removes what was stored first, and so newer readings "
+                        f"before older ones. {_OWN_STREAM}, and sort files oldest first"
+                    )
+                ]
+        return []
+
+    async def _is_rolled_up(self, event: NewEvent) -> bool:
+        data = None
+        with suppress(ValueError):  # data that is not JSON has no field to ask for
+            data = msgspec.json.decode(
+                event.data if isinstance(event.data, bytes) else msgspec.json.encode(event.data)
+            )
+        if (field := next(_numeric_fields(data), None)) is None:
+            return False
+        at_us = parse_timestamp(event.occurred_at, "occurred_at")
+        at, since = timestamp(at_us), timestamp(max(EARLIEST_US, at_us - _DAY_US))
+        # A roll-up counts whole, so a series that ends within one has a reading which is no event of its range.
+        found = await self._store.series(self._stream_id, field, since=since, until=at, every="1d")
+        last_us = max((each.last_epoch_us or EARLIEST_US for each in found.points), default=EARLIEST_US)
+        return last_us > at_us or (
+            last_us == at_us
+            and not await self._store.streams.read(self._stream_id, None, 1, since=at, until=at)
+        )
+
+    async def _is_unknown(self, event: NewEvent) -> bool:
+        """An append with an impossible version stores nothing, and succeeds only if the stream knows the event."""
+        with closing(RowIds(self._stream_id)) as ids:
+            sent = ids.with_id(event) if self._has_row_ids else event
+        try:
+            await self._store.streams.append(self._stream_id, MAX_VERSION, [sent])
+        except WrongExpectedVersion:
+            return True
+        except (EventDeleted, EventIdReused):  # the import reports those
+            return False
+        return False
+
+
+def _numeric_fields(value: Any, pointer: str = "") -> Iterator[str]:
+    if isinstance(value, dict):
+        for name, each in value.items():
+            yield from _numeric_fields(each, f"{pointer}/{name.replace('~', '~0').replace('/', '~1')}")
+    elif pointer and number_in(value) is not None:
+        yield pointer
+
+
+def _limits_size(policy: RetentionPolicy) -> bool:
+    return policy.max_count is not None or policy.max_bytes is not None
+
+
+async def disorder_warnings(store: Store, policy: RetentionPolicy) -> list[str]:
+    """Warn if a new policy would remove newer readings of a stream before older ones."""
+    if not _limits_size(policy):
+        return []
+    listed = (await store.streams.list_page("", policy.pattern, None, 1_000)).streams
+    longest = sorted((each for each in listed if each.version), key=lambda each: -each.version)[
+        :CHECKED_STREAMS
+    ]
+    names = [visible(each.stream_id) for each in longest if await _is_disordered(store, each, policy)]
+    if not names:
+        return []
+    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+    return [
+        (
+            f"in {', '.join(names[:3])}{more}, older readings were stored after newer ones. This limit removes what "
+            f"was stored first, and so the newer ones. Use --max-age alone. {_OWN_STREAM}"
+        )
+    ]
+
+
+async def _is_disordered(store: Store, stream: StreamInfo, policy: RetentionPolicy) -> bool:
+    """Return whether an older event follows the stream's first one, or the last one that the limit removes now."""
+    kept_from = max(0, stream.version + 1 - (policy.max_count or MAX_VERSION))
+    with suppress(StreamNotFound, StreamTombstoned, DatabaseCorrupt):  # the plan reports damage
+        for start in {None, kept_from - 1 if kept_from else None}:
+            for event in await store.streams.read(stream.stream_id, start, 1):
+                until = timestamp(max(EARLIEST_US, event.clock_us - JITTER_US))
+                later = await store.streams.read(
+                    stream.stream_id, max(kept_from, event.version + 1), 1, until=until
+                )
+                if any(not each.lost for each in later):
+                    return True
+    return False

@@ -1,0 +1,196 @@
+"""`shoal series`: prints a field over time, from events and roll-ups alike."""
+
+from __future__ import annotations
+
+import time
+import warnings
+from collections.abc import Awaitable, Callable, Iterator
+from datetime import UTC, datetime, tzinfo
+from functools import partial
+from typing import Any, Final
+
+import click
+from msgspec.structs import replace
+
+from shoal.base.csv_text import CsvWriter, wall_clock
+from shoal.errors import SampledSeriesWarning, Timeout
+from shoal.model.series.calendar import Every, parse_every
+from shoal.model.time.timestamps import EARLIEST_US, LATEST_US, Span, duration
+from shoal.store.api import Series, SeriesPoint, Store
+from shoal.store.common.zones import parse_zone
+from shoal.types import timestamp
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
+from shoal_host.arguments.times import Edge, read_time
+from shoal_host.terminal.exits import one_line
+from shoal_host.terminal.output import note, print_json, print_table, print_verbatim
+from shoal_host.terminal.progress import ProgressBar
+
+PART_INTERVALS: Final = 5_000
+"""How many intervals one request asks for, so that a small board answers in time."""
+MARGIN_US: Final = 2 * 3_600_000_000
+"""Parts overlap by this much, because an increase depends on the readings on both sides of its interval."""
+PATIENCE_S: Final = 900.0
+"""How long the node may take to summarise a long series for the first time."""
+
+_Read = Callable[..., Awaitable[Series]]
+
+
+@click.command(
+    epilog=examples(
+        "shoal series home/attic temperature --every 1d --since 30d",
+        "shoal series meter kwh --every 1mo --increase --zone Europe/Berlin --csv",
+    )
+)
+@click.argument("stream_id", metavar="STREAM", type=NAME)
+@click.argument("field", metavar="FIELD", type=NAME)
+@click.option(
+    "--every", metavar="LENGTH", help="The interval: 15m, 1h, 1d, 1w, 1mo. Without it, there are 200."
+)
+@click.option(
+    "--zone",
+    metavar="ZONE",
+    help="The time zone of intervals and times, such as Europe/Berlin.  [default: UTC]",
+)
+@click.option("--increase", is_flag=True, help="Add how much a counter grew in each interval.")
+@click.option(
+    "--since", metavar="TIME", help="From this time on: yesterday, 30d, 2026-12-12, '2026-12-12 18:00'."
+)
+@click.option("--until", metavar="TIME", help="Up to this time; a date includes the whole day.")
+@click.option("--csv", "as_csv", is_flag=True, help="Print CSV.")
+@target_options
+def series(
+    target: Target,
+    stream_id: str,
+    field: str,
+    *,
+    every: str | None,
+    zone: str | None,
+    increase: bool,
+    since: str | None,
+    until: str | None,
+    as_csv: bool,
+    as_json: bool,
+) -> None:
+    """Print the minimum, maximum and mean of FIELD for each interval.
+
+    The roll-ups of removed events count too. An interval without readings has no row.
+
+    With --json it prints one document: {"points", "interval_us", ...}.
+    """
+    if as_csv and as_json:
+        raise click.UsageError("pass --csv or --json, not both")
+    if zone is not None and every is None:
+        raise click.UsageError("--zone needs --every, such as --every 1d")
+    local = UTC if zone is None else parse_zone(zone, "--zone")
+    calendar = None if every is None else parse_every(every, local)
+    asked = Span(_time(since, "since", local, EARLIEST_US), _time(until, "until", local, LATEST_US))
+    if asked.since_us > asked.until_us:
+        raise click.UsageError("--since is later than --until")
+
+    async def fetch(store: Store) -> Series:
+        read = partial(_exact, partial(store.series, stream_id, field), work)
+        found = await read(asked, increase=increase and calendar is None)
+        if not found.points:
+            await store.streams.read_page(stream_id, None, 1)  # it raises for a stream that does not exist
+        if calendar is None:
+            return found
+        return await _in_parts(
+            partial(read, every=every, zone=zone, increase=increase), found, asked, calendar
+        )
+
+    with ProgressBar("reading the series") as work, warnings.catch_warnings():
+        warnings.simplefilter("ignore", SampledSeriesWarning)
+        found: Series = with_store(target, fetch)
+    if as_json:
+        print_json(found)
+    elif as_csv:
+        _print_csv(stream_id, found, increase=increase, has_zone=zone is not None)
+    else:
+        columns = ["min", "max", "mean", "last", "count", *["increase"] * increase]
+        print_table(["time", *columns], (_row(each, columns) for each in found.points))
+    for remark in _remarks(found, field):
+        note(one_line(remark))
+
+
+def _time(text: str | None, edge: Edge, zone: tzinfo, default_us: int) -> int:
+    try:
+        return default_us if text is None else read_time(text, edge, datetime.now(UTC), zone)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint=f"--{edge}") from error
+
+
+async def _exact(read: _Read, work: ProgressBar, span: Span, **options: Any) -> Series:
+    """Ask until the series is no sample. The client pauses between its requests."""
+    since, until = (None if each in {EARLIEST_US, LATEST_US} else timestamp(each) for each in span)
+    deadline_s = time.monotonic() + PATIENCE_S
+    while (found := await read(since=since, until=until, **options)).sampled:
+        work.advance(0)
+        if time.monotonic() > deadline_s:
+            raise Timeout("the node has only a sample of this series: try again, or shorten it with --since")
+    work.advance(len(found.points))
+    return found
+
+
+async def _in_parts(read: _Read, overview: Series, asked: Span, every: Every) -> Series:
+    """Read the times in which `overview` has points, since one response has a limited number of intervals."""
+    whole = replace(overview, points=[], interval_us=every.length_us, rolled_up_until=None, roll_up_us=None)
+    next_us = EARLIEST_US
+    for rough in overview.points:
+        while next_us < min(rough.epoch_us + overview.interval_us, asked.until_us + 1):
+            first_us = every.around(max(next_us, rough.epoch_us)).since_us
+            next_us = every.around(min(first_us + PART_INTERVALS * every.length_us, LATEST_US)).until_us + 1
+            before, after = (
+                every.around(max(first_us - MARGIN_US, EARLIEST_US)),
+                every.around(min(next_us + MARGIN_US, LATEST_US)),
+            )
+            part = await read(Span(max(asked.since_us, before.since_us), min(asked.until_us, after.until_us)))
+            whole.points.extend(each for each in part.points if first_us <= each.epoch_us < next_us)
+            if part.rolled_up_until is not None:
+                whole = replace(whole, rolled_up_until=part.rolled_up_until, roll_up_us=part.roll_up_us)
+    return whole
+
+
+def _row(point: SeriesPoint, columns: list[str]) -> list[str]:
+    values = (getattr(point, name) for name in columns)
+    return [
+        point.time.isoformat(" ", "seconds"),
+        *("" if each is None else f"{each:.10g}" for each in values),
+    ]
+
+
+def _print_csv(stream_id: str, found: Series, *, increase: bool, has_zone: bool) -> None:
+    """Print the columns that the HTTP route has."""
+    wanted = {
+        "increase": increase,
+        "roll_up_us": found.roll_up_us,
+        "lost": found.lost,
+        "local_time": has_zone,
+    }
+    added = [name for name in wanted if wanted[name]]
+    table = CsvWriter(
+        ("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *added), bom=False
+    )
+    for each in found.points:
+        is_rolled_up = found.rolled_up_until is not None and each.time < found.rolled_up_until
+        extra = {
+            "increase": each.increase,
+            "roll_up_us": found.roll_up_us if is_rolled_up else None,
+            "lost": found.lost,
+            "local_time": wall_clock(each.time),
+        }
+        values = (each.min, each.max, each.mean, each.last, each.count, False)
+        table.add((stream_id, timestamp(each.epoch_us), *values, *map(extra.get, added)))
+    print_verbatim(table.take())
+
+
+def _remarks(found: Series, field: str) -> Iterator[str]:
+    if not found.points:
+        others = f"; there are numbers in {', '.join(found.numeric_fields)}" if found.numeric_fields else ""
+        yield f"no event of that time has a number in {field}{others}"
+    if found.rolled_up_until is not None and found.roll_up_us is not None:
+        yield (
+            f"until {found.rolled_up_until:%Y-%m-%d %H:%M}, the values come from roll-ups of "
+            f"{duration(found.roll_up_us // 1_000)}, which do not fit into these intervals"
+        )
+    if found.lost:
+        yield f"warning: {found.lost:,} events that damage has destroyed could have had values"
