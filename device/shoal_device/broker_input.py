@@ -14,6 +14,7 @@ from shoal.errors import NotFound, ShoalError, Unavailable
 from shoal.features.connectors.definitions import InputDefinition
 from shoal.features.connectors.views import InputList
 from shoal.firmware.provisioning import MQTT_PORT, MQTT_USER, Provisioning, broker_host, broker_input_name
+from shoal.model.machine.feature_levels import DISCOVERY
 from shoal.system.durable import write_durably
 from shoal_device.init.settings import saved_provisioning
 from shoal_device.paths import BoardPaths
@@ -23,6 +24,13 @@ if TYPE_CHECKING:
 
 KEPT_BYTES: Final = 100_000_000
 """The default retention limit for each topic, so that a camera or a busy sensor does not fill the card."""
+ANNOUNCEMENTS: Final = (
+    "homeassistant/+/+/config",
+    "homeassistant/+/+/+/config",
+    "tasmota/discovery/#",
+    "zigbee2mqtt/bridge/devices",
+)
+"""Discovery reads these topics, and they are no readings."""
 
 
 class BrokerInput:
@@ -92,7 +100,9 @@ async def _define(store: RemoteStore, name: str, url: str, *, url_changed: bool)
         patterns = [policy.pattern for policy in await store.retention.list()]
         if not any(each.startswith(f"{name}/") or compile_wildcard(each)(streams) for each in patterns):
             await store.retention.set(streams, max_bytes=KEPT_BYTES)
-        await store.inputs.set(name, InputDefinition(url, ("#",)))
+        discovers = (await store.ask("GET", "/v1/cluster/level"))["confirmed"] >= DISCOVERY
+        exclude = ANNOUNCEMENTS if discovers else ()
+        await store.inputs.set(name, InputDefinition(url, ("#",), exclude=exclude, discover=discovers))
     elif url_changed:
         options = {field: getattr(found, field) for field in InputDefinition.__struct_fields__}
         await store.inputs.set(name, InputDefinition(**options | {"url": url}))

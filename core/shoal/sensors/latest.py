@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from shoal.model.descriptions.types import Override
+from shoal.sensors import home_assistant
 from shoal.sensors.shown import ShownStream, needed_fields, shown
 from shoal.store.common.ports import Scope
 from shoal.store.local import LocalStore
@@ -19,7 +20,10 @@ async def read_latest(
         return []
     index = await store.descriptions.index()
     chosen = index.overrides if overridden else {}
-    layers = {name: (index.described(name), chosen.get(name, Override())) for name in stream_ids}
+    layers = {
+        name: (await home_assistant.completed(store, index.described(name)), chosen.get(name, Override()))
+        for name in stream_ids
+    }
     needed = {name: needed_fields(*each) for name, each in layers.items()}
     found = await store.scans.latest(stream_ids, scope, needed)
     return await asyncio.to_thread(lambda: [shown(each, *layers[each.stream_id]) for each in found])

@@ -10,8 +10,9 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 from paho.mqtt import MQTTException, publish
+from paho.mqtt.publish import single
 
-from shoal.firmware.provisioning import Provisioning, StaticAddress
+from shoal.firmware.provisioning import MQTT_USER, Provisioning, StaticAddress
 from shoal.firmware.status import ServiceStatus
 from shoal_device import broker_input
 from shoal_device.broker_input import KEPT_BYTES, BrokerInput
@@ -95,6 +96,38 @@ async def test_a_plug_is_charted_although_the_node_was_away_and_the_broker_resta
     async with running_node(tmp_path) as node:
         chart = "/v1/series?stream=mqtt-barn/tele/plug/SENSOR&field=ENERGY.Power"
         assert (await poll(node, chart, lambda found: found["points"]))["points"][0]["last"] == 42
+
+
+async def test_the_input_uses_announced_names_and_stores_other_topics_too(broker, tmp_path):
+    def send(topic, value):
+        login = {"username": MQTT_USER, "password": BARN.mqtt_password}
+        single(topic, json.dumps(value), qos=1, retain=True, port=broker.port, auth=login)
+
+    await asyncio.to_thread(broker.run)
+    async with running_node(tmp_path) as node:
+        await boot(broker.paths, node, BARN)
+        await asyncio.to_thread(
+            send, "homeassistant/sensor/t/config", {"name": "Tank", "state_topic": "tank"}
+        )
+        for topic in ("tank", "unannounced"):
+            await asyncio.to_thread(send, topic, 4)
+        wanted = ["Tank", "mqtt-barn/unannounced"]
+        assert await poll(
+            node, "/v1/latest", lambda found: [each["title"] for each in found["streams"]] == wanted
+        )
+
+        for name in ("first", "second", "third"):
+            await asyncio.to_thread(
+                send, "zigbee2mqtt/bridge/devices", [{"ieee_address": "0x1", "friendly_name": name}]
+            )
+            await asyncio.to_thread(send, f"zigbee2mqtt/{name}", {"temperature": 20})
+            await poll(
+                node, f"/v1/latest?stream=mqtt-barn/zigbee2mqtt/{name}", lambda found: found["streams"]
+            )
+        for new, old in (("third", "second"), ("second", "first")):
+            path = f"/v1/overrides?stream=mqtt-barn/zigbee2mqtt/{new}"
+            found = await poll(node, path, lambda found: found["defaults"].get("continues"))
+            assert found["defaults"]["continues"] == f"mqtt-barn/zigbee2mqtt/{old}"
 
 
 async def test_the_input_follows_the_settings_and_keeps_the_operators_options(broker, tmp_path):

@@ -17,6 +17,7 @@ from shoal.errors import Unavailable
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.definitions import InputDefinition
 from shoal.features.connectors.mqtt.discovery.catalogue import Catalogue, Changes
+from shoal.features.connectors.mqtt.discovery.renames import Renames
 from shoal.features.connectors.mqtt.discovery.rules import FILTERS, description_limit, is_noise
 from shoal.features.connectors.mqtt.mapping import Mapping
 from shoal.features.connectors.mqtt.packets import Message
@@ -119,6 +120,7 @@ class Discoverer:
     def __init__(self, definition: InputDefinition, mapping: Mapping, context: ConnectorContext) -> None:
         self._definition, self._mapping, self._context = definition, mapping, context
         self._catalogue = Catalogue({})
+        self._renames = Renames({})
         self.filters = combined([*definition.topics, *STANDING])
         self.is_due = self._settled = self._caught_up = False
         self.live: set[bytes] = set()
@@ -152,6 +154,7 @@ class Discoverer:
             await context.store.documents.save(saved, msgspec.json.encode(_Retained(context.id)))
         # The stream template may have changed.
         self._unsaved = {source: self._with_streams(each) for source, each in stored.items()}
+        self._renames = Renames(self._unsaved)
         self._changed.set()
 
     def connected(self, session_began_ms: int, *, resumed: bool) -> None:
@@ -186,7 +189,8 @@ class Discoverer:
         if result.counts is not None:
             self._counts = result.counts
             sources = result.changes.sources
-            self._unsaved |= {source: self._with_streams(each) for source, each in sources.items()}
+            changed = {source: self._with_streams(each) for source, each in sources.items()}
+            self._unsaved |= changed | self._renames.follow(changed)
             self._changed.set()
             described = {each.topic for found in sources.values() for each in found if each.topic}
             self._unannounced -= described

@@ -15,6 +15,7 @@ from shoal.model.descriptions.overrides import RESET, OverrideChange
 from shoal.model.descriptions.types import Override
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.series.latest import StreamSearch
+from shoal.sensors import home_assistant
 from shoal.sensors.latest import read_latest
 from shoal.sensors.shown import heading
 from shoal.store.common.ports import Scope
@@ -128,7 +129,9 @@ async def _override_of(call: Call, stream_id: str) -> StreamOverride:
                 each.field, FieldDefaults(each.label, each.unit, each.rank, each.diagnostic, each.counter)
             )
     index = await call.store.descriptions.index()
-    title, group, _ = heading(stream_id, index.described(stream_id), Override())
+    title, group, _ = heading(
+        stream_id, await home_assistant.completed(call.store, index.described(stream_id)), Override()
+    )
     override, other = index.overrides.get(stream_id, Override()), index.described(stream_id).continues
     if override.continues and not call.access.allows(override.continues):
         override = msgspec.structs.replace(override, continues=None)

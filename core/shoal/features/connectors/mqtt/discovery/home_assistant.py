@@ -21,6 +21,7 @@ from shoal.features.connectors.mqtt.discovery.values import (
     object_in,
 )
 from shoal.model.descriptions.types import FieldDescription, StreamDescription
+from shoal.sensors.home_assistant import is_counter
 
 MAX_COMPONENTS: Final = 500
 
@@ -237,11 +238,9 @@ def _state(platform: str, entity: dict[str, Any], device_name: str | None, templ
     state_class, unit = entity.get("state_class"), as_text(entity.get("unit_of_measurement"))
     if quantity == "power" and unit in ("Wh", "kWh"):  # Z-Wave JS UI has called its energy meters so
         quantity = "energy"
-    # Any other total may also fall, as a balance or a net consumption does.
-    grows = state_class == "total_increasing" or (
-        state_class == "total" and quantity in ("energy", "gas", "water", "precipitation", "volume")
+    return FieldDescription(
+        label, unit, quantity, counter=is_counter(state_class, quantity) if state_class else None
     )
-    return FieldDescription(label, unit, quantity, counter=grows if state_class else None)
 
 
 def _extra(extra: _Extra, entity: dict[str, Any]) -> FieldDescription:

@@ -1,0 +1,55 @@
+"""Describes the streams that Home Assistant writes in line protocol. Each point has all attributes of its entity."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import Any, Final
+
+from shoal.errors import DatabaseCorrupt, StreamNotFound, StreamTombstoned
+from shoal.model.descriptions.types import MAX_TITLE, MAX_UNIT, FieldDescription, StreamDescription
+from shoal.model.series.series import field_name
+from shoal.sensors.topics import readable
+from shoal.store.local import LocalStore
+
+_ENTITY: Final = re.compile(r",domain=\w+,(?:[^,]+,)*?entity_id=(?P<name>\w+)(?:,|\Z)")
+_CONSUMED: Final = ("energy", "gas", "water", "precipitation", "volume")
+
+
+def is_counter(state_class: str | None, quantity: str | None) -> bool:
+    """Return whether an entity grows with consumption. Any other total may also fall, as a balance does."""
+    return state_class == "total_increasing" or (state_class == "total" and quantity in _CONSUMED)
+
+
+async def completed(store: LocalStore, said: StreamDescription) -> StreamDescription:
+    """Return what the last point says if the stream is an entity that no input describes, and otherwise `said`."""
+    if not said.fields and (entity := _ENTITY.search(said.stream)):
+        with suppress(StreamNotFound, StreamTombstoned, DatabaseCorrupt):  # the latest values show those
+            for event in await store.streams.read(said.stream, None, 1, "backward", consistency="local"):
+                if isinstance(event.data, dict):
+                    return _described(said.stream, entity["name"], event.data)
+    return said
+
+
+def _described(stream_id: str, name: str, point: dict[Any, Any]) -> StreamDescription:
+    def text(attribute: str, most: int) -> str | None:
+        value = point.get(f"{attribute}_str")
+        return " ".join(value.split())[:most] or None if isinstance(value, str) else None
+
+    quantity = text("device_class", MAX_TITLE)
+    fields = {field_name((str(key),)): FieldDescription(diagnostic=True) for key in point}
+    # A state such as `on` comes with the value 1, which only repeats it.
+    if isinstance(state := point.get("state"), str):
+        on, off = ("on", "off") if state in {"on", "off"} else (None, None)
+        fields["state"] = FieldDescription(
+            readable(quantity or "state"), None, quantity, diagnostic=False, on=on, off=off
+        )
+    else:
+        fields["value"] = FieldDescription(
+            readable(quantity or "value"),
+            text("unit_of_measurement", MAX_UNIT),
+            quantity,
+            diagnostic=False,
+            counter=is_counter(text("state_class", MAX_TITLE), quantity),
+        )
+    return StreamDescription(stream_id, text("friendly_name", MAX_TITLE) or readable(name), fields=fields)
