@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
@@ -48,9 +49,10 @@ def test_a_new_card_gets_all_that_a_dead_one_recorded(image: Path, tmp_path: Pat
     stick, clone = tmp_path / "stick.img", tmp_path / "clone.img"
     run("mkfs.vfat", "-C", stick, 65536)
     old.power_on(virt_arguments(old.card, 1, old.ports) + usb.arguments)
-    new.power_on()  # at the same time, because booting is slow
-    with old.machine, new.machine:
+    with old.machine, ExitStack() as later:
         old.expect("READY")
+        new.power_on()  # this early, because booting is slow
+        later.enter_context(new.machine)
         until(lambda: "agent" in old.ssh("ls /run/shoal").split())
         usb.plug(stick)
         (disk,) = until(lambda: [each for each in get(old, "device/disk")["disks"] if each["file_system"]])
