@@ -40,8 +40,8 @@ def test_data_under_another_key_is_noticed() -> None:
 
 
 def test_a_newer_format_is_named() -> None:
-    with pytest.raises(DatabaseCorrupt, match="its format is 2"):
-        check(ROW._replace(data=b"\2" + ROW.data[1:]))
+    with pytest.raises(DatabaseCorrupt, match="its format is 3"):
+        check(ROW._replace(data=b"\3" + ROW.data[1:]))
 
 
 def mutated(random: Random) -> RollUp:
@@ -60,7 +60,7 @@ def mutated(random: Random) -> RollUp:
     index = packed(msgspec.msgpack.encode([[*map(len, parts)], *rest]), damage=chosen < 0)
     checked = struct.pack("<I", len(index)) + index + b"".join(parts)
     return ROW._replace(
-        data=struct.pack("<BI", 1, zlib.crc32(struct.pack("<qq", *ROW[:2]) + checked)) + checked
+        data=struct.pack("<BI", 2, zlib.crc32(struct.pack("<qq", *ROW[:2]) + checked, 1)) + checked
     )
 
 

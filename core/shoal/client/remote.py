@@ -32,6 +32,7 @@ from shoal.client.subscriptions import RemoteSubscriptions
 from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Options, Request, ignore_tail_change
 from shoal.errors import ConfigError, InvalidRequest, NotFound, ShoalError
+from shoal.model.capabilities import Capability
 from shoal.model.series.series import SeriesQuery
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.security.tokens import check_sendable
@@ -60,6 +61,12 @@ if TYPE_CHECKING:
 
 SAMPLE_PAUSE_MS: Final = 500
 """How long the client lets a node build summaries before it asks again for a series that was sampled."""
+_SERIES_NEEDS: Final[dict[str, Capability]] = {
+    "every": "calendar-series",
+    "zone": "calendar-series",
+    "increase": "calendar-series",
+    "time_mean": "time-mean",
+}
 
 
 @documented_by(Store)
@@ -191,6 +198,7 @@ async def _fetch_series(
         "every": asked.every_text(),
         "zone": asked.zone_name(),
         "increase": "true" if query.increase else None,
+        "time_mean": "true" if query.time_mean else None,
     }
     given = {name: value for name, value in params.items() if value is not None}
     request = Request("GET", "/series", params=given, consistency=consistency)
@@ -214,8 +222,10 @@ async def _series_body(transport: HttpTransport, request: Request) -> wire.Serie
             raise
         raise InvalidRequest("the node's release of shoal has no series: update the node") from error
     except InvalidRequest as error:
-        newer = [name for name in ("every", "zone", "increase") if name in request.params]
-        if not newer or not lacks(error, "calendar-series"):
+        newer = [
+            name for name, needed in _SERIES_NEEDS.items() if name in request.params and lacks(error, needed)
+        ]
+        if not newer:
             raise
         raise InvalidRequest(
             f"the node's release of shoal has no series with {' and '.join(newer)}: update the node",

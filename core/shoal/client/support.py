@@ -31,6 +31,7 @@ _REFUSALS_OF_RELEASES: Final[Mapping[Capability, Callable[[ShoalError], bool]]] 
     "skip-known": lambda error: (
         error.facts.get("pointer") == "skip_known" and "is not a parameter" in error.detail
     ),
+    "time-mean": lambda error: "is not a parameter" in error.detail,
 }
 
 

@@ -201,6 +201,7 @@ class _SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     mean: float | None = None
     last_epoch_us: int | None = None
     increase: float | None = None
+    time_mean: float | None = None
 
 
 class SeriesBody(msgspec.Struct, frozen=True):
@@ -212,6 +213,7 @@ class SeriesBody(msgspec.Struct, frozen=True):
     rolled_up_until: str | None = None
     roll_up_us: int | None = None
     lost: int = 0
+    ignored: int = 0
     events_without_value: int = 0
     numeric_fields: tuple[str, ...] = ()
 

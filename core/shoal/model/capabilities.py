@@ -18,6 +18,7 @@ Capability = Literal[
     "problem-alarms",
     "roll-ups",
     "skip-known",
+    "time-mean",
 ]
 """Never rename or remove one: clients would conclude that the node lacks it."""
 

@@ -54,6 +54,7 @@ class LocalStore:
         self.documents = RevisedDocuments(context)
         self.copies = LocalCopies(context, self.documents)
         self.descriptions = LocalDescriptions(context, self.documents, self.streams)
+        context.descriptions = self.descriptions.index
         self.streams.on_hard_delete = self.descriptions.forget
 
     @property

@@ -37,12 +37,18 @@ async def test_days_are_those_of_the_zone_and_have_their_increase(store):
     await record(store, range(100, 151))
     by_name = await store.series("meter", "kwh", every="1d", zone="Europe/Berlin", increase=True)
     assert [(each.time.date(), each.count, each.increase) for each in by_name.points] == [
-        (date(2024, 10, 26), 24, 23),
+        (date(2024, 10, 26), 24, 24),
         (date(2024, 10, 27), 25, 25),
-        (date(2024, 10, 28), 2, 2),
+        (date(2024, 10, 28), 2, 1),
     ]
     berlin = await asyncio.to_thread(ZoneInfo, "Europe/Berlin")
     assert await store.series("meter", "kwh", every=24 * HOUR, zone=berlin, increase=True) == by_name
+
+
+async def test_a_time_mean_weights_each_value_by_how_long_it_held(store):
+    await record(store, [2_000, 0], step=HOUR / 20)
+    [point] = (await store.series("meter", "kwh", every="1h", time_mean=True)).points
+    assert (point.mean, point.time_mean) == (1_000, 100)
 
 
 async def test_the_repeated_hour_has_its_own_time(store):

@@ -41,6 +41,7 @@ CALLS = {
         InvalidRequest,
         "is not a parameter",
     ),
+    "time-mean": (lambda store: store.series("s", "n", time_mean=True), InvalidRequest, "is not a parameter"),
 }
 """For each capability: a call that needs it, and the error and text with which a release without it refuses."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from random import Random
 from typing import Any
 
@@ -10,15 +9,16 @@ import pytest
 
 from shoal.model.machine.commands import RollUpAndCut, RollUpRow, retention_command
 from shoal.model.series.calendar import parse_every
-from shoal.model.series.increase import Run
 from shoal.model.series.roll_ups import RollUp
 from shoal.model.series.roll_ups_merge import merge
+from shoal.model.series.runs import Mark
 from shoal.model.series.series import Fields, SeriesQuery
 from shoal.storage.series import series_chunks, series_roll_ups, summaries, summaries_db
 from shoal.store.common.ports import Bounds, Scope
 from shoal.store.reads.stream_reads import live_head
 from shoal.store.series.scans import scan_view
 from shoal.types import ANY_VERSION, EventFilter, NewEvent, RetentionPolicy
+from tests.support.counters import added
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import commit, opened, small
 from tests.support.roll_up_rows import HOUR_MS, HOUR_US, stored, submit
@@ -95,13 +95,14 @@ async def test_an_increase_follows_the_times_of_readings_that_arrive_out_of_orde
     await append(store, arrived[:110])
     await commit(node)
     await append(store, arrived[110:])
-    values = [value for _, value in readings]
+    amounts = added([Mark(minute * MINUTE_US, value) for minute, value in readings])
     for since in (0, 600, 613, 2_000):
-        expected = defaultdict(float)
-        for index, (minute, value) in enumerate(readings):
-            if since <= minute <= 3_000:
-                earlier = Run.of(values[:index]) if index else None
-                expected[START_US + minute // 180 * 3 * HOUR_US] += Run.of([value]).increase(earlier)
+        expected = {START_US + at // 180 * 3 * HOUR_US: 0.0 for at, _ in readings if since <= at <= 3_000}
+        for index, (minute, _) in enumerate(readings):
+            closes = minute % 180 == 0 and index > 0 and readings[index - 1][0] >= minute - 180
+            start_us = START_US + (minute // 180 - closes) * 3 * HOUR_US
+            if since <= minute <= 3_000 and start_us in expected:
+                expected[start_us] += amounts[index]
         query = between(HOURS._replace(every=parse_every("3h"), increase=True), since, 3_000)
         assert (await store.scans.series(query, Scope())).increases == expected
 

@@ -10,8 +10,10 @@ from typing import Final, TypeVar
 from msgspec.structs import asdict, replace
 
 from shoal.base.wildcard import compile_wildcard
+from shoal.model.descriptions.overrides import sieve_of
 from shoal.model.descriptions.types import FieldDescription, FieldOverride, Override, StreamDescription
 from shoal.model.series.series import FieldPath, field_name, interpretations
+from shoal.model.series.sieve import Sieve
 
 MAX_CHAIN: Final = 8
 
@@ -73,6 +75,10 @@ class DescriptionIndex:
         """Return what an admin has set for the field that a series finds at `path`."""
         fields = self.overrides.get(stream_id, Override()).fields
         return next(filter(None, map(fields.get, map(field_name, interpretations(path)))), FieldOverride())
+
+    def sieve(self, stream_id: str, path: FieldPath) -> Sieve | None:
+        """Return what an admin has taken out of a field, if anything."""
+        return sieve_of(self.field_override(stream_id, path)) if stream_id in self.overrides else None
 
     def groups(self, allows: Callable[[str], bool]) -> list[str]:
         """Return the groups that are stored for the streams that `allows` accepts."""

@@ -12,8 +12,10 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import compress
 from typing import Any, NamedTuple
 
-from shoal.model.series.increase import Run
+from shoal.model.series.runs import run_of
 from shoal.model.series.series import Intervals, Summary, Value, number_in, state_in
+from shoal.model.series.sieve import Sieve
+from shoal.model.time.timestamps import Span
 
 
 class Values(NamedTuple):
@@ -32,6 +34,18 @@ class Values(NamedTuple):
         """Return the values of the events at `position` and after it."""
         kept = [each >= position for each in self.positions]
         return Values(*([*compress(column, kept)] for column in self))
+
+    def sifted(self, sieve: Sieve) -> Values:
+        """Return the values that `sieve` leaves. An event that summarises readings is judged by its extremes."""
+        lows, highs = self.minima or self.values, self.maxima or self.values
+        kept = [not each for each in map(sieve.touches, self.times_us, self.times_us, lows, highs)]
+        return Values(*([*compress(column, kept)] for column in self))
+
+    def times_in(self, span: Span) -> Sequence[int]:
+        """Return the times of the values within `span`."""
+        return self.times_us[
+            bisect_left(self.times_us, span.since_us) : bisect_right(self.times_us, span.until_us)
+        ]
 
     def split(self, size: int) -> list[Values]:
         """Split the values into blocks of at most `size` values."""
@@ -62,7 +76,7 @@ class Values(NamedTuple):
 class Blocks(NamedTuple):
     """Summaries of blocks of values, stored by column: item i of each field describes block i.
 
-    The blocks are sorted by time and do not overlap. `runs` has the fields of a `Run`, and none for states.
+    The blocks are sorted by time and do not overlap. `runs` has the marks of a `Run`, and none for states.
     """
 
     first_us: Sequence[int] = ()
@@ -80,8 +94,15 @@ class Blocks(NamedTuple):
         """Summarise each of `blocks`."""
         summaries = ((block.times_us[0], block.summary(0, len(block.values))) for block in blocks)
         rows = [(first_us, s.minimum, s.maximum, *s.last, s.events, s.total) for first_us, s in summaries]
-        runs = [() if isinstance(block.values[0], str) else Run.of(block.values) for block in blocks]
+        runs = [
+            () if isinstance(block.values[0], str) else run_of(block.times_us, block.values)
+            for block in blocks
+        ]
         return cls(*zip(*rows, strict=True))._replace(runs=runs)
+
+    def overlapping(self, span: Span) -> range:
+        """Return the indexes of the blocks that may have values within `span`."""
+        return range(bisect_left(self.last_us, span.since_us), bisect_right(self.first_us, span.until_us))
 
     def summaries(self, intervals: Intervals, load: Callable[[int], Values]) -> Iterator[Summary]:
         """Yield summaries of the series' values, such that each summary lies within one of `intervals`.

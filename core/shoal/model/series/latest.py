@@ -13,9 +13,13 @@ import msgspec
 
 from shoal.errors import InvalidRequest
 from shoal.model.series.field_index import LEAVES, FieldIndex, FieldKey, Sample
+from shoal.model.series.roll_ups import Reader, RollUp, path_of, plain_name
 from shoal.model.series.series import FieldPath, field_name, field_path, is_index, leaves, number_in, state_in
 from shoal.types import timestamp
 
+ROLLED_UP_ROWS: Final = 8
+"""How many of the newest rows of roll-ups with numbers are searched for fields."""
+SEARCHED_ROWS: Final = 400
 _DAY_US: Final = 86_400_000_000
 _STATE_WORDS: Final = frozenset({"on", "off", "open", "closed", "online", "offline", "true", "false"})
 _ID_OR_TIME: Final = re.compile(r"\d\d")
@@ -95,6 +99,33 @@ def latest_fields(
         counts = {sum(each[:2] >= oldest for each in samples) or 1, len(samples)}
         if field := next(filter(None, (_described(*key, samples[:n], needed) for n in sorted(counts))), None):
             found.append(field)
+    return found
+
+
+def rolled_up_fields(
+    rows: Iterable[RollUp], known: Iterable[LatestField], needed: Container[str]
+) -> list[LatestField]:
+    """Return the latest values of the fields that only a stream's roll-ups still have. `rows` begin with the newest."""
+    seen, found, with_numbers = {each.field for each in known}, [], 0
+    for reader in map(Reader, islice(rows, SEARCHED_ROWS)):
+        keys = [key for key in reader.column_keys() if key.name.startswith("/") and not key.opening]
+        # A boolean is kept both as a state and as a number, and only the state shows its kind.
+        for key in sorted(keys, key=lambda key: not key.states):
+            if key.event_type is None or plain_name(key.name) in seen:
+                continue
+            timing = reader.timing(key)
+            lows, highs, _, lasts, *_ = reader.values(key, timing.starts_us)
+            values = [*reversed(lasts), *lows, *highs]
+            if key.states and key._replace(states=False) in reader:
+                values = [{"true": True, "false": False}.get(each, each) for each in values]
+            time_us = timing.last_times_us[-1]
+            samples = [Sample(time_us, 0, 0, time_us, each) for each in values]
+            if field := _described(key.event_type, path_of(key.name), samples, needed):
+                found.append(field)
+                seen.add(field.field)
+        with_numbers += any(not key.states for key in keys)
+        if with_numbers == ROLLED_UP_ROWS:
+            break
     return found
 
 

@@ -9,12 +9,16 @@ Every function raises DatabaseCorrupt if a row is damaged.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple
 
 from shoal.model.encoding.values import escape_key
-from shoal.model.series.increase import Run
-from shoal.model.series.roll_ups_codec import MAX_ROW_BYTES, RUN, Cell, Extremes, Key, Reader, RollUp, runs_of
+from shoal.model.series.roll_ups_codec import MAX_ROW_BYTES, RUN, Cell, Extremes, Key, Reader, RollUp
+from shoal.model.series.runs import Run
 from shoal.model.series.series import DottedPath, FieldPath, Fields, Summary, Value, field_name
+from shoal.model.series.sieve import Sieve
+from shoal.model.time.timestamps import Span
 
 __all__ = [
     "MAX_ROW_BYTES",
@@ -27,6 +31,7 @@ __all__ = [
     "column_in",
     "field_names",
     "intervals",
+    "path_of",
     "plain_name",
     "pointer",
     "run_start",
@@ -45,16 +50,26 @@ class Column(NamedTuple):
     maxima: Sequence[Any]
     totals: Sequence[float]
     lasts: Sequence[Any]
-    run_arrays: Sequence[Sequence[Any]]
+    runs: Callable[[], list[Run]]
+    """Decodes the run of each interval. States have none."""
+    gaps: Callable[[int], Sequence[Span]]
+    """Returns the ignored periods that were left out of the interval with a given start."""
 
     def summaries(self) -> Iterator[Summary]:
         """Yield the summary of each interval."""
         lasts = map(Value, self.last_times_us, self.last_positions, self.lasts)
         return map(Summary, self.minima, self.maxima, lasts, self.counts, self.totals)
 
-    def runs(self) -> list[Run]:
-        """Return what `increase` needs of each interval. The list is empty for states."""
-        return runs_of(self.counts, self.lasts, self.run_arrays) if self.run_arrays else []
+    def sifted(self, sieve: Sieve) -> Column:
+        """Return the intervals that hold no reading which `sieve` takes out."""
+        ends = (self.first_times_us, self.last_times_us, self.minima, self.maxima)
+        kept = [not each for each in map(sieve.touches, *ends, map(self.gaps, self.starts_us))]
+        arrays = ([*compress(each, kept)] for each in self[:-2])
+        return self._make((*arrays, lambda: [*compress(self.runs(), kept)], self.gaps))
+
+    def count_in(self, span: Span) -> int:
+        """Count the values of the intervals whose first value lies in `span`."""
+        return sum(compress(self.counts, map(span.has, self.first_times_us)))
 
 
 def run_start(time_us: int, interval_us: int) -> int:
@@ -76,12 +91,20 @@ def column_in(reader: Reader, fields: Fields, event_type: str | None, *, opening
     if key not in reader:
         return None
     timing = reader.timing(key)
-    minima, maxima, totals, lasts, *run_arrays = reader.values(key, timing.starts_us)
+    minima, maxima, totals, lasts, *_ = reader.values(key, timing.starts_us)
     if fields.minimum is not None and not fields.states:
         minima = _extremes(reader, key, fields.minimum, min, lambda cell: cell.lows)
     if fields.maximum is not None and not fields.states:
         maxima = _extremes(reader, key, fields.maximum, max, lambda cell: cell.highs)
-    return Column(*timing, minima, maxima, totals, lasts, run_arrays)
+    return Column(
+        *timing,
+        minima,
+        maxima,
+        totals,
+        lasts,
+        list if key.states else partial(reader.runs, key, timing),
+        partial(reader.gaps, key),
+    )
 
 
 def _key(reader: Reader, path: FieldPath, like: Key) -> Key:
@@ -135,8 +158,13 @@ def pointer(path: FieldPath) -> str:
     return "".join(f"/{escape_key(step)}" for step in path)
 
 
+def path_of(name: str) -> FieldPath:
+    """Return the path that a column's name stands for."""
+    if not name.startswith("/"):
+        return DottedPath(name.split("."))
+    return tuple(step.replace("~1", "/").replace("~0", "~") for step in name[1:].split("/"))
+
+
 def plain_name(name: str) -> str:
     """Return a column's name as users would write it."""
-    if not name.startswith("/"):
-        return name
-    return field_name(tuple(step.replace("~1", "/").replace("~0", "~") for step in name[1:].split("/")))
+    return field_name(path_of(name)) if name.startswith("/") else name

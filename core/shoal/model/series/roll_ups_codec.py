@@ -1,19 +1,21 @@
 """The stored form of a roll-up: what `RUN` consecutive intervals keep of one stream's removed events.
 
-Releases must keep reading this format. Any change to it needs a new `VERSION`.
+Releases must keep reading both versions of this format. Any change needs a new `VERSION`.
 
     data  = version (u8), CRC-32 (u32), length of the index (u32), index, parts
     index = MessagePack of `_Index`
 
-Numbers are little-endian. The CRC covers the row's start and interval (i64 each), and all that follows the CRC. The
+Numbers are little-endian. The CRC starts from the version minus 1.
+It covers the row's start and interval (i64 each), and all that follows the CRC. The
 index and each part are compressed separately as raw deflate, so reading one field does not unpack the others. Equal
 parts are stored once. Part 0 lists the shapes, each as the ascending numbers of the columns that name its fields.
 A column refers to three parts, which have an item for each interval in which the field had a value:
 
 - Timing is five arrays of i64: the interval's number, the count, the time from the interval's start to the first
   value, the time from the last value to its end, and the last value's position minus that of the item before.
-- Values of numbers are a byte for each `second` and then each `before_last` of the `Run`s, which is 0 for None, and
-  arrays of doubles: minimum, maximum, sum, last, `first`, `extra`, and those of the former two that are not None.
+- Values of numbers are a byte for each `head` and then each `tail` (see `roll_ups_runs`), and arrays of doubles:
+  minimum, maximum, sum, last, first and `extra`. Version 1 goes on with the readings of the heads and then of the
+  tails, and version 2 with `area`, all `inner` readings and all `offsets_us`.
   Values of states are MessagePack arrays of minimum, maximum and last.
   The part is empty if the column is an opening, and each of its items is the single number `first` of the whole.
 - Extremes are MessagePack. For the minimum and for the maximum, an item has the shapes of the `Extremes`, and their
@@ -24,19 +26,24 @@ Arrays are stored with the first bytes of all numbers, then the second bytes, an
 
 from __future__ import annotations
 
+import math
 import struct
 import zlib
 from collections.abc import Sequence
-from itertools import accumulate, chain, pairwise
+from itertools import accumulate, chain, islice, pairwise, repeat
+from operator import add
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
 from shoal.errors import DatabaseCorrupt
-from shoal.model.series.increase import Run
+from shoal.model.series.roll_ups_runs import Stored, compacted, from_timed, from_untimed, timed, untimed
+from shoal.model.series.runs import Mark, Run
 from shoal.model.series.series import Value
+from shoal.model.time.timestamps import Span
 
-VERSION: Final = 1
+FIRST_VERSION: Final = 1
+VERSION: Final = 2
 RUN: Final = 24
 """The number of intervals in a row. Longer rows would save little, and each step of a removal rewrites a row."""
 MAX_ROW_BYTES: Final = 512 * 1024
@@ -78,7 +85,7 @@ class Key(NamedTuple):
 
 
 class Cell(NamedTuple):
-    """What one interval keeps of one column. States have no `run`."""
+    """What one interval keeps of one column. States have no `run`. `gaps` are ignored periods without readings."""
 
     events: int
     first_us: int
@@ -87,6 +94,7 @@ class Cell(NamedTuple):
     highs: Extremes
     total: float
     run: Run | None
+    gaps: tuple[Span, ...] = ()
 
 
 class Content(NamedTuple):
@@ -113,6 +121,8 @@ class _Index(NamedTuple):
     part_bytes: list[_Natural]
     lost: dict[Annotated[int, msgspec.Meta(ge=0, lt=RUN)], _Natural]
     columns: list[tuple[bool, str | None, str, bool, _Natural, _Natural, _Natural]]
+    gaps: Sequence[tuple[_Natural, int, int, int]] = ()
+    """Only in version 2: the number of a column, the start of an interval, and the ends of one of its gaps."""
 
 
 _INDEX: Final = msgspec.msgpack.Decoder(_Index)
@@ -123,17 +133,17 @@ _EXTREMES: Final = msgspec.msgpack.Decoder(
 )
 
 
-def encode(start_us: int, interval_us: int, content: Content) -> RollUp:
+def encode(start_us: int, interval_us: int, content: Content, version: int) -> RollUp:
     """Return the row that holds `content`. Every column must have a cell."""
     parts: dict[bytes, int] = {}
     shapes: dict[Shape, int] = {}
-    columns = []
+    columns: list[Any] = []
     for key, by_start in content.columns.items():
         starts_us = sorted(by_start)
         cells = [by_start[each] for each in starts_us]
         own = (
             _timing([(each - start_us) // interval_us for each in starts_us], cells, interval_us),
-            b"" if _is_implied(key, content) else _states(cells) if key.states else _numbers(cells),
+            b"" if _is_implied(key, content) else _states(cells) if key.states else _numbers(cells, version),
             _extremes(cells, shapes),
         )
         columns.append((*key, *(parts.setdefault(part, len(parts) + 1) for part in own)))
@@ -141,9 +151,16 @@ def encode(start_us: int, interval_us: int, content: Content) -> RollUp:
     listed = [sorted(numbers[name] for name in shape if name in numbers) for shape in shapes]
     packed = [_deflated(part) for part in (msgspec.msgpack.encode(listed), *parts)]
     lost = {(each - start_us) // interval_us: count for each, count in sorted(content.lost.items())}
-    index = _deflated(msgspec.msgpack.encode(([*map(len, packed)], lost, columns)))
+    gaps = [
+        (number, at_us, *gap)
+        for number, by_start in enumerate(content.columns.values())
+        for at_us, cell in by_start.items()
+        for gap in cell.gaps
+    ]
+    fields = _Index([*map(len, packed)], lost, columns, gaps)
+    index = _deflated(msgspec.msgpack.encode(fields[:3] if version == FIRST_VERSION else fields))
     checked = b"".join((len(index).to_bytes(4, "little"), index, *packed))
-    data = struct.pack("<BI", VERSION, _checksum(start_us, interval_us, checked)) + checked
+    data = struct.pack("<BI", version, _checksum(version, start_us, interval_us, checked)) + checked
     return RollUp(start_us, interval_us, start_us + RUN * interval_us, data)
 
 
@@ -153,7 +170,7 @@ def _is_implied(key: Key, content: Content) -> bool:
         return False
     whole = content.columns[key._replace(opening=False)]
     return all(
-        cell.events == 1 and (run := whole[start_us].run) is not None and run.first == cell.last.number
+        cell.events == 1 and (run := whole[start_us].run) is not None and run[0].value == cell.last.number
         for start_us, cell in content.columns[key].items()
     )
 
@@ -169,15 +186,21 @@ def _timing(numbers: Sequence[int], cells: Sequence[Cell], interval_us: int) -> 
     )
 
 
-def _numbers(cells: Sequence[Cell]) -> bytes:
+def _numbers(cells: Sequence[Cell], version: int) -> bytes:
     runs = [cell.run for cell in cells if cell.run is not None]
+    stored = [*map(untimed, runs)] if version == FIRST_VERSION else [*map(timed, compacted(runs))]
     items = (
-        (cell.lows[0][0], cell.highs[0][0], cell.total, run.last, run.first, run.extra)
+        (cell.lows[0][0], cell.highs[0][0], cell.total, run[-1].value, run[0].value)
         for cell, run in zip(cells, runs, strict=True)
     )
-    optional = [run.second for run in runs] + [run.before_last for run in runs]
-    present = bytes(each is not None for each in optional)
-    return present + _planes("d", *zip(*items, strict=True), [each for each in optional if each is not None])
+    heads, tails, extras, areas, inner, offsets_us = zip(*stored, strict=True)
+    if version == FIRST_VERSION:
+        rest = [each.inner[0] for each in stored if each.head] + [
+            each.inner[-1] for each in stored if each.tail
+        ]
+    else:
+        rest = [*chain(areas, *inner, *offsets_us)]
+    return bytes(heads + tails) + _planes("d", *zip(*items, strict=True), extras, rest)
 
 
 def _states(cells: Sequence[Cell]) -> bytes:
@@ -213,14 +236,12 @@ def _deflated(plain: bytes) -> bytes:
     return min(zlib.compress(plain, wbits=_RAW_DEFLATE), in_two, key=len)
 
 
-def _checksum(start_us: int, interval_us: int, checked: bytes) -> int:
-    return zlib.crc32(checked, zlib.crc32(struct.pack("<qq", start_us, interval_us)))
+def _checksum(version: int, start_us: int, interval_us: int, checked: bytes) -> int:
+    return zlib.crc32(checked, zlib.crc32(struct.pack("<qq", start_us, interval_us), version - FIRST_VERSION))
 
 
-def runs_of(counts: Sequence[int], lasts: Sequence[float], rest: Sequence[Sequence[Any]]) -> list[Run]:
-    """Return the `Run` of each interval. `rest` has the arrays that follow the last values."""
-    firsts, extras, seconds, before_lasts = rest
-    return [*map(Run, firsts, lasts, extras, seconds, before_lasts, [count == 1 for count in counts])]
+def _inner_lengths(part: bytes, count: int) -> list[int]:
+    return [max(0, marks - 2) for marks in map(add, part[:count], part[count:])]
 
 
 class Reader:
@@ -230,8 +251,12 @@ class Reader:
         self.row = row
         self._require(len(row.data) >= _HEAD.size, "it is cut off")
         version, checksum, index_bytes = _HEAD.unpack_from(row.data)
-        self._require(version == VERSION, f"its format is {version}, and this release reads only {VERSION}")
-        intact = checksum == _checksum(row.start_us, row.interval_us, row.data[_CHECKED_FROM:])
+        self._require(
+            FIRST_VERSION <= version <= VERSION,
+            f"its format is {version}, and this release reads up to {VERSION}",
+        )
+        self.version: int = version
+        intact = checksum == _checksum(version, row.start_us, row.interval_us, row.data[_CHECKED_FROM:])
         self._require(intact, "its checksum is wrong")
         self._require(
             row.interval_us > 0 and row.end_us == row.start_us + RUN * row.interval_us, "its end is wrong"
@@ -241,6 +266,10 @@ class Reader:
         self._offsets = [*accumulate(self._index.part_bytes, initial=index_end)]
         self._parts = {each[:4]: each[4:] for each in self._index.columns}
         self._shapes: list[Shape] | None = None
+        self._gaps: dict[tuple[object, int], list[Span]] = {}
+        for number, start_us, *gap in self._index.gaps:
+            self._require(number < len(self._index.columns), "a gap has an unknown field")
+            self._gaps.setdefault((self._index.columns[number][:4], start_us), []).append(Span(*gap))
 
     def __contains__(self, key: Key) -> bool:
         return key in self._parts
@@ -278,7 +307,7 @@ class Reader:
         )
 
     def values(self, key: Key, starts_us: Sequence[int]) -> list[Sequence[Any]]:
-        """Return the minima, maxima, sums and last values of the column's intervals, and what `runs_of` needs."""
+        """Return the minima, maxima, sums and last values of the column's intervals, and for numbers the first."""
         part, count = self._part(self._parts[key][1]), len(starts_us)
         if key.states:
             minima, maxima, lasts = self._decoded(_STATES, part)
@@ -287,18 +316,46 @@ class Reader:
             all_starts_us = self.timing(whole).starts_us
             firsts = dict(zip(all_starts_us, self.values(whole, all_starts_us)[4], strict=True))
             numbers = [firsts[each] for each in starts_us if each in firsts]
-            arrays = [*[numbers] * 5, [0.0] * count, *[[None] * count] * 2]
+            arrays = [numbers] * 5
         else:
-            arrays = self._numbers(part, count)
+            doubles = self._numbers(part, count)
+            arrays = [doubles[start : start + count] for start in range(0, 5 * count, count)]
         self._require({*map(len, arrays)} == {count}, "a field has the wrong number of values")
         return arrays
+
+    def runs(self, key: Key, timing: Timing) -> list[Run]:
+        """Return the run of each interval of a column of numbers."""
+        part, count = self._part(self._parts[key][1]), len(timing.counts)
+        if not part:
+            area = math.nan if self.version == FIRST_VERSION else 0.0
+            values = zip(timing.starts_us, self.values(key, timing.starts_us)[0], strict=True)
+            return [(Mark(*each, None, area),) for each in values]
+        numbers, heads, tails = self._numbers(part, count), part[:count], part[count : 2 * count]
+        firsts = map(Mark, timing.first_times_us, numbers[4 * count :])
+        lasts = map(Mark, timing.last_times_us, numbers[3 * count :])
+        extras, rest = numbers[5 * count :], iter(numbers[6 * count :])
+        if self.version == FIRST_VERSION:
+            edges = [[next(rest)] if each else [] for each in heads + tails]
+            stored = map(
+                Stored, heads, tails, extras, repeat(math.nan), map(add, edges, edges[count:]), repeat(())
+            )
+            return [*map(from_untimed, firsts, lasts, timing.counts, stored)]
+        areas, lengths = [*islice(rest, count)], _inner_lengths(part, count)
+        inner, offsets_us = ([[*islice(rest, length)] for length in lengths] for _ in range(2))
+        inside = all(0 <= each < self.row.interval_us for each in chain(*offsets_us))
+        self._require(inside and all(heads), "a field's readings are impossible")
+        return [*map(from_timed, firsts, lasts, map(Stored, heads, tails, extras, areas, inner, offsets_us))]
+
+    def gaps(self, key: Key, start_us: int) -> tuple[Span, ...]:
+        """Return the ignored periods whose readings were left out of one interval."""
+        return (*self._gaps.get((key, start_us), ()),)
 
     def cells(self, key: Key) -> dict[int, Cell]:
         """Decode a whole column."""
         timing = self.timing(key)
         count = len(timing.counts)
-        minima, maxima, totals, lasts, *rest = self.values(key, timing.starts_us)
-        runs = [None] * count if key.states else runs_of(timing.counts, lasts, rest)
+        minima, maxima, totals, lasts, *_ = self.values(key, timing.starts_us)
+        runs = [None] * count if key.states else self.runs(key, timing)
         extremes = self._decoded(_EXTREMES, self._part(self._parts[key][2]))
         self._require(len(extremes) == count, "a field has the wrong number of extremes")
         cells = {}
@@ -315,6 +372,7 @@ class Reader:
                 self._shaped([maxima[at], *highs], high_shapes),
                 totals[at],
                 runs[at],
+                self.gaps(key, start_us),
             )
         return cells
 
@@ -334,15 +392,13 @@ class Reader:
         self._require(len(values) == len(numbers) and max(numbers) < len(self._shapes), "a shape is missing")
         return tuple(zip(values, map(self._shapes.__getitem__, numbers), strict=True))
 
-    def _numbers(self, part: bytes, count: int) -> list[Sequence[Any]]:
-        present = part[: 2 * count]
-        length = 6 * count + len(present) - present.count(0)
+    def _numbers(self, part: bytes, count: int) -> Sequence[float]:
+        if self.version == FIRST_VERSION:
+            length = 8 * count - part[: 2 * count].count(0)
+        else:
+            length = 7 * count + 2 * sum(_inner_lengths(part, count))
         self._require(len(part) == 2 * count + 8 * length, "a field has the wrong length")
-        numbers = _unpacked("d", part[2 * count :])
-        further = iter(numbers[6 * count :])
-        optional = [next(further) if each else None for each in present]
-        arrays = [numbers[start : start + count] for start in range(0, 6 * count, count)]
-        return [*arrays, optional[:count], optional[count:]]
+        return _unpacked("d", part[2 * count :])
 
     def _part(self, number: int) -> bytes:
         self._require(number + 1 < len(self._offsets), "a part is missing")

@@ -1,21 +1,23 @@
 """Merges events into roll-ups. Any division of the events into steps gives the same series, apart from rounding.
 
-The exception is a reading whose time lies between two that an earlier step has merged: it does not change `increase`.
+The exception is a reading whose time lies between two that an earlier step has merged: it changes neither
+`increase` nor `time_mean`.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import cache
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from shoal.model.lost import is_lost
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, Row
-from shoal.model.series.increase import Run
 from shoal.model.series.roll_ups import run_start
 from shoal.model.series.roll_ups_codec import (
     MAX_ROW_BYTES,
+    VERSION,
     Cell,
     Content,
     Extremes,
@@ -26,8 +28,10 @@ from shoal.model.series.roll_ups_codec import (
     encode,
 )
 from shoal.model.series.roll_ups_fields import Reading, admit, describe, dotted_keys, fill, nested_name
+from shoal.model.series.runs import Mark, Run, joined, run_of
 from shoal.model.series.series import Value
-from shoal.model.time.timestamps import happened
+from shoal.model.series.sieve import Sieve
+from shoal.model.time.timestamps import Span, happened
 from shoal.types import decode_payload
 
 REPORTED_FIELDS: Final = 100
@@ -35,6 +39,8 @@ EXTREMES: Final = 32
 """The length limit of `Extremes`. Only an interval with more fields and more shapes than this can exceed it."""
 _NO_SHAPE: Final[Shape] = frozenset()
 
+Sieves = Callable[[str], Sieve | None]
+"""Returns what is taken out of the column with a given name."""
 _Sample = tuple[int, int, Any, Shape]
 """The time, position and value of a field in one event, and the event's shape."""
 
@@ -52,11 +58,17 @@ def touched(events: Iterable[Row], interval_us: int) -> list[int]:
     return sorted({run_start(happened(event), interval_us) for event in events})
 
 
-def merge(existing: Iterable[RollUp], events: Iterable[Row], interval_us: int) -> Merged:
+def merge(
+    existing: Iterable[RollUp],
+    events: Iterable[Row],
+    interval_us: int,
+    version: int = VERSION,
+    sieves: Sieves = lambda _: None,
+) -> Merged:
     """Add events of one stream to its rows, and return one new row for each start in `touched`.
 
     `existing` must include the stored rows with these starts and this interval. Others are ignored. Raises
-    DatabaseCorrupt if one that is needed is damaged.
+    DatabaseCorrupt if one that is needed is damaged. `version` is the format to write.
     """
     stored = {row.start_us: row for row in existing if row.interval_us == interval_us}
     by_row = defaultdict(list)
@@ -66,8 +78,8 @@ def merge(existing: Iterable[RollUp], events: Iterable[Row], interval_us: int) -
     left_out: set[str] = set()
     for start_us, own in by_row.items():
         content = Reader(stored[start_us]).content() if start_us in stored else Content({}, {})
-        _add(content, own, interval_us, left_out)
-        rows.append(_fitted(start_us, interval_us, content, left_out))
+        _add(content, own, interval_us, cache(sieves), left_out)
+        rows.append(_fitted(start_us, interval_us, content, version, left_out))
     return Merged(rows, tuple(sorted(left_out)[:REPORTED_FIELDS]), len(left_out))
 
 
@@ -75,17 +87,24 @@ def drop_before(row: RollUp, before_us: int) -> RollUp | None:
     """Return `row` without the intervals that end at or before `before_us`, or None if nothing remains."""
     if row.end_us <= before_us:
         return None
-    content, first_us = Reader(row).content(), before_us - before_us % row.interval_us
+    reader = Reader(row)
+    content, first_us = reader.content(), before_us - before_us % row.interval_us
     columns = {
         key: kept
         for key, cells in content.columns.items()
         if (kept := {start_us: cell for start_us, cell in cells.items() if start_us >= first_us})
     }
     lost = {start_us: count for start_us, count in content.lost.items() if start_us >= first_us}
-    return encode(row.start_us, row.interval_us, Content(columns, lost)) if columns or lost else None
+    return (
+        encode(row.start_us, row.interval_us, Content(columns, lost), reader.version)
+        if columns or lost
+        else None
+    )
 
 
-def _add(content: Content, events: Sequence[Row], interval_us: int, left_out: set[str]) -> None:
+def _add(
+    content: Content, events: Sequence[Row], interval_us: int, sieves: Sieves, left_out: set[str]
+) -> None:
     """Add `events`, which are in time order, to the content of their row."""
     decoded = []
     for event in events:
@@ -95,6 +114,7 @@ def _add(content: Content, events: Sequence[Row], interval_us: int, left_out: se
         else:
             decoded.append((event, decode_payload(event[DATA], event[CONTENT_TYPE])))
     readings = _readings(content, decoded, left_out)
+    _sift(readings, sieves)
     admitted = admit(content.columns, readings, left_out)
     _continue_nested(content, admitted)
     by_interval = defaultdict(list)
@@ -107,7 +127,27 @@ def _add(content: Content, events: Sequence[Row], interval_us: int, left_out: se
         for key, samples in found.items():
             cells = content.columns.setdefault(key, {})
             cell = _cell(cells.get(start_us), samples, states=key.states)
+            if sieve := sieves(key.name):
+                cell = cell._replace(gaps=_gaps(cells.get(start_us), cell, sieve))
             cells[start_us] = _shortened(key, cell, EXTREMES, left_out)
+
+
+def _sift(readings: Sequence[Reading], sieves: Sieves) -> None:
+    for reading in readings:
+        for values in (reading.numbers, reading.states):
+            for name in [*filter(sieves, values)]:
+                if (sieve := sieves(name)) and sieve.rejects(reading.clock_us, values[name]):
+                    del values[name]
+
+
+def _gaps(old: Cell | None, new: Cell, sieve: Sieve) -> tuple[Span, ...]:
+    """Return the ignored periods within a cell of which it holds no reading, so that a series need not drop it."""
+
+    def may_hold(cell: Cell | None, period: Span) -> bool:
+        only = Sieve(periods=(period,))
+        return cell is not None and only.touches(cell.first_us, cell.last.clock_us, 0, 0, cell.gaps)
+
+    return tuple(each for each in sieve.periods if may_hold(new, each) and not may_hold(old, each))
 
 
 def _readings(content: Content, decoded: Sequence[tuple[Row, Any]], left_out: set[str]) -> list[Reading]:
@@ -178,7 +218,7 @@ def _cell(old: Cell | None, samples: Sequence[_Sample], *, states: bool) -> Cell
     events, first_us, last = len(samples), samples[0][0], Value(*samples[-1][:3])
     total = 0.0 if states else sum(values)
     if old is None:
-        run = None if states else Run.of(values)
+        run = None if states else run_of([sample[0] for sample in samples], values)
     else:
         run = None if old.run is None else _extended(old, old.run, samples)
         events, first_us, last = events + old.events, min(first_us, old.first_us), max(last, old.last)
@@ -192,11 +232,9 @@ def _cell(old: Cell | None, samples: Sequence[_Sample], *, states: bool) -> Cell
 
 def _extended(old: Cell, run: Run, samples: Sequence[_Sample]) -> Run:
     """Extend the run of `old` at both ends. It cannot take readings in between."""
-    if before := [sample[2] for sample in samples if sample[0] < old.first_us]:
-        run = Run.of(before).then(run)
-    if after := [sample[2] for sample in samples if sample[:2] > old.last[:2]]:
-        run = run.then(Run.of(after))
-    return run
+    before = (Mark(sample[0], sample[2]) for sample in samples if sample[0] < old.first_us)
+    after = (Mark(sample[0], sample[2]) for sample in samples if sample[:2] > old.last[:2])
+    return joined((before, run, after))
 
 
 def _needed(ranked: Sequence[tuple[Any, Shape]]) -> Extremes:
@@ -217,9 +255,9 @@ def _shortened(key: Key, cell: Cell, most: int, left_out: set[str]) -> Cell:
     return cell._replace(lows=cell.lows[:most], highs=cell.highs[:most])
 
 
-def _fitted(start_us: int, interval_us: int, content: Content, left_out: set[str]) -> RollUp:
+def _fitted(start_us: int, interval_us: int, content: Content, version: int, left_out: set[str]) -> RollUp:
     """Encode a row. If it is too large, first give up the further extremes, and then whole columns, states first."""
-    row = encode(start_us, interval_us, content)
+    row = encode(start_us, interval_us, content, version)
     if len(row.data) <= MAX_ROW_BYTES:
         return row
     columns = {
@@ -228,6 +266,9 @@ def _fitted(start_us: int, interval_us: int, content: Content, left_out: set[str
             content.columns, key=lambda key: (key.states, key.event_type is not None, key.opening)
         )
     }
-    while len((row := encode(start_us, interval_us, Content(columns, content.lost))).data) > MAX_ROW_BYTES:
+    while (
+        len((row := encode(start_us, interval_us, Content(columns, content.lost), version)).data)
+        > MAX_ROW_BYTES
+    ):
         left_out.update(describe(columns.popitem()[0]) for _ in range(1 + len(columns) // 16))
     return row

@@ -15,7 +15,8 @@ from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import check_text
 from shoal.model.encoding.values import escape_key
 from shoal.model.series.calendar import Every
-from shoal.model.series.increase import Run
+from shoal.model.series.runs import Run, joined
+from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span
 
 FIELD_BYTES: Final = 1_024
@@ -58,9 +59,9 @@ class Fields(NamedTuple):
 class SeriesQuery(NamedTuple):
     """A request for a series of at most `points` intervals. At least one of `event_type` and `stream_id` is given.
 
-    `every` replaces `points` by intervals of the calendar. `looks_back` marks a search for the last values before
+    `every` replaces `points` by intervals of the calendar. `looks_back` marks a search for the values next to
     another range, in which a roll-up also counts if it began before `since_us`. `whole` is the span that the intervals
-    divide, if the query reads only the rest of it.
+    divide, if the query reads only a part of it. `sieve` replaces that of the stream's override.
     """
 
     event_type: str | None
@@ -74,6 +75,17 @@ class SeriesQuery(NamedTuple):
     increase: bool = False
     looks_back: bool = False
     whole: Span | None = None
+    time_mean: bool = False
+    sieve: Sieve | None = None
+
+    @property
+    def needs_runs(self) -> bool:
+        """Whether the order of the readings matters."""
+        return self.increase or self.time_mean
+
+    def outline(self) -> SeriesQuery:
+        """Return the cheapest query that reads the same values."""
+        return self._replace(points=1, every=None, increase=False, time_mean=False)
 
     def span(self, default: Span) -> Span:
         """Return the requested time span, taking any missing bound from `default`."""
@@ -137,9 +149,11 @@ class Series(NamedTuple):
     Two fields help to explain an empty series: `events_without_value` counts the events read, and `numeric_fields`
     lists the numeric fields of the last event, or without one those of a roll-up.
 
-    If an increase was requested and the series is exact, `runs` has the readings of each interval, and `increases` has
-    what they add. `rolled_up_until_us` and `roll_up_us` are set if roll-ups did not fit into the intervals. `lost`
-    counts the lost events whose placeholders were rolled up within the range.
+    If an exact series needs them, `runs` has the readings of each interval, from which `increases` and `time_means`
+    come. The increases were measured during `covered`. `first_us` is the time of the first value.
+
+    `rolled_up_until_us` and `roll_up_us` are set if roll-ups did not fit into the intervals. `lost` counts the lost
+    events whose placeholders were rolled up within the range, and `ignored` the readings that were taken out.
 
     Many roll-ups are read in steps. `rest_us` is then the time at which the next step begins.
     """
@@ -156,6 +170,10 @@ class Series(NamedTuple):
     roll_up_us: int | None = None
     lost: int = 0
     rest_us: int | None = None
+    time_means: Mapping[int, float] = MappingProxyType({})
+    covered: Span | None = None
+    first_us: int | None = None
+    ignored: int = 0
 
     def then(self, later: Series) -> Series:
         """Return this step of a series together with the following one."""
@@ -163,8 +181,8 @@ class Series(NamedTuple):
         for start_us in self.points.keys() & later.points.keys():
             points[start_us] = self.points[start_us].merged(later.points[start_us])
         for start_us in self.runs.keys() & later.runs.keys():
-            runs[start_us] = self.runs[start_us].then(later.runs[start_us])
-        coarse = max(self, later, key=lambda each: each.roll_up_us or 0)
+            runs[start_us] = joined((self.runs[start_us], later.runs[start_us]))
+        coarse = max(self, later, key=lambda each: (each.roll_up_us or 0, each.rolled_up_until_us or 0))
         return later._replace(
             points=points,
             runs=runs,
@@ -174,6 +192,8 @@ class Series(NamedTuple):
             rolled_up_until_us=coarse.rolled_up_until_us,
             roll_up_us=coarse.roll_up_us,
             lost=self.lost + later.lost,
+            ignored=self.ignored + later.ignored,
+            first_us=later.first_us if self.first_us is None else self.first_us,
         )
 
 

@@ -9,12 +9,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, pairwise
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from shoal.model.series.blocks import Blocks, Values
-from shoal.model.series.increase import Run
+from shoal.model.series.runs import Mark, Run, joined, run_of
 from shoal.model.series.series import Intervals, Series, SeriesQuery, Summary, Value
+from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span
+
+_WAITING_MARKS: Final = 128
 
 
 class RolledUp(NamedTuple):
@@ -51,7 +54,7 @@ def _only_first(part: RolledUp) -> RolledUp | None:
     """Reduce a rolled-up interval to its first value. That of a state is known only if the state did not change."""
     if part.run is None and part.summary.minimum != part.summary.maximum:
         return None
-    value = part.summary.minimum if part.run is None else part.run.first
+    value = part.summary.minimum if part.run is None else part.run[0].value
     return part._replace(summary=Summary(value, value, Value(part.first_us, 0, value), 1, 0.0))
 
 
@@ -66,10 +69,13 @@ class Timeline:
         self._query = query
         self._length_us = self.intervals.length_us
         self._points: dict[int, Summary] = {}
-        self._runs: dict[int, Run] = {}
+        self._runs: dict[int, list[Mark]] = {}
         self._interval = Span(0, -1)
         self._reached: tuple[float, int] = (-math.inf, 0)
         self._roll_up_us = 0
+        self._until_us = span.until_us
+        self._first_us: int | None = None
+        self._ignored = 0
         self.events_from_us: float = -math.inf
         """No event of the series is earlier. `series` sets this before it takes the first roll-up."""
 
@@ -81,19 +87,27 @@ class Timeline:
         *,
         sampled: bool,
     ) -> Series:
-        """Add these values, and return the result. For an increase, `rolled_up` must be sorted by `first_us`."""
+        """Add these values, and return the result. For runs, `rolled_up` must be sorted by `first_us`."""
+        step = self.intervals.span
+        if (sieve := self._query.sieve) is not None:
+            cached = [self._sifted_blocks(each, sieve) for each in cached]
+            loose = (self._sifted(each, sieve) for each in loose)
         for blocks, load in cached:
             self._add_all(blocks.summaries(self.intervals, load))
+            for index in blocks.overlapping(step)[:1]:
+                first_us = blocks.first_us[index]
+                self._note_first([first_us] if step.has(first_us) else load(index).times_in(step))
         firsts_us = [*chain.from_iterable(each.blocks.first_us[:1] for each in cached)]
         kept = []
         for values in loose:
             self._add_all(values.summaries(self.intervals))
+            self._note_first(values.times_in(step))
             firsts_us += values.times_us[:1]
-            if self._query.increase and values.values:  # Only an increase needs all readings at once.
+            if self._query.needs_runs and values.values:  # Only runs need all readings at once.
                 kept.append(Cached(Blocks.of([values]), [values].__getitem__))
         self.events_from_us = min(firsts_us, default=math.inf)
         placed = filter(None, map(self._place, rolled_up))
-        if self._query.increase and not sampled:
+        if self._query.needs_runs and not sampled:
             sources = (
                 (_Readings(each.first_us, each.summary.last, each.run, None) for each in placed),
                 *map(self._readings, chain(cached, kept)),
@@ -102,14 +116,15 @@ class Timeline:
         else:
             for _ in placed:
                 pass
-        whole, step = self.intervals.whole, self.intervals.span
         return Series(
             dict(sorted(self._points.items())),
             self._length_us,
             sampled,
-            span=whole,
-            rest_us=step.until_us + 1 if step.until_us < whole.until_us else None,
-            runs=self._runs,
+            span=self.intervals.whole,
+            rest_us=step.until_us + 1 if step.until_us < self._until_us else None,
+            runs={start_us: joined([marks]) for start_us, marks in self._runs.items()},
+            first_us=self._first_us,
+            ignored=self._ignored,
             roll_up_us=self._roll_up_us or None,
         )
 
@@ -118,6 +133,29 @@ class Timeline:
         if not self._interval.has(time_us):
             self._interval = self.intervals.around(max(time_us, self.intervals.span.since_us))
         return self._interval
+
+    def _note_first(self, times_us: Sequence[int]) -> None:
+        if times_us and (self._first_us is None or times_us[0] < self._first_us):
+            self._first_us = times_us[0]
+
+    def _sifted(self, values: Values, sieve: Sieve) -> Values:
+        kept, span = values.sifted(sieve), self.intervals.span
+        self._ignored += len(values.times_in(span)) - len(kept.times_in(span))
+        return kept
+
+    def _sifted_blocks(self, cached: Cached, sieve: Sieve) -> Cached:
+        """Summarise those blocks again that lose values. The cache stays as it is, so an override can be undone."""
+        blocks, load = cached
+        rows = {}
+        for at in blocks.overlapping(self.intervals.span):
+            if not sieve.touches(
+                blocks.first_us[at], blocks.last_us[at], blocks.minima[at], blocks.maxima[at]
+            ):
+                rows[at] = [column[at] for column in blocks]
+            elif (kept := self._sifted(load(at), sieve)).values:
+                rows[at] = [column[0] for column in Blocks.of([kept])]
+        numbers = [*rows]
+        return Cached(Blocks(*zip(*rows.values(), strict=True)), lambda at: load(numbers[at]).sifted(sieve))
 
     def _add_all(self, summaries: Iterable[Summary]) -> None:
         for summary in summaries:
@@ -142,7 +180,7 @@ class Timeline:
             part, fits = next((each for each in whole.openings() if each.start_us == until_us), None), True
         elif looks_back:
             fits = last_us <= until_us
-            part = whole if fits or self._query.increase else _only_first(whole)
+            part = whole if fits or self._query.needs_runs else _only_first(whole)
         elif whole.first_us < since_us:
             part, fits = (
                 None,
@@ -160,14 +198,15 @@ class Timeline:
             self._roll_up_us = max(self._roll_up_us, whole.length_us)
         if part is not None:
             self._add(part.first_us, part.summary)
+            self._note_first([part.first_us])
         return part
 
     def _readings(self, cached: Cached) -> Iterator[_Readings]:
-        blocks, (since_us, until_us) = cached.blocks, self.intervals.span
-        for index in range(bisect_left(blocks.last_us, since_us), bisect_right(blocks.first_us, until_us)):
+        blocks, span = cached.blocks, self.intervals.span
+        for index in blocks.overlapping(span):
             first_us = blocks.first_us[index]
             last = Value(blocks.last_us[index], blocks.last_positions[index], blocks.last_values[index])
-            run = Run(*blocks.runs[index]) if first_us >= since_us else None
+            run = (*map(Mark._make, blocks.runs[index]),) if first_us >= span.since_us else None
             yield _Readings(first_us, last, run, partial(cached.load, index))
 
     def _count(self, parts: Iterable[_Readings]) -> None:
@@ -198,7 +237,7 @@ class Timeline:
             self._extend(part.first_us, part.run, part.last)
         elif part.last[:2] > self._reached:
             # It overlaps a roll-up of another length, so only its last reading has a known place.
-            self._extend(part.first_us, Run.of([part.last.number]), part.last)
+            self._extend(part.first_us, (Mark(part.last.clock_us, part.last.number),), part.last)
 
     def _count_singly(self, readings: Sequence[tuple[int, int, float]]) -> None:
         """Count sorted readings. A late one in the midst of rolled-up readings has no known place, and is left out."""
@@ -206,12 +245,13 @@ class Timeline:
         start = max(bisect_left(readings, (since_us,)), bisect_right(readings, (*self._reached, math.inf)))
         while start < len(readings) and (time_us := readings[start][0]) <= until_us:
             stop = bisect_left(readings, (self.around(time_us).until_us + 1,), start)
-            run = Run.of([each[2] for each in readings[start:stop]])
-            self._extend(time_us, run, Value(*readings[stop - 1]))
+            times_us, _, values = zip(*readings[start:stop], strict=True)
+            self._extend(time_us, run_of(times_us, values), Value(*readings[stop - 1]))
             start = stop
 
     def _extend(self, time_us: int, run: Run, last: Value) -> None:
-        start_us = self.around(time_us).since_us
-        known = self._runs.get(start_us)
-        self._runs[start_us] = run if known is None else known.then(run)
+        marks = self._runs.setdefault(self.around(time_us).since_us, [])
+        marks += run
+        if len(marks) > _WAITING_MARKS:
+            marks[:] = joined([marks])
         self._reached = last[:2]

@@ -10,6 +10,7 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
+from contextlib import closing
 from heapq import nlargest
 from itertools import accumulate
 from typing import Final, NamedTuple
@@ -20,7 +21,16 @@ from msgspec import UNSET, UnsetType
 from shoal.model.lost import is_lost
 from shoal.model.rows import CLOCK_US, CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
 from shoal.model.series.field_index import Indexed, Sample
-from shoal.model.series.latest import Incomplete, LatestStream, StreamSearch, latest_fields, unreadable_stream
+from shoal.model.series.latest import (
+    Incomplete,
+    LatestField,
+    LatestStream,
+    StreamSearch,
+    latest_fields,
+    rolled_up_fields,
+    unreadable_stream,
+)
+from shoal.model.series.roll_ups import RollUp
 from shoal.model.time.timestamps import EARLIEST_US, Span, happened
 from shoal.storage.extents import (
     altered_ranges,
@@ -38,6 +48,7 @@ from shoal.storage.filters import (
     version_after,
     visible_arguments,
 )
+from shoal.storage.series import roll_ups
 from shoal.storage.series.field_index import REQUEST_STEPS, payloads_at, update
 from shoal.storage.tables import time_index
 from shoal.store.common.ports import ScanView
@@ -192,6 +203,9 @@ def latest(
         decoded[name] = small[: sum(size <= RECENT_BYTES for size in accumulate(each.size for each in small))]
         payloads |= {row[POSITION]: row[DATA] for row in rows}
     payloads |= payloads_at(connection, [each.position for events in decoded.values() for each in events])
+    rolled_up = roll_ups.with_roll_ups(
+        connection, view.roll_ups, [n for n in heads if indexes[n].is_complete]
+    )
     for name, (version, last_us, first_us) in heads.items():
         # Work on a copy, because a query may run twice.
         index = indexes[name].fields.copy() if tails[name] else indexes[name].fields
@@ -201,6 +215,8 @@ def latest(
             (_decoded(each, payloads[each.position]) for each in decoded[name]), index, needed.get(name, ())
         )
         time_us = max([last_us, *(each.epoch_us for each in fields)])
+        if name in rolled_up:
+            fields += _rolled_up(connection, view, name, fields, needed.get(name, ()))
         incomplete: Incomplete | UnsetType = UNSET
         if name in damaged:
             incomplete = "damaged"
@@ -212,6 +228,17 @@ def latest(
         head = (name, version, timestamp(time_us), time_us, first_us)
         found[name] = LatestStream(*head, fields, name in sampled, lost, incomplete=incomplete)
     return [found[name] for name in names if name in found]
+
+
+def _rolled_up(
+    connection: apsw.Connection,
+    view: ScanView,
+    name: str,
+    known: Sequence[LatestField],
+    needed: Container[str],
+) -> list[LatestField]:
+    with closing(roll_ups.rows(connection, view.roll_ups, name, backward=True)) as rows:
+        return rolled_up_fields((RollUp(*row.key, row.end_us, row.data) for row in rows), known, needed)
 
 
 def _with_altered(connection: apsw.Connection, view: ScanView) -> set[str]:

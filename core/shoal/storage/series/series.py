@@ -82,7 +82,7 @@ def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> S
 
     loose = chain([tail_values(view, query.fields)], map(values_of, _batches(connection, sorted(positions))))
     found = roll_ups.completed(timeline.series(roll_ups.parts(timeline), (), loose, sampled=sampled))
-    if found.points or found.roll_up_us:
+    if found.points or found.roll_up_us or found.ignored:
         return found
     return _explained(connection, events, view, found, roll_ups)
 

@@ -7,7 +7,7 @@ import json
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from functools import partial, reduce
+from functools import partial
 from itertools import chain, pairwise
 from typing import Final
 
@@ -17,7 +17,6 @@ from shoal.accel.filter import filter_by_wildcard
 from shoal.model.machine.commands import RollUpRow
 from shoal.model.machine.roll_ups import FARTHEST_US, ROW_SPAN_US
 from shoal.model.rows import STREAM_ID, VERSION
-from shoal.model.series.increase import Run
 from shoal.model.series.roll_ups import Column, Reader, RollUp, column, column_in, field_names, intervals
 from shoal.model.series.series import Series, SeriesQuery, Summary, Value
 from shoal.model.series.timeline import RolledUp, Timeline
@@ -64,7 +63,7 @@ class RollUpReader:
         else:
             self._names = _readable([query.stream_id], view.scope)
         self._found_in: set[str] = set()
-        self._lost = 0
+        self._lost = self._ignored = 0
         self._without_field: RollUp | None = None
 
     def ends(self) -> list[int]:
@@ -151,24 +150,29 @@ class RollUpReader:
         if found is None:
             self._without_field = self._without_field if opening else reader.row
             return
-        runs = found.runs() if query.increase or query.looks_back else []
+        if query.sieve is not None and not opening:
+            count, found = found.count_in(self._span), found.sifted(query.sieve)
+            self._ignored += count - found.count_in(self._span)
+        runs = found.runs() if query.needs_runs or query.looks_back else []
         openings = partial(self._parts_in, reader, length_us, timeline, opening=True)
         starts_us, start = found.starts_us, 0
         while start < len(starts_us):
             stop = start + 1
-            # Merge what lies within one point at once. An increase cannot if other readings may lie in between.
-            if (is_alone or not query.increase) and self._span.has(starts_us[start]):
+            # Merge what lies within one point at once. Runs cannot if other readings may lie in between.
+            if (is_alone or not query.needs_runs) and self._span.has(starts_us[start]):
                 end_us = timeline.around(starts_us[start]).until_us + 1
                 stop = bisect_right(starts_us, end_us - length_us, stop)
-            run = reduce(Run.then, runs[start:stop]) if runs else None
+            run = (*chain.from_iterable(runs[start:stop]),) if runs else None
             first_us = found.first_times_us[start]
             yield RolledUp(starts_us[start], length_us, first_us, _summary(found, start, stop), run, openings)
             start = stop
 
     def completed(self, series: Series) -> Series:
-        """Add to a series what `parts` has found out: how many events were lost, and where the roll-ups end."""
+        """Add what `parts` has found out: how many events were lost or ignored, and where the roll-ups end."""
         until_us = max(map(self._until_us, self._found_in)) if series.roll_up_us else None
-        return series._replace(rolled_up_until_us=until_us, lost=self._lost)
+        return series._replace(
+            rolled_up_until_us=until_us, lost=self._lost, ignored=series.ignored + self._ignored
+        )
 
     def other_fields(self) -> list[str]:
         """Return the numeric fields of the last row in which `parts` did not find the query's field."""

@@ -151,7 +151,7 @@ class StoreSummaries:
             view, query = self._waiting.pop(key)
             try:
                 began, head = time.monotonic(), self._head()
-                if await self._step(view(), query._replace(points=1, every=None, increase=False)) is None:
+                if await self._step(view(), query.outline()) is None:
                     self._waiting.setdefault(key, (view, query))
                 if self._head() != head:
                     await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))

@@ -11,6 +11,7 @@ from shoal.base.ids import EventIds
 from shoal.base.jobs import Failures
 from shoal.base.processes import Home, inherited_error, own
 from shoal.errors import NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
+from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.machine.commands import Append, Command, Settle, check_decodable
 from shoal.model.reads.query import check_reached
 from shoal.model.time.steady_time import ClockState
@@ -72,6 +73,9 @@ Skipping is safe, because the code that creates these commands validates every f
 
 class StoreContext:
     """The resources that the parts of one store share."""
+
+    descriptions: Callable[[], Awaitable[DescriptionIndex]]
+    """Returns the store's descriptions and overrides. The store sets this, because their keeper needs the context."""
 
     def __init__(
         self,

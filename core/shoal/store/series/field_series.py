@@ -56,6 +56,7 @@ class SeriesRequest(NamedTuple):
             POINTS,
             every=await calendar(self.every_text(), self.zone_name()),
             increase=flag("increase", self.increase),
+            time_mean=flag("time_mean", self.time_mean),
         )
 
     def every_text(self) -> str | None:
@@ -139,6 +140,7 @@ async def read_series(scans: LocalScans, query: SeriesQuery) -> Series:
             last_epoch_us=each.last.clock_us,
             count=each.events,
             increase=increases.get(start_us),
+            time_mean=found.time_means.get(start_us),
         )
         for start_us, each in found.points.items()
     )
@@ -150,6 +152,7 @@ async def read_series(scans: LocalScans, query: SeriesQuery) -> Series:
         rolled_up_until=None if until_us is None else local_time(until_us, query),
         roll_up_us=found.roll_up_us,
         lost=lost + found.lost,
+        ignored=found.ignored,
         events_without_value=found.events_without_value,
         numeric_fields=found.numeric_fields,
     )

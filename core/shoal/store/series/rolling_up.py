@@ -7,10 +7,12 @@ from typing import Any, Final, NamedTuple
 
 from shoal.errors import DatabaseCorrupt, StreamNotFound
 from shoal.model.machine.commands import RemoveRollUps, RollUpAndCut, RollUpKey, RollUpRow
+from shoal.model.machine.feature_levels import TIMED_ROLL_UPS
 from shoal.model.machine.head import Head
 from shoal.model.machine.roll_ups import ROWS_BYTES, RollUpsOutdated, rows_bytes
 from shoal.model.rows import VERSION, Row
-from shoal.model.series.roll_ups import RollUp, intervals, run_start
+from shoal.model.series import roll_ups_codec
+from shoal.model.series.roll_ups import RollUp, intervals, path_of, run_start
 from shoal.model.series.roll_ups_merge import Merged, drop_before, merge
 from shoal.model.time.timestamps import happened
 from shoal.store.common.copying import copying
@@ -92,10 +94,15 @@ async def _merge_some(
 ) -> tuple[list[Row], Merged]:
     """Merge as many of the first `events` into the stored rows as fit into one command, and return those too."""
     taken, starts = await context.compute(_within_rows, events, interval_us, most_rows)
+    is_timed = context.leadership.feature_level >= TIMED_ROLL_UPS
+    version = roll_ups_codec.VERSION if is_timed else roll_ups_codec.FIRST_VERSION
+    index = await context.descriptions()
     while True:
         stored = await context.read_applied(_stored_at, context.queries, stream_id, interval_us, starts)
         if stored is not None:
-            merged = await context.compute(merge, stored, taken, interval_us)
+            merged = await context.compute(
+                merge, stored, taken, interval_us, version, lambda name: index.sieve(stream_id, path_of(name))
+            )
             if sum(len(row.data) for row in merged.rows) <= ROWS_BYTES or len(starts) == 1:
                 return taken, merged
         taken, starts = await context.compute(_within_rows, taken, interval_us, len(starts) // 2)

@@ -13,18 +13,21 @@ from msgspec.structs import replace
 
 from shoal.accel.filter import filter_by_wildcard
 from shoal.errors import DatabaseCorrupt, InvalidRequest, Timeout
+from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.rows import STREAM_ID
 from shoal.model.series.calendar import Every, parse_every
 from shoal.model.series.field_index import FieldIndex, Indexed
-from shoal.model.series.increase import Run, increases
 from shoal.model.series.latest import LatestStream, StreamSearch, unreadable_stream
-from shoal.model.series.series import Series, SeriesQuery
-from shoal.model.time.timestamps import ALWAYS, EARLIEST_US
+from shoal.model.series.measures import Total, with_increases, with_time_means
+from shoal.model.series.runs import joined
+from shoal.model.series.series import Fields, Intervals, Series, SeriesQuery, field_path
+from shoal.model.time.timestamps import ALWAYS, Span
 from shoal.store.common.ports import Bounds, Relation, ScanView, Scope
 from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.common.zones import parse_zone
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.stream_reads import find_head
+from shoal.store.series.history import NOTHING, History, Source
 from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
 
 CONCURRENT_SCANS: Final = 2
@@ -34,14 +37,9 @@ Further scans wait without occupying a thread, so that a dashboard with many cha
 """
 WAITING_SCANS: Final = 64
 COUNTED_STREAMS: Final = 1_000
-"""The maximum number of streams in which an increase by event type looks for counters."""
-_BUILDS: Final = 3
-"""How often a series waits for summaries. An increase also needs those of the time before its range."""
-_LOOK_BACK_US: Final = (60 * 10**6, 3_600 * 10**6, 3 * 86_400 * 10**6, 200 * 86_400 * 10**6, 2**62)
-"""The successively longer periods in which to look for the last value before a queried time range.
-
-Short periods come first, because they read fewer events.
-"""
+"""The maximum number of streams that a series by event type reads one by one."""
+_BUILDS: Final = 12
+"""How often a series waits for summaries. It may also need those next to its range, and of earlier streams."""
 
 
 class Summaries(Protocol):
@@ -81,21 +79,45 @@ class LocalScans:
         """Return a numeric field's values over time, also from roll-ups. Raises InvalidRequest, Timeout, TooBusy.
 
         The result may be only a sample while the cached summaries of the series are still being built. It then has no
-        increases, because a sample may miss a reset.
+        increases and time means, because a sample may miss a reset or a change.
         """
         check_series(query)
-        if not query.increase:
-            return await self._series(query, scope)
+        if query.stream_id is None and (query.needs_runs or await self._is_mended(query, scope)):
+            return await self._series_of_streams(query, scope)
+        return await self._measured(await self._history(query, scope), query)
+
+    async def _history(self, query: SeriesQuery, scope: Scope, *, continued: bool = True) -> History:
+        step = partial(self._step, scope=scope)
         if query.stream_id is None:
-            return await self._series_of_counters(query, scope)
-        found = await self._series(query, scope)
-        if found.sampled or not found.points:
+            return History(step, [Source(query.event_type, None, None)])
+        index, path = await self._context.descriptions(), query.fields.value
+        sieve = query.sieve or index.sieve(query.stream_id, path)
+        chain = [Source(query.event_type, query.stream_id, sieve)]
+        for name in index.chain(query.stream_id, partial(_allows, scope))[1:] if continued else ():
+            # What the owner takes out of a chart is also taken out of the history that the chart shows.
+            sieve = own.combined(sieve) if (own := index.sieve(name, path)) else sieve
+            chain.append(Source(None, name, sieve))
+        return await History.of(step, query._replace(until_us=None), chain)
+
+    async def _measured(self, history: History, query: SeriesQuery) -> Series:
+        found, context = await history.series(query), self._context
+        if found.sampled or not found.runs or found.span is None:
             return found
-        before = await self._look_back(query, scope)
-        if before.sampled:
+        before, after = await history.before(query), await history.after(query) if query.increase else NOTHING
+        if before.sampled or after.sampled:
             return found._replace(sampled=True)
-        earlier = reduce(Run.then, before.runs.values()) if before.runs else None
-        return found._replace(increases=dict.fromkeys(found.points, 0.0) | increases(found.runs, earlier))
+        intervals = Intervals(found.span, query.points, query.every)
+        earlier, later = joined(before.runs.values()), joined(after.runs.values())
+        if query.increase:
+            found = await context.compute(with_increases, found, intervals, earlier, later)
+        if query.time_mean:
+            since_us, until_us = query.span(ALWAYS)
+            now_us = max(
+                context.clock_state().reading.epoch_us, found.points[max(found.points)].last.clock_us
+            )
+            limits = Span(since_us, min(until_us, now_us))
+            found = await context.compute(with_time_means, found, intervals, earlier, limits)
+        return found._replace(runs={})
 
     async def awaited_series(self, query: SeriesQuery, scope: Scope) -> Series:
         """Like `series`, but wait for the summaries instead of returning a sample, unless they cannot be built."""
@@ -107,33 +129,35 @@ class LocalScans:
             found = await self.series(query, scope)
         return found
 
-    async def _series_of_counters(self, query: SeriesQuery, scope: Scope) -> Series:
-        """Return the series of an event type. Each stream is a counter of its own, and their increases are added."""
-        found = await self._series(query._replace(increase=False), scope)
-        if found.sampled or not found.points or found.span is None:
-            return found
+    async def _is_mended(self, query: SeriesQuery, scope: Scope) -> bool:
+        """Whether readings of the query's field are taken out of any stream within `scope`."""
+        index = await self._context.descriptions()
+        return any(index.sieve(name, query.fields.value) and _allows(scope, name) for name in index.overrides)
+
+    async def _each_history(self, query: SeriesQuery, scope: Scope) -> list[History]:
+        """Return the history of each stream. None continues another, because its readings would count twice."""
         names = await self.stream_ids(StreamSearch(), scope, COUNTED_STREAMS + 1)
         if len(names) > COUNTED_STREAMS:
             raise InvalidRequest(
-                f"an increase is computed for each stream, and there are more than {COUNTED_STREAMS:,}: "
+                f"this series is computed for each stream, and there are more than {COUNTED_STREAMS:,}: "
                 "name a stream, or a pattern of streams",
-                pointer="increase",
+                pointer="increase" if query.increase else "type",
             )
-        totals = dict.fromkeys(found.points, 0.0)
-        sampled = False
-        for name in names:
-            one = await self.series(query._replace(stream_id=name, **found.span._asdict()), scope)
-            sampled |= one.sampled
-            for start_us in one.increases.keys() & totals.keys():
-                totals[start_us] += one.increases[start_us]
-        return found._replace(sampled=True) if sampled else found._replace(increases=totals)
+        return [await self._history(query._replace(stream_id=name), scope, continued=False) for name in names]
 
-    async def _series(self, query: SeriesQuery, scope: Scope) -> Series:
-        found = await self._step(query, scope)
-        while found.rest_us is not None and found.span is not None:
-            rest = query._replace(since_us=found.rest_us, until_us=found.span.until_us, whole=found.span)
-            found = found.then(await self._step(rest, scope))
-        return found
+    async def _series_of_streams(self, query: SeriesQuery, scope: Scope) -> Series:
+        """Return the series of an event type, in which each stream is a sensor of its own."""
+        found = await (await self._history(query, scope)).series(
+            query._replace(increase=False, time_mean=False)
+        )
+        if not found.points or found.span is None:
+            return found
+        if query.every is None:
+            query = query._replace(**found.span._asdict())
+        total = Total(found)
+        for history in await self._each_history(query, scope):
+            await self._context.compute(total.add, await self._measured(history, query))
+        return await self._context.compute(total.series)
 
     async def _step(self, query: SeriesQuery, scope: Scope) -> Series:
         context = self._context
@@ -142,7 +166,7 @@ class LocalScans:
         async with self._limiter.take():
             view = partial(scan_view, context, scope, selection, query.stream_id)
             exact = await self._summaries.series(view, query)
-            if exact is not None and (exact.points or exact.roll_up_us):
+            if exact is not None and (exact.points or exact.roll_up_us or exact.ignored):
                 return exact
             try:
                 found = await context.reader.run(context.queries.series, view(), query)
@@ -157,31 +181,22 @@ class LocalScans:
     async def preceding(self, query: SeriesQuery, scope: Scope) -> Series:
         """Find the last value before the query's time range.
 
-        Return a series with one point that holds the value. If no value is found, the series is empty.
+        It is the latest among the points of the result. If no value is found, the series is empty.
         """
-        return await self._look_back(query._replace(increase=False), scope)
-
-    async def _look_back(self, query: SeriesQuery, scope: Scope) -> Series:
-        """Return one point with the last value before the query's range, or for an increase with the last two."""
-        found = Series({}, 1, sampled=False)
-        if query.since_us is None or query.since_us == EARLIEST_US:
-            return found
-        before = query._replace(until_us=query.since_us - 1, points=1, every=None, looks_back=True)
-        for length_us in _LOOK_BACK_US:
-            since_us = max(EARLIEST_US, query.since_us - length_us)
-            found = await self._series(before._replace(since_us=since_us), scope)
-            is_enough = (
-                any(not run.is_single for run in found.runs.values()) if query.increase else found.points
-            )
-            if is_enough or found.sampled or since_us == EARLIEST_US:
-                break
-        return found
+        if query.stream_id is None and await self._is_mended(query, scope):
+            histories = await self._each_history(query, scope)
+        else:
+            histories = [await self._history(query, scope)]
+        return reduce(Series.then, [await each.before(query.outline()) for each in histories], NOTHING)
 
     async def lost(self, scope: Scope, stream_id: str | None, pattern: str | None) -> int:
         """Count the lost events that could have had values of a series. Raises Timeout."""
         context = self._context
-        view = _stored_view(context, scope)
-        return await context.reader.run(context.queries.count_placeholders, view, stream_id, pattern)
+        index = await context.descriptions()
+        count = partial(context.reader.run, context.queries.count_placeholders, _stored_view(context, scope))
+        if stream_id is None:
+            return await count(None, pattern)
+        return sum([await count(name, pattern) for name in index.chain(stream_id, partial(_allows, scope))])
 
     async def stream_ids(self, search: StreamSearch, scope: Scope, count: int) -> list[str]:
         """Return the ids of the first `count` streams that match `search`. Raises Timeout."""
@@ -190,20 +205,61 @@ class LocalScans:
         return await context.reader.run(context.queries.stream_ids, view, search, count)
 
     async def latest(
-        self, stream_ids: Sequence[str], scope: Scope, needed: Mapping[str, Container[str]] | None = None
+        self,
+        stream_ids: Sequence[str],
+        scope: Scope,
+        needed: Mapping[str, Container[str]] | None = None,
+        *,
+        mended: bool = True,
     ) -> list[LatestStream]:
         """Return the latest values of the given streams. Raises Timeout, TooBusy.
 
         The ids must come from the `stream_ids` method. `needed` has the fields of each stream that count even if they
-        look like ids or labels.
+        look like ids or labels. `mended` leaves out the readings that overrides take out.
         """
-        read = partial(self._latest, scope, needed or {})
+        found = await self._readable_latest(stream_ids, scope, needed or {})
+        if not mended:
+            return found
+        index = await self._context.descriptions()
+        return [
+            await self._mended(each, index, scope) if each.stream_id in index.overrides else each
+            for each in found
+        ]
+
+    async def _mended(self, stream: LatestStream, index: DescriptionIndex, scope: Scope) -> LatestStream:
+        """Replace each value that is taken out by the last one that is not, however long ago that was."""
+        fields = []
+        for field in stream.fields:
+            path = field_path(field.field, "field")
+            sieve = index.sieve(stream.stream_id, path)
+            if sieve is None or not sieve.rejects(field.epoch_us, field.value):
+                fields.append(field)
+                continue
+            wanted = Fields(path, states=field.kind == "text")
+            query = SeriesQuery(field.type, stream.stream_id, wanted, field.epoch_us + 1, None, 1)
+            try:
+                found = await self.preceding(query, scope)
+            except DatabaseCorrupt:
+                stream, found = replace(stream, incomplete="damaged"), NOTHING
+            stream = replace(stream, sampled=stream.sampled or found.sampled)
+            for time_us, _, value in (each.last for each in found.points.values()):
+                fields.append(
+                    replace(field, value=bool(value) if field.kind == "boolean" else value, epoch_us=time_us)
+                )
+        return replace(stream, fields=fields)
+
+    async def _readable_latest(
+        self, stream_ids: Sequence[str], scope: Scope, needed: Mapping[str, Container[str]]
+    ) -> list[LatestStream]:
+        read = partial(self._latest, scope, needed)
         with suppress(
             DatabaseCorrupt
         ):  # The reader has reported the damage. It must not hide the other streams.
             return await read(stream_ids, indexed=True)
         if len(stream_ids) != 1:
-            return [each for name in stream_ids for each in await self.latest([name], scope, needed)]
+            return [
+                each for name in stream_ids for each in await self._readable_latest([name], scope, needed)
+            ]
         with suppress(DatabaseCorrupt):
             return [replace(each, incomplete="damaged") for each in await read(stream_ids, indexed=False)]
         head = await find_head(self._context, stream_ids[0])
@@ -258,8 +314,14 @@ def check_series(query: SeriesQuery) -> None:
     """Raise InvalidRequest for a query that can be refused without reading anything."""
     if query.increase and query.fields.states:
         raise InvalidRequest("states do not grow: leave out `increase` or `states`", pointer="increase")
+    if query.time_mean and query.fields.states:
+        raise InvalidRequest("states have no mean: leave out `time_mean` or `states`", pointer="time_mean")
     if query.every is not None and query.since_us is not None and query.until_us is not None:
         query.every.check(query.span(ALWAYS))
+
+
+def _allows(scope: Scope, stream_id: str) -> bool:
+    return any(filter_by_wildcard([stream_id], pattern) for pattern in scope.patterns or ("*",))
 
 
 def _stored_view(context: StoreContext, scope: Scope) -> ScanView:

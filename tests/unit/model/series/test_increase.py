@@ -6,14 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.model.series.increase import Run
+from shoal.model.series.runs import Mark, integral, joined, run_of, settled
+from tests.support.counters import added
 
 
-def added(values):
-    return [
-        Run.of([value]).increase(Run.of(values[:index]) if index else None)
-        for index, value in enumerate(values)
-    ]
+def marks(values, minutes=1):
+    return [Mark(index * minutes * 60 * 10**6, value) for index, value in enumerate(values)]
 
 
 @pytest.mark.parametrize(
@@ -24,27 +22,48 @@ def added(values):
         pytest.param([1000, 40, 45], [0, 40, 5], id="reset between readings"),
         pytest.param([1000, 0, 1001, 0, 1003], [0, 0, 1, 0, 2], id="false zeros"),
         pytest.param([1000, -1, 1001], [0, 0, 1], id="error code"),
-        pytest.param([1000, 2, 1001, 1002], [0, 2, 0, 1], id="almost zero"),
+        pytest.param([1000, 2, 1001, 1002], [0, 0, 1, 1], id="almost zero"),
         pytest.param([1000, 999, 1001], [0, -1, 2], id="dip"),
         pytest.param([4, 0, 0, 5], [0, 0, 0, 5], id="daily counter"),
         pytest.param([-10, -10, -7], [0, 0, 3], id="below zero"),
+        pytest.param([1000, 0, 0, 0, 1001], [0, 0, 0, 0, 1], id="three zeros"),
+        pytest.param([1000, 0, 0, 0, 0, 1001], [0, 0, 0, 0, 0, 1001], id="four zeros"),
+        pytest.param([1000, 2**32, 3000, 1001], [0, 0, 0, 1], id="overflow and misread digit"),
+        pytest.param([1000, 950, 1001], [0, 0, 1], id="less than a reset"),
+        pytest.param([215.6, 215.7, 215.6], [0, 0, 0], id="flickering digit"),
+        pytest.param([0, 2, 0, 65535, 0], [0, 2, 0, 0, 0], id="rain before midnight"),
+        pytest.param([-467, -470, -480], [0, -3, -10], id="running backwards"),
     ],
 )
 def test_what_each_reading_adds(values, expected):
-    assert added(values) == expected
+    assert added(marks(values)) == expected
+
+
+@pytest.mark.parametrize(
+    ("values", "total"),
+    [([1000, 0, 1001], 1), ([50, 0, 0, 50], 50), ([5, 10, 5, 10], 15), ([1000, 2**32, 1001], 1)],
+)
+def test_readings_that_are_hours_apart(values, total):
+    assert sum(added(marks(values, minutes=720))) == total
+
+
+@pytest.mark.parametrize("values", [[*range(100)], [1000, 0] * 50, [100, 99, 101] * 40, [*range(50)] * 2])
+def test_a_long_run_is_small_and_adds_the_same(values):
+    whole = marks(values)
+    run = run_of([each.time_us for each in whole], values)
+    assert len(run) <= 32
+    assert (sum(added(run)), integral(run)) == (sum(added(whole)), integral(whole))
 
 
 @given(
-    st.lists(st.sampled_from([-1, 0, 1, 5, 90, 99, 100, 101, 950, 1000, 1001]), min_size=1, max_size=12),
+    st.lists(st.sampled_from([-1, 0, 1, 5, 90, 99, 100, 101, 950, 1000, 1001]), min_size=1, max_size=16),
     st.sets(st.integers(1, 11)),
 )
 def test_runs_add_what_their_readings_add(values, cuts):
-    each, whole = added(values), None
-    for start, stop in pairwise([0, *sorted(cut for cut in cuts if cut < len(values)), len(values)]):
-        run = Run.of(values[start:stop])
-        assert run.increase(whole) == sum(each[start:stop])
-        assert run.increase(Run.of(values[max(0, start - 2) : start]) if start else None) == sum(
-            each[start:stop]
-        )
-        whole = run if whole is None else whole.then(run)
-    assert whole == Run.of(values)
+    whole = marks(values)
+    ends = [*pairwise([0, *sorted(cut for cut in cuts if cut < len(values)), len(values)])]
+    runs = [*settled([joined([whole[start:stop]]) for start, stop in ends])]
+    amounts = iter(added([mark for run in runs for mark in run]))
+    for run, (start, stop) in zip(runs, ends, strict=True):
+        assert sum(next(amounts) for _ in run) == sum(added(whole)[start:stop])
+    assert integral(joined(runs)) == integral(whole)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from base64 import b64decode
 from decimal import Decimal
 from functools import reduce
@@ -14,13 +15,14 @@ import pytest
 from shoal.model.lost import placeholder
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, Row
 from shoal.model.series import roll_ups_merge
-from shoal.model.series.increase import Run
 from shoal.model.series.roll_ups import Reader, RollUp, check, column, field_names, intervals
 from shoal.model.series.roll_ups_fields import NUMBER_FIELDS
 from shoal.model.series.roll_ups_merge import REPORTED_FIELDS, drop_before, merge, touched
+from shoal.model.series.runs import Mark, integral, run_of
 from shoal.model.series.series import Fields, Summary, Value, field_path
 from shoal.model.time.timestamps import happened
 from shoal.types import decode_payload
+from tests.support.counters import added
 from tests.support.roll_up_events import HOUR_US, event, rolled_up
 from tests.support.series_oracle import summary_of
 
@@ -108,14 +110,19 @@ def test_a_counter_that_two_types_report_has_one_run_and_takes_readings_at_both_
     for event_type, own in ((None, values), ("B", values[1::2])):
         found = column(row, fields("kwh"), event_type)
         assert found is not None
-        assert found.runs() == [Run.of(own)]
+        assert [added(run) for run in found.runs()] == [added(run_of(range(len(own)), own))]
 
 
 def test_a_late_reading_between_others_counts_but_leaves_the_increase_alone() -> None:
     [row], _ = rolled_up([event(0, 10, {"kwh": 5}), event(1, 30, {"kwh": 6})], [event(2, 20, {"kwh": 1})])
     found = column(row, fields("kwh"), None)
     assert found is not None
-    assert (found.counts, found.minima, found.lasts, found.runs()) == ((3,), (1,), (6,), [Run(5, 6)])
+    assert (found.counts, found.minima, found.lasts, found.runs()) == (
+        (3,),
+        (1,),
+        (6,),
+        [(Mark(10, 5), Mark(30, 6))],
+    )
 
 
 def test_rows_of_another_interval_are_left_alone() -> None:
@@ -201,14 +208,14 @@ def test_a_row_that_is_too_large_gives_up_states_before_numbers(monkeypatch: pyt
     assert read([row], fields("a"), "Reading") == expected(events, fields("a"), "Reading")
 
 
-def test_a_day_of_four_fields_of_pure_noise_leaves_room_for_the_database_within_250_bytes_an_hour() -> None:
+def test_a_day_of_four_fields_of_pure_noise_leaves_room_for_the_database_within_300_bytes_an_hour() -> None:
     random = Random(1)
     events = [
         event(at * 50, at * HOUR_US // 12, {name: random.gauss(0, 1) for name in ("a", "b", "c", "d")})
         for at in range(24 * 12)
     ]
     [row], _ = rolled_up(*(events[start : start + 100] for start in range(0, len(events), 100)))
-    assert len(row.data) / 24 < 222
+    assert len(row.data) / 24 < 270
 
 
 def test_fields_that_no_series_can_name_take_no_room() -> None:
@@ -241,4 +248,29 @@ def test_a_stored_row_of_the_first_format_stays_readable() -> None:
     assert Reader(row).lost() == {0: 1}
     found = column(row, fields("kwh"), None)
     assert found is not None
-    assert found.runs() == [Run.of([0, 2.5]), Run.of([3, 0])]
+    assert [[mark.value for mark in run] for run in found.runs()] == [[0, 2.5], [3, 0]]
+
+
+def test_a_row_of_the_first_format_takes_new_intervals_and_only_these_have_an_integral() -> None:
+    old = RollUp(0, HOUR_US, 24 * HOUR_US, FIRST_FORMAT)
+    [row] = merge([old], [event(90 + at, 20 * HOUR_US + at, {"kwh": 7}) for at in range(9)], HOUR_US).rows
+    assert read([row], fields("kwh"))[:2] == read([old], fields("kwh"))
+    assert [math.isnan(integral(run)[0]) for run in column(row, fields("kwh"), None).runs()] == [
+        True,
+        True,
+        False,
+    ]
+    assert drop_before(old, HOUR_US).data[0] == 1
+
+
+@pytest.mark.parametrize(("low", "readings"), [(0, 4), (0, 12), (95, 60)])
+def test_an_hour_of_four_noisy_fields_stays_below_300_bytes(low: int, readings: int) -> None:
+    random = Random(0)
+    times_us = sorted(random.randrange(24 * HOUR_US) for _ in range(24 * readings))
+    [row], _ = rolled_up(
+        [
+            event(at, time_us, {name: random.uniform(low, 100) for name in "abcd"})
+            for at, time_us in enumerate(times_us)
+        ]
+    )
+    assert len(row.data) / 24 < 270  # The database adds a little.

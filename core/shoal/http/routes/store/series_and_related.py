@@ -28,9 +28,11 @@ from shoal.http.protocol.params import (
     Until,
 )
 from shoal.http.protocol.routing import Response, RouteTable
+from shoal.model.descriptions.overrides import FieldChange, changed_field, sieve_of
 from shoal.model.encoding.names import check_event_type, check_text
 from shoal.model.series.latest import StreamSearch
 from shoal.model.series.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
+from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.sensors.latest import read_latest
 from shoal.sensors.search import matches, with_candidates
@@ -75,6 +77,8 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
 
     `every`, such as `15m`, `1h`, `1d`, `1w` or `1mo`, replaces `points` by at most 50,000 intervals of the calendar in
     `zone`, which is UTC by default. `increase` adds how much a counter grew in each interval.
+    `time_mean` adds the mean in which each value counts until the next reading, and for 25 hours at most.
+    `preview` is JSON with a field's `valid` or `ignore`, and shows the series of `stream` as if they were saved.
 
     With `stream_pattern`, the response has a series for each of up to `limit` streams, beginning after the id `after`.
     `format=csv` is the same as `Accept: text/csv`. `bom` begins the table with the byte-order mark that Excel needs.
@@ -98,6 +102,8 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
     limit: Annotated[PageLimit, Meta(extra_json_schema={WITHOUT_DEFAULT: True})] | None = None
     format: Literal["csv"] | None = None
     bom: bool = False
+    time_mean: bool = False
+    preview: Text | None = None
 
 
 class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
@@ -105,7 +111,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
 
     `time` is the start of the interval, and `epoch_us` is the same time in microseconds since 1970. `last_epoch_us` is
     the time of the last value. In a series of text values, the values are compared as text, and there is no mean.
-    `increase` appears on request, unless the series is sampled.
+    `increase` and `time_mean` appear on request, unless the series is sampled. Old roll-ups have no `time_mean`.
     """
 
     time: str
@@ -117,6 +123,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     last_epoch_us: int
     mean: float | UnsetType = UNSET
     increase: float | UnsetType = UNSET
+    time_mean: float | UnsetType = UNSET
 
 
 class PreviousValue(msgspec.Struct, frozen=True):
@@ -131,7 +138,8 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
     """A time series, with a point for each interval that has values.
 
     If `sampled` is true, only a sample of the events was read. `lost` appears if damage has destroyed events that
-    could have had values, and is their number.
+    could have had values, and is their number. `ignored` counts the readings that overrides have taken out.
+    The increases were measured between the readings at `increase_from_us` and `increase_until_us`.
 
     `rolled_up_until` and `roll_up_us` appear if the intervals are finer than roll-ups, or not aligned with them. Before
     that time, the values of each `roll_up_us` are in one point. With `every`, `interval_us` is the usual length.
@@ -157,6 +165,9 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
     damaged: list[str] | UnsetType = UNSET
     rolled_up_until: str | UnsetType = UNSET
     roll_up_us: int | UnsetType = UNSET
+    ignored: int | UnsetType = UNSET
+    increase_from_us: int | UnsetType = UNSET
+    increase_until_us: int | UnsetType = UNSET
 
 
 class LatestRead(ReadQuery, frozen=True, kw_only=True):
@@ -213,6 +224,8 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     checked = _checked(query, call.context.limits)._replace(every=await calendar(query.every, query.zone))
     check_series(checked)
     call.check_stream(query.stream)
+    if query.preview is not None:
+        checked = checked._replace(sieve=await _previewed(call, checked, query.preview))
     scope = Scope(call.access.patterns, call.access.names_system(query.stream or query.stream_pattern))
     in_csv = call.media == CSV or query.format == "csv"
     lost = await call.store.scans.lost(scope, query.stream, query.stream_pattern)
@@ -237,6 +250,19 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     return await _csv(call, page.series or [], query, checked, headers, page.lost or 0)
 
 
+async def _previewed(call: Call, query: SeriesQuery, change: str) -> Sieve:
+    if query.stream_id is None:
+        raise InvalidRequest("an override belongs to one stream: add stream=...", pointer="preview")
+    try:
+        sent = msgspec.json.decode(change, type=FieldChange)
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise InvalidRequest(
+            f'write the preview like {{"valid": [-30, 60]}}: {error}', pointer="preview"
+        ) from error
+    stored = (await call.store.descriptions.index()).field_override(query.stream_id, query.fields.value)
+    return sieve_of(changed_field(stored, sent, "preview")) or Sieve()
+
+
 def _with_lost(found: SeriesPoints, lost: int) -> SeriesPoints:
     return msgspec.structs.replace(found, lost=(found.lost or 0) + lost or UNSET)
 
@@ -247,7 +273,7 @@ async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: boo
     last = max((each.last for each in before.points.values()), default=None)
     points = []
     for start_us, each in found.points.items():
-        points.append(_point(start_us, each, found.increases.get(start_us)))
+        points.append(_point(start_us, each, found.increases.get(start_us), found.time_means.get(start_us)))
         if len(points) % _TURN_POINTS == 0:
             await asyncio.sleep(0)
     coarse = found if found.roll_up_us else before
@@ -256,6 +282,9 @@ async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: boo
         rolled_up_until=UNSET if coarse.rolled_up_until_us is None else timestamp(coarse.rolled_up_until_us),
         roll_up_us=coarse.roll_up_us or UNSET,
         lost=found.lost or UNSET,
+        ignored=found.ignored or UNSET,
+        increase_from_us=found.covered.since_us if found.covered else UNSET,
+        increase_until_us=found.covered.until_us if found.covered else UNSET,
         interval_us=found.interval_us,
         sampled=found.sampled or before.sampled,
         previous=UNSET
@@ -266,7 +295,7 @@ async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: boo
     )
 
 
-def _point(start_us: int, summary: Summary, increase: float | None) -> SeriesPoint:
+def _point(start_us: int, summary: Summary, increase: float | None, time_mean: float | None) -> SeriesPoint:
     low, high, last, mean = summary.minimum, summary.maximum, summary.last, summary.mean
     return SeriesPoint(
         timestamp(start_us),
@@ -278,6 +307,7 @@ def _point(start_us: int, summary: Summary, increase: float | None) -> SeriesPoi
         last.clock_us,
         UNSET if mean is None else mean,
         UNSET if increase is None or not math.isfinite(increase) else increase,
+        UNSET if time_mean is None else time_mean,
     )
 
 
@@ -300,7 +330,7 @@ async def _series_of_streams(
     previous = requested.previous and query.since_us is not None
     found: list[SeriesPoints] = []
     coarse: list[tuple[str, int]] = []
-    sampled, without_value, points, lost = False, 0, 0, 0
+    sampled, without_value, points, lost, ignored = False, 0, 0, 0, 0
     suggested: tuple[str, ...] = ()
     for name, each in zip(names, queries, strict=False):
         if name in damaged:
@@ -322,6 +352,7 @@ async def _series_of_streams(
             coarse.append((one.rolled_up_until, one.roll_up_us))
         sampled |= one.sampled
         lost += one.lost or 0
+        ignored += one.ignored or 0
         without_value += one.events_without_value or 0
         suggested = suggested or one.numeric_fields or ()
     if damaged and (whole or not found):
@@ -333,6 +364,7 @@ async def _series_of_streams(
         sampled=sampled,
         next=following,
         lost=lost or UNSET,
+        ignored=ignored or UNSET,
         damaged=[*damaged] or UNSET,
     )
     if coarse:
@@ -362,10 +394,12 @@ async def _shared_span(
     times = [time for time in (query.since_us, query.until_us) if time is not None]
     for each in queries if len(times) < 2 else ():
         try:
-            found = await call.store.scans.series(each._replace(points=1, increase=False), scope)
+            found = await call.store.scans.series(each.outline(), scope)
         except DatabaseCorrupt as error:
             damaged[each.stream_id or ""] = error
         else:
+            if found.ignored and found.span:
+                times += found.span
             for start_us, summary in found.points.items():
                 times += (start_us, summary.last.clock_us)
                 limit -= 1
@@ -393,11 +427,17 @@ async def _csv(
 ) -> web.StreamResponse:
     """Respond with one CSV row per stream and time interval.
 
-    The column `lost` is added only if events were lost, `increase` only on request, and `roll_up_us` only if roll-ups
-    did not fit into the intervals. `local_time` comes with a zone. Other tables keep their columns.
+    The column `lost` is added only if events were lost, `increase` and `time_mean` only on request, and `roll_up_us`
+    only if roll-ups did not fit into the intervals. `local_time` comes with a zone.
     """
     is_coarse = any(one.roll_up_us for one in found)
-    wanted = {"increase": query.increase, "roll_up_us": is_coarse, "lost": lost, "local_time": query.zone}
+    wanted = {
+        "increase": query.increase,
+        "time_mean": query.time_mean,
+        "roll_up_us": is_coarse,
+        "lost": lost,
+        "local_time": query.zone,
+    }
     added = [name for name in wanted if wanted[name]]
     rows: dict[int, list[tuple[object, ...]]] = defaultdict(list)
     for one in found:
@@ -406,6 +446,7 @@ async def _csv(
             values = (point.min, point.max, None if point.mean is UNSET else point.mean, point.last)
             extra = {
                 "increase": None if point.increase is UNSET else point.increase,
+                "time_mean": None if point.time_mean is UNSET else point.time_mean,
                 "roll_up_us": one.roll_up_us if point.time < (one.rolled_up_until or "") else None,
                 "lost": lost,
                 "local_time": query.zone and wall_clock(local_time(point.epoch_us, checked)),
@@ -462,7 +503,16 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
     since_us = None if query.since is None else parse_timestamp(query.since, "from")
     until_us = None if query.until is None else parse_timestamp(query.until, "until")
     points = 1 if query.every else min(query.points or DEFAULT_POINTS, MAX_POINTS)
-    return SeriesQuery(query.type, query.stream, fields, since_us, until_us, points, increase=query.increase)
+    return SeriesQuery(
+        query.type,
+        query.stream,
+        fields,
+        since_us,
+        until_us,
+        points,
+        increase=query.increase,
+        time_mean=query.time_mean,
+    )
 
 
 @ROUTES.add(

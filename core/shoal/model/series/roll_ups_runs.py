@@ -1,0 +1,104 @@
+"""Converts the run of a rolled-up interval to the numbers that a row stores, and back.
+
+Both formats store the first and the last reading, the `extra` of the run, and a head and a tail of further readings.
+
+- The first format has no times and no integral. Its head is the second reading if the first is near zero, and its tail
+  likewise. `extra` covers the whole interval.
+- The second format has all marks. `head` counts those before the one that is summed up, and `tail` the others.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import chain
+from typing import Final, NamedTuple
+
+from shoal.model.series.runs import Mark, Run, is_near_zero, settled, summed_up, true_readings
+
+NOISY_PEAKS: Final = 10
+"""A field is noise if a row has this many peaks of it, and at least one in eight of its marks is a peak."""
+
+
+class Stored(NamedTuple):
+    """A run in a row. `inner` has the readings between the first and the last, and `offsets_us` their times."""
+
+    head: int
+    tail: int
+    extra: float
+    area: float
+    inner: Sequence[float]
+    offsets_us: Sequence[float]
+
+
+def compacted(runs: Sequence[Run]) -> list[Run]:
+    """Return what a row keeps of the runs of one field.
+
+    Noise is full of excursions, whose readings would make a row a third larger. It is no counter, so only readings far
+    outside its range are kept.
+    """
+    marks = [*chain.from_iterable(runs)]
+    values = [marks[index].value for index in true_readings(marks)]
+    peaks = sum(
+        before < value > after for before, value, after in zip(values, values[1:], values[2:], strict=False)
+    )
+    if peaks < max(NOISY_PEAKS, len(values) / 8):
+        return [*settled(runs)]
+    values.sort()
+    low, high = values[len(values) // 10], values[-len(values) // 10]
+    return [
+        (run[0], summed_up(run))
+        if len(run) > 2 and all(2 * low - high <= mark.value <= 2 * high - low for mark in run)
+        else run
+        for run in settled(runs)
+    ]
+
+
+def timed(run: Run) -> Stored:
+    """Convert a run to the second format."""
+    head = next((index for index, mark in enumerate(run) if mark.extra is not None), len(run))
+    extra, area = sum(mark.extra or 0.0 for mark in run), sum(mark.area for mark in run)
+    # Each time counts from the nearer end, which gives small numbers that compress well.
+    offsets_us = [abs(run[at].time_us - run[0 if at < head else -1].time_us) for at in range(1, len(run) - 1)]
+    return Stored(head, len(run) - head, extra, area, [mark.value for mark in run[1:-1]], offsets_us)
+
+
+def from_timed(first: Mark, last: Mark, stored: Stored) -> Run:
+    """Undo `timed`."""
+    head, tail, extra, area, inner, offsets_us = stored
+    marks = [first] if head + tail > 1 else []
+    for value, offset_us in zip(inner, map(int, offsets_us), strict=True):
+        marks.append(
+            Mark(first.time_us + offset_us if len(marks) < head else last.time_us - offset_us, value)
+        )
+    marks.append(last)
+    if tail:
+        time_us, value = marks[head][:2]
+        marks[head] = Mark(time_us, value, extra, area, time_us - marks[head - 1].time_us)
+    else:
+        marks[-1] = Mark(last.time_us, last.value, None, area)
+    return (*marks,)
+
+
+def untimed(run: Run) -> Stored:
+    """Convert a run to the first format."""
+    head = len(run) > 1 and run[1].extra is None and is_near_zero(run[0].value, run[1].value)
+    tail = len(run) > 1 and run[-1].extra is None and is_near_zero(run[-1].value, run[-2].value)
+    extra = summed_up(run[head : len(run) - tail]).extra or 0.0
+    inner = [run[1].value] if head else []
+    if tail:
+        inner.append(run[-2].value)
+        extra += run[-1].extra_after(run[-2])
+    return Stored(head, tail, extra, math.nan, inner, ())
+
+
+def from_untimed(first: Mark, last: Mark, count: int, stored: Stored) -> Run:
+    """Undo `untimed` for an interval of `count` readings."""
+    last = Mark(last.time_us, last.value, None, math.nan)
+    if count <= 2:
+        return (first, last)[-count:]
+    head = [first, Mark(min(first.time_us + 1, last.time_us), stored.inner[0])] if stored.head else [first]
+    if not stored.tail:
+        return (*head, Mark(last.time_us, last.value, stored.extra, math.nan))
+    before = Mark(last.time_us, stored.inner[-1])
+    return (*head, before._replace(extra=stored.extra - last.extra_after(before)), last)

@@ -1,0 +1,170 @@
+"""Runs, which are consecutive readings reduced to what `increase` and `time_mean` need.
+
+Whether a counter's reading is false depends on its neighbours. A run therefore keeps the readings at its ends, and
+sums up only those between two readings that no neighbour can prove false. Runs can thus be joined in any grouping.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, pairwise
+from operator import mul, sub
+from typing import Final, NamedTuple
+
+HOLD_US: Final = 25 * 3_600 * 10**6
+"""How long a value holds at most without a further reading."""
+RESET_BELOW: Final = 0.9
+NEAR_ZERO: Final = 0.01
+"""A reading is near zero if it is at most this share of its neighbour."""
+SHORT_READINGS: Final = 3
+SHORT_US: Final = 3_600 * 10**6
+CONTINUES_WITHIN: Final = 0.25
+"""A counter continues where it was if it has moved by less than this share of the excursion."""
+CONTINUES_LATE_WITHIN: Final = 0.001
+"""The same after a silence, in which a daily counter may really have come near its old value."""
+FALSE_FROM_ZERO: Final = 1_000
+"""A smaller rise from zero and back is real, such as rain just before a daily reset."""
+EDGE_READINGS: Final = 16
+"""A run keeps at most this many readings at each end, even if all of them are in doubt."""
+
+
+class Mark(NamedTuple):
+    """A reading that a run keeps. `is_first` marks the first reading of another meter.
+
+    If `extra` is set, readings before this one were summed up. Since the previous mark, the counter has then grown by
+    the difference plus `extra`, and values have held for `held_us` with the integral `area`. An `area` of NaN says that
+    the times of the readings are not known.
+    """
+
+    time_us: int
+    value: float
+    extra: float | None = None
+    area: float = 0.0
+    held_us: int = 0
+    is_first: bool = False
+
+    def extra_after(self, before: Mark) -> float:
+        """Return what a counter has gained since `before`, beyond the difference of the two readings."""
+        if self.is_first:
+            return before.value - self.value
+        if self.extra is not None:
+            return self.extra
+        return before.value - min(self.value, 0.0) if _is_reset(before.value, self.value) else 0.0
+
+
+Run = tuple[Mark, ...]
+
+
+def run_of(times_us: Sequence[int], values: Sequence[float]) -> Run:
+    """Reduce one or more readings, which are in time order."""
+    edge = EDGE_READINGS + SHORT_READINGS
+    inner = [*values[edge - 1 - SHORT_READINGS : 1 + SHORT_READINGS - edge]]
+    # Most fields never come near a reset, and their middle is summed up far more quickly without the rules.
+    if len(values) > 2 * edge and (min(inner) >= RESET_BELOW * max(inner) or inner == sorted(inner)):
+        steps_us = [*map(sub, times_us[edge : 1 - edge], times_us[edge - 1 :])]
+        if max(steps_us) <= HOLD_US:
+            area = sum(map(mul, steps_us, values[edge - 1 :]))
+            middle = Mark(times_us[-edge], values[-edge], 0.0, area, sum(steps_us))
+            tail = map(Mark, times_us[1 - edge :], values[1 - edge :])
+            return joined([map(Mark, times_us[:edge], values), [middle], tail])
+    return joined([map(Mark, times_us, values)])
+
+
+def joined(runs: Iterable[Iterable[Mark]]) -> Run:
+    """Return the run of the readings of `runs`, which are in time order."""
+    marks = (*chain.from_iterable(runs),)
+    return _reduced(marks, 0, len(marks))
+
+
+def settled(runs: Sequence[Run]) -> Iterator[Run]:
+    """Reduce each of consecutive runs further, now that its neighbours are known."""
+    # A long silence may be filled by late readings, or by roll-ups of another length.
+    cuts = [at for at in range(1, len(runs)) if runs[at][0].time_us - runs[at - 1][-1].time_us > SHORT_US]
+    for low, high in pairwise([0, *cuts, len(runs)]):
+        marks, start = (*chain.from_iterable(runs[low:high]),), 0
+        for run in runs[low:high]:
+            yield _reduced(marks, start, start := start + len(run))
+
+
+def summed_up(marks: Run) -> Mark:
+    """Return the last mark with the sums of all steps, so that it can directly follow the first one."""
+    counted = [marks[index] for index in true_readings(marks)]
+    extra = sum(map(Mark.extra_after, counted[1:], counted), 0.0)
+    return Mark(marks[-1].time_us, marks[-1].value, extra, *integral(marks))
+
+
+def integral(marks: Run) -> tuple[float, int]:
+    """Return the integral of the values from the first mark to the last, and for how long a value held."""
+    area, held_us = 0.0, 0
+    for before, mark in pairwise(marks):
+        step_us = min(max(mark.time_us - before.time_us, 0), HOLD_US) if mark.extra is None else 0
+        area += mark.area + before.value * step_us
+        held_us += mark.held_us + step_us
+    return area, held_us
+
+
+def true_readings(marks: Sequence[Mark]) -> Iterator[int]:
+    """Yield the indexes of a counter's readings, without those of short excursions."""
+    index = 0
+    while index < len(marks):
+        yield index
+        index += 1 + _excursion(marks, index)
+
+
+def is_near_zero(value: float, neighbour: float) -> bool:
+    """Whether a reading is next to nothing, compared with its neighbour."""
+    return neighbour > 0 and value <= NEAR_ZERO * neighbour
+
+
+def _is_reset(before: float, value: float) -> bool:
+    return before > 0 and value < RESET_BELOW * before
+
+
+def _excursion(marks: Sequence[Mark], index: int) -> int:
+    """Return how many readings after `index` are false, if that one is true. The last return wins."""
+    before, length, nearest = marks[index].value, 0, float("inf")
+    for count, after in enumerate(marks[index + 1 : index + SHORT_READINGS + 2]):
+        if after.extra is not None or after.is_first:
+            break
+        moved = abs(after.value - before)
+        if count and not _is_reset(before, after.value):
+            first, last = marks[index + 1], marks[index + count]
+            if count == 1 and is_near_zero(first.value, min(before, after.value)):
+                length = int(not is_near_zero(before, after.value))  # An overflow may follow a real reset.
+            elif moved < CONTINUES_WITHIN * nearest and last.time_us - first.time_us <= SHORT_US:
+                is_prompt = after.time_us - last.time_us <= SHORT_US
+                is_close = 0 < moved < CONTINUES_LATE_WITHIN * nearest
+                if (is_prompt or is_close) and (before or not 0 < first.value < FALSE_FROM_ZERO):
+                    length = count
+        nearest = min(nearest, moved)
+    return length
+
+
+def _is_certain(marks: Run, index: int) -> bool:
+    """Whether a reading is true, whatever comes before and after `marks`."""
+    if marks[index].extra is not None or (index + 1 < len(marks) and marks[index + 1].extra is not None):
+        return True
+    return (
+        SHORT_READINGS <= index < len(marks) - SHORT_READINGS
+        and marks[index].time_us != marks[index + 1].time_us  # Both may lie on the boundary of an interval.
+        and all(_excursion(marks, index - back) < back for back in range(1, SHORT_READINGS + 1))
+    )
+
+
+def _reduced(marks: Run, start: int, stop: int) -> Run:
+    """Return `marks[start:stop]` with at most one step that is summed up."""
+    ends = []
+    for indexes in (range(start, stop)[:EDGE_READINGS], range(start, stop)[::-1][:EDGE_READINGS]):
+        end = next((index for index in indexes if _is_certain(marks, index)), None)
+        if end is None:
+            if stop - start <= EDGE_READINGS:
+                return marks[start:stop]
+            # The counter keeps jumping to and fro. Zeros and overflows are the usual false readings.
+            end = min(
+                indexes[SHORT_READINGS:], key=lambda index: (marks[index].value <= 0, marks[index].value)
+            )
+        ends.append(end)
+    first, last = ends
+    if last - first < 2:
+        return marks[start:stop]
+    return (*marks[start : first + 1], summed_up(marks[first : last + 1]), *marks[last + 1 : stop])

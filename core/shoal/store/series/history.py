@@ -1,0 +1,122 @@
+"""Reads the series of one sensor, whose history may lie in several streams and may have readings taken out."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import reduce
+from typing import Final, NamedTuple
+
+from shoal.model.series.runs import HOLD_US, SHORT_READINGS
+from shoal.model.series.series import Series, SeriesQuery
+from shoal.model.series.sieve import Sieve
+from shoal.model.time.timestamps import ALWAYS, EARLIEST_US, LATEST_US, Span
+
+NOTHING: Final = Series({}, 1, sampled=False)
+_LOOK_US: Final = (60 * 10**6, 3_600 * 10**6, 3 * 86_400 * 10**6, 200 * 86_400 * 10**6, 2**62)
+"""The successively longer periods in which to look for the values next to a range. Short ones read fewer events."""
+
+Step = Callable[[SeriesQuery], Awaitable[Series]]
+
+
+class Source(NamedTuple):
+    """The events from which a history takes its readings during `span`."""
+
+    event_type: str | None
+    stream_id: str | None
+    sieve: Sieve | None
+    span: Span = ALWAYS
+
+    def part_of(self, query: SeriesQuery) -> SeriesQuery:
+        """Return the query for these events."""
+        if self.span.until_us < query.span(ALWAYS).until_us:
+            query = query._replace(until_us=self.span.until_us)
+        return query._replace(event_type=self.event_type, stream_id=self.stream_id, sieve=self.sieve)
+
+
+class History(NamedTuple):
+    """The `sources` of a sensor's readings, oldest first. `sampled` says that their spans are only estimates."""
+
+    step: Step
+    sources: Sequence[Source]
+    sampled: bool = False
+
+    @classmethod
+    async def of(cls, step: Step, query: SeriesQuery, chain: Sequence[Source]) -> History:
+        """Give each source of `chain`, which begins with the newest, the time before the newer ones' first reading."""
+        sources, until_us, sampled = [], ALWAYS.until_us, False
+        for source in chain[:-1]:
+            search = source._replace(span=Span(until_us=until_us)).part_of(query.outline())
+            found = await _read(step, search._replace(since_us=None), only_start=True)
+            sampled |= found.sampled
+            since_us = until_us + 1 if found.first_us is None else found.first_us
+            sources.append(source._replace(span=Span(since_us, until_us)))
+            until_us = since_us - 1
+        return cls(step, [chain[-1]._replace(span=Span(until_us=until_us)), *reversed(sources)], sampled)
+
+    async def series(self, query: SeriesQuery) -> Series:
+        """Return the points of all sources in common intervals."""
+        whole = await self._span(query) if len(self.sources) > 1 else None
+        if whole is None:
+            found = await _read(self.step, self.sources[-1].part_of(query))
+        else:
+            if query.every is not None:
+                query.every.check(whole)
+            query = query._replace(whole=whole, **whole._asdict())
+            parts = [await self._part(each, query) for each in self._reaching(query)]
+            found = reduce(Series.then, parts)
+        return found._replace(sampled=found.sampled or self.sampled)
+
+    def _reaching(self, query: SeriesQuery) -> list[Source]:
+        return [each for each in self.sources if each.span.until_us >= query.span(ALWAYS).since_us]
+
+    async def _span(self, query: SeriesQuery) -> Span | None:
+        times = [each for each in (query.since_us, query.until_us) if each is not None]
+        for source in self._reaching(query) if len(times) < 2 else ():
+            found = await _read(self.step, source.part_of(query.outline()))
+            if found.ignored and found.span:
+                times += found.span
+            elif found.first_us is not None:
+                times += (found.first_us, *(each.last.clock_us for each in found.points.values()))
+        return query.span(Span(min(times), max(times))) if len(times) >= 2 else None
+
+    async def _part(self, source: Source, query: SeriesQuery) -> Series:
+        found = await _read(self.step, source.part_of(query))
+        if not found.runs or found.first_us != source.span.since_us:
+            return found
+        start_us, (first, *others) = next(iter(found.runs.items()))
+        return found._replace(runs={**found.runs, start_us: (first._replace(is_first=True), *others)})
+
+    async def before(self, query: SeriesQuery) -> Series:
+        """Return one point with the last value before the query's range, or with as many as an increase needs."""
+        if query.since_us is None or query.since_us == EARLIEST_US:
+            return NOTHING
+        lengths = (*_LOOK_US[:2], HOLD_US) if query.time_mean and not query.increase else _LOOK_US
+        spans = [Span(max(EARLIEST_US, query.since_us - each), query.since_us - 1) for each in lengths]
+        return await self._nearest(query, spans)
+
+    async def after(self, query: SeriesQuery) -> Series:
+        """Return one point with the readings that can show the last ones of the query's range to be false."""
+        if query.until_us is None or query.until_us >= LATEST_US:
+            return NOTHING
+        spans = [Span(query.until_us + 1, min(LATEST_US, query.until_us + each)) for each in _LOOK_US[1:-1]]
+        return await self._nearest(query, spans)
+
+    async def _nearest(self, query: SeriesQuery, spans: Sequence[Span]) -> Series:
+        # The first readings that are found may themselves be an excursion.
+        needed = 2 * (SHORT_READINGS + 1) if query.increase else 1
+        for span in dict.fromkeys(spans):
+            found = await self.series(query._replace(points=1, every=None, looks_back=True, **span._asdict()))
+            if found.sampled or sum(each.events for each in found.points.values()) >= needed:
+                break
+        return found
+
+
+async def _read(step: Step, query: SeriesQuery, *, only_start: bool = False) -> Series:
+    """Read all steps of a series, or with `only_start` those up to its first point."""
+    found = await step(query)
+    while found.rest_us is not None and found.span is not None and not (only_start and found.points):
+        rest = query._replace(
+            since_us=found.rest_us, until_us=query.span(found.span).until_us, whole=found.span
+        )
+        found = found.then(await step(rest))
+    return found
