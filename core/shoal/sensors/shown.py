@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
@@ -13,6 +13,8 @@ from shoal.model.series.latest import LatestField, LatestStream
 from shoal.model.series.series import field_path
 from shoal.sensors import well_known as table
 from shoal.sensors.guesses import BARE, Guess, Surroundings, guess
+from shoal.sensors.silence import silence
+from shoal.sensors.states import states_of, stored_text
 from shoal.sensors.topics import Topic, readable, series_names, topic_of
 from shoal.sensors.well_known import Known
 
@@ -23,7 +25,6 @@ MAX_FIELDS: Final = 24
 _NOTHING_SAID: Final = FieldDescription()
 _ONLY_DIAGNOSTIC: Final = FieldDescription(diagnostic=True)
 _NOTHING_SET: Final = FieldOverride()
-_STATE_PAIRS: Final = (("true", "false"), ("1", "0"), ("ON", "OFF"), ("on", "off"))
 
 
 class ShownField(LatestField, frozen=True, kw_only=True):
@@ -34,6 +35,10 @@ class ShownField(LatestField, frozen=True, kw_only=True):
 
     `unit` is null unless it is certain. A lower `rank` comes first. A `diagnostic` is about the sensor itself, and a
     `counter` grows with consumption. `words` maps states to what they mean. `warning` appears while it applies.
+    `states` lists the stored texts that the field is known to take, and `alarm_state` is the one that means trouble.
+
+    `silent_after_us` is the longest normal pause between readings, and the field counts as silent from the time
+    `silent_at_us` on. Both are null if any pause is normal.
     """
 
     label: str
@@ -43,6 +48,10 @@ class ShownField(LatestField, frozen=True, kw_only=True):
     counter: bool
     words: dict[str, str] | UnsetType = UNSET
     warning: str | UnsetType = UNSET
+    states: list[str] | UnsetType = UNSET
+    alarm_state: str | UnsetType = UNSET
+    silent_after_us: int | None = None
+    silent_at_us: int | None = None
 
 
 class ShownStream(LatestStream, frozen=True, kw_only=True):
@@ -151,12 +160,40 @@ def shown(stream: LatestStream, said: StreamDescription, override: Override) -> 
     fields = sorted(_told_apart(fields, override), key=lambda each: (each.diagnostic, each.rank))
     title, group, device = heading(stream.stream_id, said, override)
     return ShownStream(
-        **asdict(stream) | {"fields": fields},
+        **asdict(stream) | {"fields": _with_silence(fields, stream.epoch_us)},
         title=title,
         group=group,
         hidden=bool(override.hidden),
         device=device or UNSET,
     )
+
+
+def shown_value(
+    stream_id: str, reading: tuple[str, str, float | str], said: StreamDescription, override: Override
+) -> ShownField:
+    """Describe a field from one reading alone, which is an event type, the field's name and a value."""
+    event_type, name, value = reading
+    kind: Literal["number", "boolean", "text"]
+    kind = "boolean" if isinstance(value, bool) else "text" if isinstance(value, str) else "number"
+    return _field(
+        LatestField(name, event_type, kind, value, 0, None, regular=False),
+        Surroundings(stream_id, topic_of(stream_id), {}),
+        said.fields.get(name, _NOTHING_SAID),
+        override.fields.get(name, _NOTHING_SET),
+    )
+
+
+def _with_silence(fields: list[ShownField], heard_us: int) -> list[ShownField]:
+    # A sensor that also reports its own health does that at least daily.
+    reports_health = {each.diagnostic for each in fields} == {True, False}
+    found = []
+    for each in fields:
+        # A door or a meter may rest for weeks, but the air does not stay the same for a day.
+        drifts = each.unit in table.DRIFTING_UNITS or each.label in table.DRIFTING_LABELS
+        drifts = drifts and each.kind == "number" and not table.SETTINGS.search(f"{each.field} {each.label}")
+        after_us, at_us = silence(each, heard_us, reports_daily=reports_health or drifts)
+        found.append(replace(each, silent_after_us=after_us, silent_at_us=at_us))
+    return found
 
 
 def shortened(stream: ShownStream) -> ShownStream:
@@ -181,7 +218,7 @@ def _field(
     rank = table.MEASUREMENT if known.rank == table.NUMBER and said.unit else known.rank
     if diagnostic != (rank >= table.DIAGNOSTIC):
         rank = table.OTHER_DIAGNOSTIC if diagnostic else table.MINOR
-    words = _words(field, known, said)
+    states, words, alarming = states_of(field, known, said)
     # Theengs names an entity after its model and its field, as in `LYWSD03MMC-hum`.
     is_generated = guessed.is_exact and (said.label or "").endswith(f"-{field.field}")
     return ShownField(
@@ -192,6 +229,8 @@ def _field(
         diagnostic=diagnostic,
         counter=field.kind == "number" and _first(override.counter, _first(said.counter, known.counter)),
         words=words or UNSET,
+        states=states or UNSET,
+        alarm_state=alarming or UNSET,
         warning="low battery" if _is_low(field, known, unit, words) else UNSET,
     )
 
@@ -211,26 +250,6 @@ def _with_quantity(field: LatestField, guessed: Guess, said: FieldDescription) -
     return known._replace(unit=guessed.known.unit), (known.label or label) if field.field == BARE else label
 
 
-def _words(field: LatestField, known: Known, said: FieldDescription) -> dict[str, str]:
-    if known.words is None:
-        return said.words or {}
-    if said.on is not None and said.off is not None and said.unit != "":
-        states: tuple[str, ...] = (said.on, said.off)
-    else:
-        state = _state(field)
-        states = next((pair for pair in _STATE_PAIRS if state in pair), ())
-        if known.inverted:
-            # `contact: true` is closed, but a contact that is `ON` may be either.
-            states = () if field.kind == "text" and state not in {"true", "false"} else states[::-1]
-    return dict(zip(states, known.words, strict=False)) | (said.words or {})
-
-
-def _state(field: LatestField) -> str:
-    if isinstance(field.value, str):
-        return field.value
-    return str(field.value).lower() if isinstance(field.value, bool) else f"{field.value:g}"
-
-
 def _is_low(field: LatestField, known: Known, unit: str | None, words: dict[str, str]) -> bool:
     if known.words == table.LOW:
         # rtl_433 may give `battery_ok` as a level between 0 and 1.
@@ -238,7 +257,7 @@ def _is_low(field: LatestField, known: Known, unit: str | None, words: dict[str,
         return (
             float(field.value) * 100 <= table.LOW_BATTERY_PERCENT
             if is_level
-            else words.get(_state(field)) == "low"
+            else words.get(stored_text(field.value)) == "low"
         )
     if known.label != table.BATTERY.label or field.kind != "number":
         return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final, NamedTuple
 
 from shoal.sensors.topics import Publisher
@@ -109,6 +110,11 @@ NUMBERS: Final = _table(
 """The names of numbers. A name with a dot includes the key of the enclosing object."""
 
 CLASSES_OF_NUMBERS: Final = NUMBERS | _table({"gas water": Known(140, counter=True), "position": Known(115)})
+
+DRIFTING_UNITS: Final = frozenset({"°C", "°F", "hPa"})
+DRIFTING_LABELS: Final = frozenset({"Temperature", "Humidity", "CO2"})
+"""These units and labels mark a quantity that changes every day, unless its name matches `SETTINGS`."""
+SETTINGS: Final = re.compile(r"set.?point|target|calibration|offset", re.IGNORECASE)
 
 TASMOTA_ENERGY: Final = _table(
     {
