@@ -28,6 +28,8 @@ from shoal.features.alarms.probes import C, Probe, Sources
 from shoal.features.alarms.rules import SilentCondition, ValueCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import UNDELAYED_US, Reading, Timeline, age_ms, time_of
+from shoal.features.alarms.watched_sensors import WatchedSensors
+from shoal.features.alarms.wording import judge, mismatch
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.time.timestamps import EARLIEST_US, duration
 from shoal.store.common.pages import following
@@ -327,8 +329,17 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._late_ms: dict[str, tuple[int, int]] = {}
         """For each stream whose readings keep arriving late: when the first and the latest late reading came."""
         self._deletes: int | None = None
+        self.sensors = WatchedSensors(condition, state.announced, sources)
 
     async def poll(self) -> None:
+        if (reworded := await self.sensors.reworded()) and self._condition.equals is not None:
+            # A word may now stand for the state that a stream is already in.
+            for stream_id in reworded:
+                self._timelines.pop(stream_id, None)
+            if self._stream_with_value in reworded:
+                self._stream_with_value = None
+            self._unscanned += sorted(reworded)
+            self.scanning = True
         if (deletes := self._store.deletes) != self._deletes:
             await self._forget_deleted_streams()
             self._deletes = deletes
@@ -419,6 +430,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         if event.lost:  # a placeholder is selected whatever the type, and is not a sign of a misspelt field
             return None
         self._has_events = True
+        self.sensors.heard(event.stream_id)
         return self._fields.value(event, self._condition.field)
 
     async def _rebuild_timeline(self, stream_id: str, start: int | None) -> None:
@@ -501,27 +513,18 @@ class ValueProbe(_EventProbe[ValueCondition]):
         stream_id, order = event.stream_id, (time_us, event.position)
         if stream_id in self._unreadable and self._unreadable[stream_id][0] < order:
             del self._unreadable[stream_id]
-        if (compared := self._condition.compare(value)) is None:
+        self.sensors.add(stream_id)
+        wording = self.sensors.wording(stream_id, event.event_type, value)
+        if (compared := judge(self._condition, value, wording)) is None:
             is_latest = timeline.latest is None or timeline.latest[:2] < order
             if is_latest and len(self._unreadable) < MAX_SUBJECTS:
                 self._unreadable.setdefault(stream_id, (order, value))
             return None
-        holds, text = compared
-        what = f"{short(self._condition.field)} in {short(stream_id)}"
-        if self._condition.can_match_type_of(value):
-            self._stream_with_value, self._mismatch = stream_id, None
-        elif self._mismatch or self._stream_with_value is None:
-            advice = (
-                "no boolean meets the condition: set `equals` to true or false"
-                if isinstance(value, bool)
-                else "no number meets the condition: set `equals` to a number, unless the field can be a string"
-            )
-            shown = short(msgspec.json.encode(value).decode())
-            self._stream_with_value, self._mismatch = (
-                stream_id,
-                f"may never fire: {what} is {shown}, and {advice}",
-            )
-        return Reading(time_us, event.position, holds, f"{what} is {short(text)}")
+        holds, message = compared
+        if self._mismatch or self._stream_with_value is None:
+            self._stream_with_value = stream_id
+            self._mismatch = None if holds else mismatch(self._condition, value, wording)
+        return Reading(time_us, event.position, holds, message)
 
     def _warning(self) -> str | None:
         name = short(self._condition.field)

@@ -43,7 +43,8 @@ class SilentCondition(_Condition, frozen=True, tag="silent"):
 class ValueCondition(_Condition, frozen=True, tag="value"):
     """The condition that the latest value of `field` in a stream passes a comparison.
 
-    The value must be greater than `above`, less than `below`, or equal to `equals`.
+    The value must be greater than `above`, less than `below`, or equal to `equals`. That is a stored text, or the
+    word that the page shows for it.
     """
 
     field: str
@@ -53,7 +54,7 @@ class ValueCondition(_Condition, frozen=True, tag="value"):
     below: float | None = None
     equals: Annotated[str, Meta(max_length=TEXT_CHARACTERS)] | None = None
 
-    def compare(self, value: Any) -> tuple[bool, str] | None:
+    def compare(self, value: Any, unit: str | None = None) -> tuple[bool, str] | None:
         """Return the pair (condition is met, description of `value`), or None if `value` cannot be compared."""
         number = number_in(value)
         if self.equals is not None:
@@ -69,11 +70,12 @@ class ValueCondition(_Condition, frozen=True, tag="value"):
             return text == wanted or same_number, text
         if number is None:
             return None
+        suffix = f" {unit}" if unit else ""
         if self.above is not None and number > self.above:
-            return True, f"{number:.15g}, above {self.above:.15g}"
+            return True, f"{number:.15g}{suffix}, above {self.above:.15g}{suffix}"
         if self.below is not None and number < self.below:
-            return True, f"{number:.15g}, below {self.below:.15g}"
-        return False, f"{number:.15g}"
+            return True, f"{number:.15g}{suffix}, below {self.below:.15g}{suffix}"
+        return False, f"{number:.15g}{suffix}"
 
     def can_match_type_of(self, value: Any) -> bool:
         """Return whether any value of the same type as `value` meets the condition. `value` must be comparable."""

@@ -11,11 +11,11 @@ from uuid import uuid4
 
 import msgspec
 
-from shoal.base.findings import Finding
+from shoal.base.findings import Finding, label
 from shoal.base.polling import sleep_in_step
 from shoal.errors import NotFound, ShoalError
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
-from shoal.features.alarms.event_probes import SilenceProbe, ValueProbe
+from shoal.features.alarms.event_probes import PAUSE_FACTOR, SilenceProbe, ValueProbe
 from shoal.features.alarms.notify.outbox import Outbox, Source
 from shoal.features.alarms.probes import AwayProbe, DiskProbe, LagProbe, Probe, ProblemProbe, Sources
 from shoal.features.alarms.rules import (
@@ -30,12 +30,18 @@ from shoal.features.alarms.rules import (
 )
 from shoal.features.alarms.state import MAX_WAITING, AlarmState, Notice, Status
 from shoal.features.alarms.views import Alarm, AlarmTest, Firing, More, Notification, of_alarm
+from shoal.features.alarms.watched_sensors import WatchedSensors
 from shoal.outbound.marked_ids import marked_id
 from shoal.outbound.urls import hide_secrets
 from shoal.types import timestamp
 
 FIRST_CHECK_S: Final = 2.0
 """How long a request to create or replace an alarm waits for the alarm's first check."""
+FIRST_SURVEY_S: Final = 0.5
+"""How long the first check waits for the first survey of the sensors, which completes their labels and units."""
+SURVEY_PAUSE_S: Final = 10.0
+"""The longest pause after a survey that was slow."""
+REPORTED_LOSSES: Final = 20
 UNSTORED_WAIT_MS: Final = 60_000
 """How long an alarm's condition must hold before its start time is stored, so that spikes cause no writes.
 
@@ -75,7 +81,9 @@ class RunningAlarm:
         sources, self._changed, self._save, self._stores_waits = context
         self._store, self._clock = sources.store, sources.clock
         self._probe = _PROBES[type(state.rule.condition)](state.rule.condition, state, sources)
+        self._sensors = self._probe.sensors if isinstance(self._probe, ValueProbe) else None
         self._error: str | None = None
+        self._survey_error: str | None = None
         self._deletes: int | None = None
         self._quoted: set[str] = set()
         """The streams that may have been deleted, and whose values the stored state has or had."""
@@ -92,7 +100,8 @@ class RunningAlarm:
         firing = [Firing(name, each.since, each.message) for name, each in sorted(self.state.firing.items())]
         beyond = [*self._probe.evaluator.overflow.subjects]
         more = More(len(beyond), and_more(beyond)) if beyond else None
-        error, warning = self._outbox.error, self._warning()
+        warnings = (self._sensors.warning() if self._sensors else None, self._warning())
+        error, warning = self._outbox.error, "; ".join(filter(None, warnings)) or None
         return Alarm(
             self.name,
             rule.condition,
@@ -109,7 +118,15 @@ class RunningAlarm:
     def findings(self) -> list[Finding]:
         """Say if the alarm fires, cannot notify, or may fail to fire."""
         misses_values = self._error is not None or self._probe.evaluator.full
-        return [*of_alarm(self._store.name, msgspec.to_builtins(self.view()), misses_values=misses_values)]
+        store, view = self._store.name, msgspec.to_builtins(self.view()) | {"warning": self._warning()}
+        found = [*of_alarm(store, view, misses_values=misses_values or self._survey_error is not None)]
+        # Each sensor has a finding of its own, so that the second to fail is notified too.
+        losses = self._sensors.losses() if self._sensors else {}
+        for stream_id, loss in sorted(losses.items())[:REPORTED_LOSSES]:
+            what = f"{label(store, 'alarm', self.name)} {loss.what}"
+            subject = f"{self.name} {stream_id}"
+            found.append(Finding("alarm-sensor-lost", "warning", what, loss.remedy, subject).in_store(store))
+        return found
 
     def _warning(self) -> str | None:
         if self._error is not None:
@@ -118,6 +135,8 @@ class RunningAlarm:
             return "has not been evaluated yet"
         if self._probe.evaluator.full:
             return f"follows {MAX_SUBJECTS:,} streams and ignores the rest: narrow the stream pattern"
+        if self._survey_error is not None:
+            return f"cannot tell whether its sensors still report: {self._survey_error}"
         return self._probe.warning
 
     async def until_checked(self) -> None:
@@ -135,6 +154,7 @@ class RunningAlarm:
                 state.record(self._notice("over", subject, message))
             if self.state.overflow:
                 state.queue(self._notice("over", "", message))
+            state.announced = ()
             state.past = ()  # old incidents must not appear in charts of the new condition
         return state
 
@@ -145,8 +165,28 @@ class RunningAlarm:
     async def run(self) -> None:
         """Evaluate the alarm and deliver its notifications until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._evaluate_repeatedly())
             tasks.create_task(self._outbox.run())
+            if self._sensors is not None:
+                # Surveys queue behind the reads of charts, which must not delay a notification.
+                surveyed = asyncio.Event()
+                tasks.create_task(self._survey_repeatedly(self._sensors, surveyed))
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(FIRST_SURVEY_S):
+                        await surveyed.wait()
+            tasks.create_task(self._evaluate_repeatedly())
+
+    async def _survey_repeatedly(self, sensors: WatchedSensors, surveyed: asyncio.Event) -> None:
+        while True:
+            began_ms = self._clock.monotonic_ms()
+            try:
+                await sensors.survey()
+            except (ShoalError, OSError) as error:
+                self._survey_error = str(error)
+            else:
+                self._survey_error = None
+            surveyed.set()
+            pause_s = min((self._clock.monotonic_ms() - began_ms) * PAUSE_FACTOR // 1_000, SURVEY_PAUSE_S)
+            await sleep_in_step(max(self._probe.interval_s, pause_s))
 
     async def _evaluate_repeatedly(self) -> None:
         while True:
@@ -186,6 +226,9 @@ class RunningAlarm:
             notice = self._notice("firing" if state.overflow else "over", "", message)
             self._announce(notice)
             state.queue(notice)
+        if self._sensors is not None and (announced := self._sensors.announced) != state.announced:
+            state.announced = announced
+            self._changed()
         if self._stores_waits():
             self._store_waits(now_ms)
 

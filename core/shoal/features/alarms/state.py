@@ -56,6 +56,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     - `pending`: when the condition began (microseconds since 1970), for each subject that is not firing yet.
     - `overflow`: how many subjects exceeded `MAX_FIRING`, as reported in the last notification.
     - `past`: the latest incidents that have ended, oldest first.
+    - `announced`: the streams of a value alarm that have had a description. Earlier releases ignore it.
 
     `pending`, `overflow` and `past` are stored only at feature level 3 or higher.
     """
@@ -68,6 +69,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     pending: dict[str, int] = {}
     overflow: int = 0
     past: tuple[PastIncident, ...] = ()
+    announced: tuple[str, ...] = ()
 
     def record(self, notice: Notice, version: int | None = None) -> None:
         """Record that the alarm started or stopped firing for a subject, such as a stream or a node.

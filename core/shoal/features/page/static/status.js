@@ -4,7 +4,7 @@ import { hasGlobalRole, inStore, queryString, request, session } from "./api.js"
 import { h, patch } from "./dom.js";
 import { count, duration, offset } from "./format.js";
 import { repeat } from "./polling.js";
-import { address, finding, link, stack, text, warning } from "./widgets.js";
+import { address, finding, firingNotice, link, stack, text, warning } from "./widgets.js";
 
 const NO_RESPONSE = "The node does not respond, so this page may be out of date. It keeps trying.";
 const SLOW_MS = 1400;
@@ -84,12 +84,15 @@ async function clockWarning() {
 
 async function urgentFindings() {
 	const { findings } = await request("GET", "v1/health");
-	return findings.map((each) => {
+	const lost = findings.filter(({ kind }) => kind === "alarm-sensor-lost");
+	const urgent = findings.map((each) => {
 		if (each.kind === "disk-filling")
 			return warning(link("board", {}, "Disk"), ": ", finding(each), retentionLinks(each.data.policies ?? []));
 		const isUrgent = each.level === "critical" && !IN_CLUSTER_WARNINGS.includes(each.kind);
 		return isUrgent && warning("Critical: ", finding(each));
 	});
+	const more = lost.length > 1 && `, and ${lost.length - 1} more`;
+	return [urgent, lost.length > 0 && warning(link("alarms", {}, "Not watched"), ": ", text(lost[0].what, 300), more)];
 }
 
 /** For admins, a link to each `suggested` policy, or else to the list of policies. */
@@ -112,7 +115,7 @@ async function alarmWarnings() {
 	const shown = firing.slice(0, SHOWN_ALARMS).map((alarm) => {
 		const others = alarm.firing.length - 1 + (alarm.more?.count ?? 0);
 		const first = text(alarm.firing[0].message, 200);
-		return warning(
+		return firingNotice(
 			link("alarms", {}, "Alarm ", text(alarm.name)),
 			": ",
 			first,
@@ -121,7 +124,7 @@ async function alarmWarnings() {
 	});
 	return [
 		shown,
-		firing.length > SHOWN_ALARMS && warning(link("alarms", {}, count(firing.length - SHOWN_ALARMS, "more alarm"))),
+		firing.length > SHOWN_ALARMS && firingNotice(link("alarms", {}, count(firing.length - SHOWN_ALARMS, "more alarm"))),
 	];
 }
 

@@ -16,6 +16,8 @@ export const time = (value) => h("time", {}, dateTime(new Date(value)));
 export const badge = (good, label) => h("span", { class: good ? "badge" : "badge warning" }, label);
 export const notice = (...content) => h("p", { class: "notice" }, content);
 export const warning = (...content) => h("p", { class: "notice warning" }, content);
+export const firingBadge = () => h("span", { class: "badge alarm" }, "firing");
+export const firingNotice = (...content) => h("p", { class: "notice alarm" }, content);
 export const problem = (error) => h("p", { class: "notice warning", role: "alert" }, text(error.message, 600));
 
 const withCode = (sentence) => sentence.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));

@@ -1,7 +1,15 @@
-// Finds the alarms that apply to a chart.
+// Finds the alarms that apply to a chart or a tile.
 
 import { status } from "../status.js";
 import { matches, sameField } from "./series.js";
+
+function watchesStreams({ condition, problem }) {
+	return !problem && ["value", "silent"].includes(condition.kind);
+}
+
+/** Whether an alarm fires for a stream. */
+export const isFiring = ({ stream_id }) =>
+	status.alarms.some((alarm) => watchesStreams(alarm) && alarm.firing.some(({ subject }) => subject === stream_id));
 
 /** The limits and texts that alarms watch for in `series`, and the periods in which they fired. */
 export function alarmsOf(series) {

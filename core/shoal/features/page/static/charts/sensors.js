@@ -9,7 +9,6 @@ import { RANGES } from "./ranges.js";
 const SHOWN_READINGS = 200;
 const MIN_READINGS = 10;
 const USUAL_INTERVAL_US = 300e6;
-const MISSED_READINGS = 3.5;
 const HOUR_MS = 3_600_000;
 
 export const lateWarning = (stream) =>
@@ -36,15 +35,7 @@ export const ageMs = ({ epoch_us }) => Math.max(0, nodeNowMs() - epoch_us / 1000
 export const ago = (dated) => (ageMs(dated) < 120_000 ? "just now" : `${duration(ageMs(dated) / 1000)} ago`);
 
 /** Whether a sensor has missed the readings that it usually sends. */
-export function isSilent(stream) {
-	const [first] = stream.fields;
-	if (!first) return false;
-	const missedMs = (MISSED_READINGS * first.interval_us) / 1000;
-	if (first.regular) return ageMs(first) > Math.max(60_000, missedMs);
-	// A sensor may report only changes. But one that also reports its own health does that at least daily.
-	const reportsHealth = !first.diagnostic && stream.fields.some(({ diagnostic }) => diagnostic);
-	return reportsHealth && ageMs(stream) > Math.max(25 * HOUR_MS, missedMs);
-}
+export const isSilent = ({ fields: [first] }) => nodeNowMs() * 1000 > (first?.silent_at_us ?? Infinity);
 
 /** A field's latest value, as a link to its chart. It has its age if the stream has gone on for long without it. */
 export function latestValue({ title, unit, lines: [{ query, info }] }, stream) {

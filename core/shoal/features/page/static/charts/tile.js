@@ -4,7 +4,8 @@ import { hasGlobalRole } from "../api.js";
 import { h, patch } from "../dom.js";
 import { eventMs, numberAt, valueAt } from "../fields.js";
 import { visible } from "../format.js";
-import { badge, link, problem, text } from "../widgets.js";
+import { badge, firingBadge, link, problem, text } from "../widgets.js";
+import { isFiring } from "./alarms.js";
 import { Chart } from "./chart.js";
 import {
 	ageMs,
@@ -115,7 +116,8 @@ export class Tile {
 		const epoch_us = Math.min(eventMs(event), Date.parse(event.timestamp)) * 1000;
 		for (const info of this.stream.fields) {
 			const value = valueIn(event, info);
-			if (value !== null && epoch_us > info.epoch_us - 1000) Object.assign(info, { value, epoch_us });
+			const silent_at_us = info.silent_after_us && epoch_us + info.silent_after_us;
+			if (value !== null && epoch_us > info.epoch_us - 1000) Object.assign(info, { value, epoch_us, silent_at_us });
 		}
 		this.stream.epoch_us = Math.max(this.stream.epoch_us, epoch_us);
 	}
@@ -137,6 +139,7 @@ export class Tile {
 		const folded = rest.filter((each) => !listed.includes(each) && !charted.includes(each));
 
 		this.element.classList.toggle("open", this.#isOpen);
+		this.element.classList.toggle("fires", isFiring(stream));
 		patch(this.#head, this.#headline(first));
 		patch(
 			this.#values,
@@ -178,7 +181,7 @@ export class Tile {
 		const repeatsTitle = stream.title.toLowerCase().endsWith(first.title.toLowerCase());
 		const warnings = [...warningsOf(stream), silent && "silent"].filter(Boolean);
 		// A second line would make the whole row taller, so a warning takes the place of a recent time.
-		const hasRoom = !PHONE.matches && !warnings.length;
+		const hasRoom = !PHONE.matches && !warnings.length && !isFiring(stream);
 		const about = [
 			PHONE.matches && this.group && text(this.group, 40),
 			!repeatsTitle && text(first.title, 40),
@@ -193,6 +196,7 @@ export class Tile {
 			h(
 				"small",
 				{},
+				isFiring(stream) && [firingBadge(), " "],
 				warnings.map((each) => [badge(false, text(each, 40)), " "]),
 				about.map((each, index) => [index > 0 && " · ", each]),
 			),

@@ -4,7 +4,9 @@ import { hasGlobalRole } from "../api.js";
 import { h, patch } from "../dom.js";
 import { count, visible } from "../format.js";
 import { repeat } from "../polling.js";
+import { status } from "../status.js";
 import { link, stack, text, warning } from "../widgets.js";
+import { isFiring } from "./alarms.js";
 import { arrange, PHONE, Tile, warningsOf, wholeWords } from "./tile.js";
 
 const TILE_REM = 17;
@@ -14,7 +16,7 @@ const KEPT_EVENTS = 5000;
 
 const { compare } = new Intl.Collator(undefined, { numeric: true });
 const hasOnlyDiagnostics = ({ fields }) => fields.length > 0 && fields.every(({ diagnostic }) => diagnostic);
-export const isProminent = (stream) => !stream.hidden && !hasOnlyDiagnostics(stream);
+export const isProminent = (stream) => !stream.hidden && (!hasOnlyDiagnostics(stream) || isFiring(stream));
 
 /** Pairs of a group's name and its streams. The name is "" for those without a group. */
 function grouped(streams) {
@@ -129,7 +131,7 @@ export function sensorTiles(context, signal) {
 	}
 	function draw() {
 		const focused = document.activeElement;
-		const folded = streams.filter((each) => !each.hidden && hasOnlyDiagnostics(each));
+		const folded = streams.filter((each) => !each.hidden && !isProminent(each));
 		patch(warnings, foldedWarnings(folded));
 		main.show(streams.filter(isProminent));
 		diagnostics.show(folded);
@@ -163,6 +165,7 @@ export function sensorTiles(context, signal) {
 	}
 
 	addEventListener("resize", place, { signal });
+	status.addEventListener("alarms", draw, { signal });
 	PHONE.addEventListener("change", draw, { signal });
 	repeat(signal, TICK_MS, () => {
 		for (const tile of tiles.values()) if (context.screen.shows(tile.element)) tile.draw();

@@ -1,8 +1,9 @@
-// Offers streams by their titles and fields by their labels in the form of an alarm.
+// Offers streams by their titles, fields by their labels and states by their words in the form of an alarm.
 
 import { getLocal, inStore } from "../api.js";
+import { valueText } from "../charts/sensors.js";
 import { h, patch } from "../dom.js";
-import { number } from "../format.js";
+import { labelled, select } from "../forms.js";
 import { coalesced } from "../polling.js";
 import { suggestions } from "../titles.js";
 import { button, hint, stack, text } from "../widgets.js";
@@ -19,7 +20,7 @@ const labelOf = ({ field, label = field, unit }) => (unit ? `${label} (${unit})`
 export function offerChoices(parent) {
 	const [stream, field] = ["stream", "field"].map((name) => parent.querySelector(`[name=${name}]`));
 	if (stream) offerStreams(stream);
-	if (field) offerFields(field, stream);
+	if (field) offerFields(field, stream, stateChoice(parent));
 }
 
 async function offerStreams(input) {
@@ -38,14 +39,41 @@ async function offerStreams(input) {
 	}
 }
 
-/** What a limit or a text is compared with. A contact's `true` means closed, which is easy to get wrong. */
-function explanation(info) {
-	const words = Object.entries(info.words ?? {}).map(([state, word]) => `${state} means ${word}`);
-	const value = info.kind === "number" ? `${number(info.value)} ${info.unit ?? ""}`.trim() : info.value;
-	return hint(text([`${info.label ?? info.field} is now ${value}`, ...words].join("; ")), ".");
+const explanation = (info) => hint(text(`${info.label} is now ${valueText(info)} ${info.unit ?? ""}`.trim()), ".");
+
+/** Return a function that offers a field's states for the input `equals`. Only one that means trouble is preset. */
+function stateChoice(parent) {
+	const [equals, ...limits] = ["equals", "above", "below"].map((name) => parent.querySelector(`[name=${name}]`));
+	const element = stack();
+	equals.closest(".row").before(element);
+	let [options, isPreset] = [[], false];
+	function draw() {
+		const chosen = options.find((option) => option.includes(equals.value))?.[0];
+		const menu = select({ onchange }, [["", "Choose a state"], ...options], chosen);
+		element.replaceChildren(...(options.length ? [labelled("State", menu)] : []));
+	}
+	function onchange({ target }) {
+		[equals.value, isPreset] = [target.value, false];
+		for (const limit of limits) limit.value = "";
+	}
+	for (const input of [equals, ...limits])
+		input.oninput = () => {
+			if (isPreset && input !== equals) equals.value = "";
+			isPreset = false;
+			draw();
+		};
+	return ({ states = [], words = {}, alarm_state } = {}, isOneStream = false) => {
+		const word = (state) => (Object.hasOwn(words, state) ? words[state] : state);
+		// Several sensors may store the same state in different ways, but they share its word.
+		const value = (state) => (isOneStream ? state : word(state));
+		options = states.map((state) => [value(state), word(state)]);
+		isPreset ||= [equals, ...limits].every((input) => !input.value);
+		if (isPreset) equals.value = alarm_state ? value(alarm_state) : "";
+		draw();
+	};
 }
 
-function offerFields(input, streamInput) {
+function offerFields(input, streamInput, offerStates) {
 	const suggest = suggestions(input);
 	const choices = input.parentElement.appendChild(stack());
 	let fields = [];
@@ -58,6 +86,7 @@ function offerFields(input, streamInput) {
 				input.value = info.field;
 				show();
 			});
+		offerStates(chosen, isOneStream);
 		suggest(fields.map((info) => [info.field, labelOf(info)]));
 		patch(
 			choices,

@@ -11,6 +11,8 @@ import {
 	card,
 	cards,
 	facts,
+	firingBadge,
+	firingNotice,
 	heading,
 	hint,
 	notice,
@@ -100,10 +102,10 @@ export function alarmsView(_parameters, signal) {
 
 function alarmCard(alarm, controls) {
 	const { name, description, notify, firing, more, delivery_error } = alarm;
-	const state = firing.length ? "firing" : alarm.warning ? "warning" : "ok";
+	const state = firing.length ? firingBadge() : badge(!alarm.warning, alarm.warning ? "warning" : "ok");
 	return card(
 		null,
-		row(h("h2", {}, text(name)), badge(state === "ok", state)),
+		row(h("h2", {}, text(name)), state),
 		facts({
 			Rule: text(description, 400),
 			Notifies: notify.length ? notify.map((target) => h("div", {}, text(target, 200))) : "only on this page",
@@ -111,10 +113,10 @@ function alarmCard(alarm, controls) {
 		stack(
 			firing
 				.slice(0, SHOWN_SUBJECTS)
-				.map(({ message, since }) => warning(text(message, 1500), h("br"), "Since ", time(since))),
+				.map(({ message, since }) => firingNotice(text(message, 1500), h("br"), "Since ", time(since))),
 			firing.length > SHOWN_SUBJECTS && hint(`It fires in ${count(firing.length - SHOWN_SUBJECTS, "more case")}.`),
-			more && warning(text(more.message, 500)),
-			alarm.warning && warning(text(alarm.warning[0].toUpperCase() + alarm.warning.slice(1), 400)),
+			more && firingNotice(text(more.message, 500)),
+			alarm.warning && warning(text(alarm.warning[0].toUpperCase() + alarm.warning.slice(1), 1000)),
 			delivery_error && warning("A notification was not delivered: ", text(delivery_error, 300)),
 		),
 		controls,
@@ -183,10 +185,7 @@ export function openAlarmDialog(refresh, existing, suggested) {
 			value: existing?.name,
 			readonly: Boolean(existing),
 		}),
-		labelled(
-			"When",
-			select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds, values?.kind),
-		),
+		labelled("When", select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds, values?.kind)),
 		details,
 		labelled(
 			"Notify",

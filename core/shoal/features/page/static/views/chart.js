@@ -62,7 +62,7 @@ export async function chartView(parameters, signal) {
 		heading(
 			text(title),
 			csvButton(() => [chart]),
-			hasGlobalRole("admin") && alarmButton(chart, lines[0].query),
+			hasGlobalRole("admin") && alarmButton(lines[0].query),
 			!parameters.lines && addToDashboard({ title, unit: chart.unit, query: chart.series[0].query }),
 		),
 		row(ranges),
@@ -89,11 +89,9 @@ function titleOf({ titles, lines, query }, { stream, stream_pattern, type }) {
 const counterSwitch = (raw, navigate) =>
 	button(raw ? "Show consumption" : "Show readings", () => navigate({ raw: raw ? null : 1 }));
 
-function alarmButton(chart, { stream, stream_pattern, type, field }) {
+function alarmButton({ stream, stream_pattern, type, field }) {
 	return button("Make an alarm", () => {
-		const [{ states, lines }] = chart.series;
-		const equals = states ? lines[0]?.points.at(-1)?.last : null;
-		openAlarmDialog(() => {}, null, { stream: stream ?? stream_pattern, types: type, field, equals });
+		openAlarmDialog(() => {}, null, { stream: stream ?? stream_pattern, types: type, field });
 	});
 }
 

@@ -1,0 +1,233 @@
+"""Knows the sensors of a value alarm: what they are called, and whether they still report."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from heapq import nsmallest
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from shoal.base.wildcard import compile_wildcard
+from shoal.errors import ShoalError
+from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
+from shoal.features.alarms.probes import Sources
+from shoal.features.alarms.rules import ValueCondition
+from shoal.features.alarms.wording import Wording
+from shoal.model.descriptions.index import DescriptionIndex
+from shoal.model.descriptions.types import Override, StreamDescription
+from shoal.model.series.series import field_name, field_path, interpretations, number_in
+from shoal.sensors.latest import read_latest
+from shoal.sensors.shown import ShownField, ShownStream, heading, shown_value
+from shoal.sensors.successors import successors
+from shoal.store.common.ports import Scope
+from shoal.types import timestamp
+
+SURVEYED_STREAMS: Final = 50
+REREAD_MS: Final = 600_000
+"""The longest time between two reads of a sensor. A new one is read more often, until its pace is known."""
+_CACHED_WORDINGS: Final = 512
+_OVERLAP_US: Final = 60_000_000
+
+
+class Loss(NamedTuple):
+    """What happened to a sensor, as the rest of a sentence about its alarm, and what to do."""
+
+    what: str
+    remedy: str
+
+
+@dataclass(slots=True)
+class _Sensor:
+    field: ShownField | None = None
+    loss: Loss | None = None
+    replaced_us: int | None = None
+    """The time of its latest event when it was found renamed or removed. A later one shows that it is in use."""
+    read_ms: int = 0
+    due_ms: int = 0
+    pause_ms: int = 500
+
+
+class WatchedSensors:
+    """The streams in which an alarm has seen its field. `announced` names those that had a description."""
+
+    def __init__(self, condition: ValueCondition, announced: tuple[str, ...], sources: Sources) -> None:
+        self._condition, self._store, self._clock = condition, sources.store, sources.clock
+        self._matches = compile_wildcard(condition.stream or "*")
+        self._names = [*map(field_name, interpretations(field_path(condition.field, "field")))]
+        self._index = DescriptionIndex((), {})
+        self._successors: dict[str, list[str]] = {}
+        self._wordings: dict[tuple[object, ...], Wording] = {}
+        self._announced = set(announced)
+        self._sensors = {name: _Sensor() for name in announced}
+        if condition.stream and not {"*", "?"} & {*condition.stream}:
+            self._sensors[condition.stream] = _Sensor()
+        self._deletes = self._store.deletes
+        self._reworded: set[str] = set()
+
+    @property
+    def announced(self) -> tuple[str, ...]:
+        """What the next leader needs to know in order to tell that a sensor was removed."""
+        return tuple(nsmallest(MAX_FIRING, self._announced))
+
+    def losses(self) -> dict[str, Loss]:
+        """Say for each lost sensor what happened to it, and what to do."""
+        return {name: each.loss for name, each in self._sensors.items() if each.loss}
+
+    def warning(self) -> str | None:
+        """Describe the first lost sensor, and name some of the others."""
+        if not (losses := self.losses()):
+            return None
+        first, *others = sorted(losses)
+        named = ", ".join(map(short, others[:NAMED_SUBJECTS]))
+        return ": ".join(losses[first]) + (
+            f"; it has lost {len(others):,} more, such as {named}" if others else ""
+        )
+
+    def heard(self, stream_id: str) -> None:
+        """Note that a stream has had an event."""
+        if (sensor := self._sensors.get(stream_id)) is not None:
+            sensor.due_ms = min(sensor.due_ms, sensor.read_ms + (0 if sensor.loss else sensor.pause_ms))
+
+    def add(self, stream_id: str) -> None:
+        """Watch a stream that has the alarm's field."""
+        if stream_id not in self._sensors and len(self._sensors) < MAX_SUBJECTS:
+            self._sensors[stream_id] = _Sensor()
+
+    def wording(self, stream_id: str, event_type: str, value: object) -> Wording:
+        """Return the names, the unit and the states of the field. This needs no survey, so no reading waits."""
+        sample = value if isinstance(value, bool | str) else ""
+        number = None if isinstance(value, bool) else number_in(value)
+        # Only 0 and 1 can be states by their name, so all other numbers share an entry.
+        alike = sample if number is None else float(number if number in {0, 1} else 2)
+        if (key := (stream_id, event_type, type(alike), alike)) not in self._wordings:
+            if len(self._wordings) >= _CACHED_WORDINGS:
+                self._wordings.clear()
+            self._wordings[key] = self._wording(stream_id, event_type, alike)
+        return self._wordings[key]
+
+    def _wording(self, stream_id: str, event_type: str, value: float | str) -> Wording:
+        said, override = _layers(self._index, stream_id)
+        described = next(
+            (each for each in self._names if each in said.fields or each in override.fields), None
+        )
+        field = shown_value(stream_id, (event_type, described or self._names[0], value), said, override)
+        # The other fields of the stream can add a unit, and tell equal labels apart.
+        if (read := self._sensors.get(stream_id, _Sensor()).field) is not None:
+            field = replace(field, label=read.label, unit=read.unit)
+        title = heading(stream_id, said, override).title
+        if title == stream_id and described is None:
+            return Wording(f"{short(self._condition.field)} in {short(stream_id)}", field, is_named=False)
+        repeats = f" {title}".casefold().endswith(f" {field.label}".casefold())
+        return Wording(
+            short(title) if repeats else f"{short(field.label)} in {short(title)}", field, is_named=True
+        )
+
+    async def reworded(self) -> set[str]:
+        """Return the streams whose descriptions have changed since the last call."""
+        await self._follow_descriptions()
+        found, self._reworded = self._reworded, set()
+        return found
+
+    async def _follow_descriptions(self) -> None:
+        if (index := await self._store.descriptions.index()) is self._index:
+            return
+        following = successors(index)
+        for name, sensor in self._sensors.items():
+            if _layers(index, name) != _layers(self._index, name):
+                self._reworded.add(name)
+                sensor.field, sensor.due_ms = None, 0
+            if following.get(name) != self._successors.get(name):
+                sensor.replaced_us, sensor.due_ms = None, 0
+        self._index, self._successors = index, following
+        self._wordings.clear()
+
+    async def survey(self) -> None:
+        """Read the sensors that are due, and decide which are lost. Raises ShoalError."""
+        await self._follow_descriptions()
+        now_ms = self._clock.monotonic_ms()
+        if self._deletes != self._store.deletes:
+            self._deletes = self._store.deletes
+            for sensor in self._sensors.values():
+                sensor.due_ms = min(sensor.due_ms, now_ms)
+        waiting = ((each.due_ms, name) for name, each in self._sensors.items() if each.due_ms <= now_ms)
+        if not (due := {name: self._sensors[name] for _, name in nsmallest(SURVEYED_STREAMS, waiting)}):
+            return
+        for sensor in due.values():  # before the read, so that what happens during it makes them due again
+            sensor.read_ms, sensor.due_ms = now_ms, now_ms + REREAD_MS
+            sensor.pause_ms = min(2 * sensor.pause_ms, REREAD_MS)
+        names = sorted({*due, *(self._successors[name][0] for name in due if name in self._successors)})
+        try:
+            read = await read_latest(self._store, names, Scope(system=True), watched=self._names)
+            streams = {each.stream_id: each for each in read}
+            for name, sensor in due.items():
+                sensor.loss = await self._loss(name, sensor, streams)
+        except (ShoalError, OSError):
+            for sensor in due.values():
+                sensor.due_ms = now_ms
+            raise
+        self._wordings.clear()
+
+    async def _loss(self, name: str, sensor: _Sensor, streams: dict[str, ShownStream]) -> Loss | None:
+        is_chosen = name == self._condition.stream
+        if (stream := streams.get(name)) is None:
+            return await self._without_events(name, sensor)
+        types = self._condition.types
+        fields = (f for f in stream.fields if f.field in self._names and (not types or f.type in types))
+        sensor.field = max(fields, key=lambda each: each.epoch_us, default=None)
+        if stream.hidden and not is_chosen:
+            return None
+        lost = f"has lost {short(name)}" + ("" if stream.title == name else f" ({short(stream.title)})")
+        remedy = "check the sensor" + ("" if is_chosen else ", or hide its tile if it is retired")
+        following = self._successors.get(name, [])
+        if self._is_replaced(stream, sensor, streams.get(following[0]) if following else None):
+            if not following:
+                return Loss(f"{lost}, which was removed from the announced sensors", remedy)
+            if any(map(self._matches, following)):
+                return None
+            return Loss(
+                f"{lost}, which was renamed or replaced", f"set the alarm's stream to {short(following[-1])}"
+            )
+        if sensor.field is None or sensor.field.silent_at_us is None:
+            return None
+        if (left_us := sensor.field.silent_at_us - self._clock.wall().epoch_us) > 0:
+            sensor.due_ms = min(sensor.due_ms, self._clock.monotonic_ms() + left_us // 1_000)
+            return None
+        return Loss(f"{lost}, which has been silent since {timestamp(sensor.field.epoch_us)[:19]}Z", remedy)
+
+    async def _without_events(self, name: str, sensor: _Sensor) -> Loss | None:
+        self._announced.discard(name)
+        if name != self._condition.stream and len(self._sensors) > 1:
+            del self._sensors[name]
+            return None
+        if not await self._store.streams.had_event(name, 0):
+            return None
+        if name != self._condition.stream:  # the pattern may get another stream at any time
+            sensor.due_ms = sensor.read_ms + sensor.pause_ms
+        return Loss(
+            f"has lost {short(name)}, whose events were removed", "check the sensor, or choose another stream"
+        )
+
+    def _is_replaced(self, stream: ShownStream, sensor: _Sensor, successor: ShownStream | None) -> bool:
+        """Whether the stream has got a successor or lost its description, and has had no event since."""
+        name = stream.stream_id
+        if is_described := replace(self._index.described(name), continues=None) != StreamDescription(name):
+            self._announced.add(name)
+        if name not in self._successors and (is_described or name not in self._announced):
+            sensor.replaced_us = None
+            return False
+        if sensor.replaced_us is None:
+            sensor.replaced_us = stream.epoch_us
+        # A new leader can tell from the overlap that both streams are in use.
+        overlaps = (
+            successor and stream.first_epoch_us < successor.first_epoch_us < stream.epoch_us - _OVERLAP_US
+        )
+        if stream.epoch_us <= sensor.replaced_us and not (overlaps and is_described):
+            return True
+        if not is_described:
+            self._announced.discard(name)
+        return False
+
+
+def _layers(index: DescriptionIndex, stream_id: str) -> tuple[StreamDescription, Override]:
+    return index.described(stream_id), index.overrides.get(stream_id, Override())

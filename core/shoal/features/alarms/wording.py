@@ -1,0 +1,72 @@
+"""Compares and describes a reading in the words of its tile. This module does no I/O."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgspec
+
+from shoal.features.alarms.evaluation import short
+from shoal.features.alarms.rules import ValueCondition
+from shoal.sensors.shown import ShownField
+
+_NAMED_STATES: Final = 6
+
+
+class Wording(NamedTuple):
+    """How a message calls a field of a stream. Unless the sensor `is_named`, messages quote what is stored."""
+
+    name: str
+    field: ShownField
+    is_named: bool
+
+
+def judge(condition: ValueCondition, value: object, wording: Wording) -> tuple[bool, str] | None:
+    """Return whether `value` meets the condition, and a message. Return None if it cannot be compared."""
+    name, field, is_named = wording
+    if (compared := condition.compare(value, field.unit if is_named else None)) is None:
+        return None
+    holds, text = compared
+    if condition.equals is not None:
+        state, meant = text.removesuffix(".0"), _states_called(condition.equals, field)
+        holds = holds or state in meant
+        if field.words and (is_named or meant):
+            text = field.words.get(state, text)
+        elif is_named and field.unit and field.kind == "number":
+            text = f"{text} {field.unit}"
+    return holds, f"{name} is {short(text)}"
+
+
+def mismatch(condition: ValueCondition, value: object, wording: Wording) -> str | None:
+    """Return a warning if a field with this `value`, which does not meet the condition, may never meet it."""
+    name, field, _ = wording
+    wanted, words = condition.equals, field.words or {}
+    if wanted is not None and _states_called(wanted, field):
+        return None
+    fits = condition.can_match_type_of(value)
+    is_unknown = wanted is not None and wanted not in (field.states or ())
+    if field.states and is_unknown and (isinstance(value, str) or (words and not fits)):
+        choices = (
+            f"{words[each]} ({each})" if each in words else each for each in field.states[:_NAMED_STATES]
+        )
+        advice = f"is not known to take {_quoted(wanted)}: set `equals` to {' or '.join(choices)}"
+    elif isinstance(value, str) and wanted and value.casefold() == wanted.strip().casefold():
+        advice = f"texts are compared exactly: set `equals` to {_quoted(value)}"
+    elif fits:
+        return None
+    elif isinstance(value, bool):
+        advice = "no boolean meets the condition: set `equals` to true or false"
+    else:
+        advice = "no number meets the condition: set `equals` to a number, unless the field can be a string"
+    return f"may never fire: {name} is {_quoted(value)}, and {advice}"
+
+
+def _states_called(word: str, field: ShownField) -> list[str]:
+    # A stored text keeps its meaning, even if it is also the word for another state.
+    if not field.words or word in field.words:
+        return []
+    return [state for state, each in field.words.items() if each.casefold() == word.casefold()]
+
+
+def _quoted(value: object) -> str:
+    return short(msgspec.json.encode(value).decode())
