@@ -76,4 +76,4 @@ def in_plan(plan: Mapping[str, Any]) -> list[Finding]:
 
 def misses_values(warning: str | None) -> bool:
     """Return whether an alarm's `warning` reports a fault."""
-    return (warning or "").startswith(("cannot be evaluated", "follows "))
+    return (warning or "").startswith(("cannot be evaluated", "follows ", "has lost "))

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from typing import Any, Final
 
 from shoal.errors import DatabaseCorrupt, StreamNotFound, StreamTombstoned
 from shoal.model.descriptions.types import MAX_TITLE, MAX_UNIT, FieldDescription, StreamDescription
 from shoal.model.series.series import field_name
-from shoal.sensors.topics import readable
+from shoal.sensors.topics import ENTITY, readable
 from shoal.store.local import LocalStore
+from shoal.types import Event, decode_payload
 
-_ENTITY: Final = re.compile(r",domain=\w+,(?:[^,]+,)*?entity_id=(?P<name>\w+)(?:,|\Z)")
 _CONSUMED: Final = ("energy", "gas", "water", "precipitation", "volume")
 
 
@@ -23,12 +22,19 @@ def is_counter(state_class: str | None, quantity: str | None) -> bool:
 
 async def completed(store: LocalStore, said: StreamDescription) -> StreamDescription:
     """Return what the last point says if the stream is an entity that no input describes, and otherwise `said`."""
-    if not said.fields and (entity := _ENTITY.search(said.stream)):
+    if not said.fields and ENTITY.search(said.stream):
         with suppress(StreamNotFound, StreamTombstoned, DatabaseCorrupt):  # the latest values show those
             for event in await store.streams.read(said.stream, None, 1, "backward", consistency="local"):
-                if isinstance(event.data, dict):
-                    return _described(said.stream, entity["name"], event.data)
+                return described_by(event) or said
     return said
+
+
+def described_by(event: Event) -> StreamDescription | None:
+    """Return what an event says about its stream, if it is the point of an entity."""
+    if (entity := ENTITY.search(event.stream_id)) is None:
+        return None
+    point = decode_payload(event.data_raw, event.content_type)
+    return _described(event.stream_id, entity["name"], point) if isinstance(point, dict) else None
 
 
 def _described(stream_id: str, name: str, point: dict[Any, Any]) -> StreamDescription:

@@ -13,9 +13,17 @@ from shoal.store.local import LocalStore
 
 
 async def read_latest(
-    store: LocalStore, stream_ids: Sequence[str], scope: Scope, *, overridden: bool = True
+    store: LocalStore,
+    stream_ids: Sequence[str],
+    scope: Scope,
+    *,
+    overridden: bool = True,
+    watched: Sequence[str] = (),
 ) -> list[ShownStream]:
-    """Return the latest values of streams that `LocalScans.stream_ids` has found, and how to show them."""
+    """Return the latest values of streams that `LocalScans.stream_ids` has found, and how to show them.
+
+    An alarm names its fields in `watched`, and then gets them with the readings that overrides take out.
+    """
     if not stream_ids:
         return []
     index = await store.descriptions.index()
@@ -24,6 +32,6 @@ async def read_latest(
         name: (await home_assistant.completed(store, index.described(name)), chosen.get(name, Override()))
         for name in stream_ids
     }
-    needed = {name: needed_fields(*each) for name, each in layers.items()}
-    found = await store.scans.latest(stream_ids, scope, needed)
+    needed = {name: {*needed_fields(*each), *watched} for name, each in layers.items()}
+    found = await store.scans.latest(stream_ids, scope, needed, mended=overridden and not watched)
     return await asyncio.to_thread(lambda: [shown(each, *layers[each.stream_id]) for each in found])

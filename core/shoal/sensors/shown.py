@@ -15,7 +15,7 @@ from shoal.sensors import well_known as table
 from shoal.sensors.guesses import BARE, Guess, Surroundings, guess
 from shoal.sensors.silence import silence
 from shoal.sensors.states import states_of, stored_text
-from shoal.sensors.topics import Topic, readable, series_names, topic_of
+from shoal.sensors.topics import ENTITY, Topic, readable, series_names, topic_of
 from shoal.sensors.well_known import Known
 
 T = TypeVar("T")
@@ -160,7 +160,7 @@ def shown(stream: LatestStream, said: StreamDescription, override: Override) -> 
     fields = sorted(_told_apart(fields, override), key=lambda each: (each.diagnostic, each.rank))
     title, group, device = heading(stream.stream_id, said, override)
     return ShownStream(
-        **asdict(stream) | {"fields": _with_silence(fields, stream.epoch_us)},
+        **asdict(stream) | {"fields": _with_silence(fields, stream)},
         title=title,
         group=group,
         hidden=bool(override.hidden),
@@ -183,15 +183,17 @@ def shown_value(
     )
 
 
-def _with_silence(fields: list[ShownField], heard_us: int) -> list[ShownField]:
-    # A sensor that also reports its own health does that at least daily.
-    reports_health = {each.diagnostic for each in fields} == {True, False}
+def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownField]:
+    # A sensor that also reports its own health does that at least daily. The attributes of an entity do not count.
+    reports_health = {each.diagnostic for each in fields} == {True, False} and not ENTITY.search(
+        stream.stream_id
+    )
     found = []
     for each in fields:
         # A door or a meter may rest for weeks, but the air does not stay the same for a day.
         drifts = each.unit in table.DRIFTING_UNITS or each.label in table.DRIFTING_LABELS
         drifts = drifts and each.kind == "number" and not table.SETTINGS.search(f"{each.field} {each.label}")
-        after_us, at_us = silence(each, heard_us, reports_daily=reports_health or drifts)
+        after_us, at_us = silence(each, stream.epoch_us, reports_daily=reports_health or drifts)
         found.append(replace(each, silent_after_us=after_us, silent_at_us=at_us))
     return found
 

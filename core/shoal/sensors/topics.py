@@ -21,6 +21,8 @@ _SHAPES: Final[tuple[tuple[Publisher, str], ...]] = (
 )
 _PATTERNS: Final = [(publisher, re.compile(rf"(?:^|/){shape}\Z")) for publisher, shape in _SHAPES]
 _SERIES: Final = re.compile(r"[^\\/,=]+(?:,[^\\/,=]+=[^\\,=]+)+")
+ENTITY: Final = re.compile(r",domain=\w+,(?:[^,]+,)*?entity_id=(?P<name>\w+)(?:,|\Z)")
+"""Matches the streams that Home Assistant writes in line protocol."""
 _ROOM_TAGS: Final = ("room", "area", "location")
 
 

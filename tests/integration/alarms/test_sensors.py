@@ -61,6 +61,16 @@ async def test_an_unknown_word_warns_until_a_description_explains_it(node):
     assert "open (ON) or closed (OFF)" in (await node.set(state("value", "ajar"))).warning
 
 
+async def test_a_door_of_home_assistant_has_its_words_and_may_rest(node):
+    stream = "state,domain=binary_sensor,entity_id=back"
+    point = {"device_class_str": "door", "friendly_name_str": "Back door"}
+    await send(node, stream, state="off", value=0, **point)
+    await node.set(state("state", "open"))
+    assert not await lost(node, 9 * DAY)
+    await send(node, stream, state="on", value=1, **point)
+    assert await node.after() == ["firing: Back door is open"]
+
+
 async def test_a_notification_has_the_title_the_label_and_the_unit(node):
     await announce(node, StreamDescription("oven", "Bakery"))
     await node.set(HOT)

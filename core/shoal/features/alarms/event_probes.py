@@ -430,8 +430,10 @@ class ValueProbe(_EventProbe[ValueCondition]):
         if event.lost:  # a placeholder is selected whatever the type, and is not a sign of a misspelt field
             return None
         self._has_events = True
+        if (value := self._fields.value(event, self._condition.field)) is not None:
+            self.sensors.add(event)
         self.sensors.heard(event.stream_id)
-        return self._fields.value(event, self._condition.field)
+        return value
 
     async def _rebuild_timeline(self, stream_id: str, start: int | None) -> None:
         """Rebuild the record of how long a stream has met the alarm's condition, by reading its past events.
@@ -513,7 +515,6 @@ class ValueProbe(_EventProbe[ValueCondition]):
         stream_id, order = event.stream_id, (time_us, event.position)
         if stream_id in self._unreadable and self._unreadable[stream_id][0] < order:
             del self._unreadable[stream_id]
-        self.sensors.add(stream_id)
         wording = self.sensors.wording(stream_id, event.event_type, value)
         if (compared := judge(self._condition, value, wording)) is None:
             is_latest = timeline.latest is None or timeline.latest[:2] < order

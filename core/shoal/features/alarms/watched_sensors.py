@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Final, NamedTuple
@@ -17,11 +18,12 @@ from shoal.features.alarms.wording import Wording
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import Override, StreamDescription
 from shoal.model.series.series import field_name, field_path, interpretations, number_in
+from shoal.sensors.home_assistant import described_by
 from shoal.sensors.latest import read_latest
 from shoal.sensors.shown import ShownField, ShownStream, heading, shown_value
 from shoal.sensors.successors import successors
 from shoal.store.common.ports import Scope
-from shoal.types import timestamp
+from shoal.types import Event, timestamp
 
 SURVEYED_STREAMS: Final = 50
 REREAD_MS: Final = 600_000
@@ -40,6 +42,8 @@ class Loss(NamedTuple):
 @dataclass(slots=True)
 class _Sensor:
     field: ShownField | None = None
+    said: StreamDescription | None = None
+    """What its own events say about it."""
     loss: Loss | None = None
     replaced_us: int | None = None
     """The time of its latest event when it was found renamed or removed. A later one shows that it is in use."""
@@ -89,10 +93,13 @@ class WatchedSensors:
         if (sensor := self._sensors.get(stream_id)) is not None:
             sensor.due_ms = min(sensor.due_ms, sensor.read_ms + (0 if sensor.loss else sensor.pause_ms))
 
-    def add(self, stream_id: str) -> None:
-        """Watch a stream that has the alarm's field."""
-        if stream_id not in self._sensors and len(self._sensors) < MAX_SUBJECTS:
-            self._sensors[stream_id] = _Sensor()
+    def add(self, event: Event) -> None:
+        """Watch the stream of an event that has the alarm's field."""
+        if event.stream_id not in self._sensors and len(self._sensors) < MAX_SUBJECTS:
+            self._sensors[event.stream_id] = _Sensor()
+        if (sensor := self._sensors.get(event.stream_id)) and (said := described_by(event)) != sensor.said:
+            sensor.said, sensor.field = said, None
+            self._wordings.clear()
 
     def wording(self, stream_id: str, event_type: str, value: object) -> Wording:
         """Return the names, the unit and the states of the field. This needs no survey, so no reading waits."""
@@ -108,12 +115,14 @@ class WatchedSensors:
 
     def _wording(self, stream_id: str, event_type: str, value: float | str) -> Wording:
         said, override = _layers(self._index, stream_id)
+        sensor = self._sensors.get(stream_id, _Sensor())
+        said = said if said.fields else sensor.said or said
         described = next(
             (each for each in self._names if each in said.fields or each in override.fields), None
         )
         field = shown_value(stream_id, (event_type, described or self._names[0], value), said, override)
         # The other fields of the stream can add a unit, and tell equal labels apart.
-        if (read := self._sensors.get(stream_id, _Sensor()).field) is not None:
+        if (read := sensor.field) is not None:
             field = replace(field, label=read.label, unit=read.unit)
         title = heading(stream_id, said, override).title
         if title == stream_id and described is None:
@@ -125,7 +134,8 @@ class WatchedSensors:
 
     async def reworded(self) -> set[str]:
         """Return the streams whose descriptions have changed since the last call."""
-        await self._follow_descriptions()
+        with suppress(ShoalError):  # the survey reports it, and readings must still be checked
+            await self._follow_descriptions()
         found, self._reworded = self._reworded, set()
         return found
 
@@ -188,12 +198,17 @@ class WatchedSensors:
             return Loss(
                 f"{lost}, which was renamed or replaced", f"set the alarm's stream to {short(following[-1])}"
             )
+        since = self._silent_since(sensor)
+        return Loss(f"{lost}, which has been silent since {since}", remedy) if since else None
+
+    def _silent_since(self, sensor: _Sensor) -> str | None:
+        """Return the time of the last reading if the sensor is silent. Otherwise plan a read for when it would be."""
         if sensor.field is None or sensor.field.silent_at_us is None:
             return None
         if (left_us := sensor.field.silent_at_us - self._clock.wall().epoch_us) > 0:
             sensor.due_ms = min(sensor.due_ms, self._clock.monotonic_ms() + left_us // 1_000)
             return None
-        return Loss(f"{lost}, which has been silent since {timestamp(sensor.field.epoch_us)[:19]}Z", remedy)
+        return f"{timestamp(sensor.field.epoch_us)[:16].replace('T', ' ')} UTC"
 
     async def _without_events(self, name: str, sensor: _Sensor) -> Loss | None:
         self._announced.discard(name)
