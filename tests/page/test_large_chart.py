@@ -93,8 +93,9 @@ def test_held_values_and_states_are_read_by_keyboard_and_touch(page, visit, stor
     expect(page.locator(".values strong")).to_have_text("open")
     press(page, "Make an alarm")
     fill(page, {"Name": "draught"})
+    expect(page.get_by_label("Or equals the text")).to_have_value("true")
     press(page, "Save")
-    expect(page.locator(".chart")).to_contain_text("Alarm draught watches for true.")
+    expect(page.locator(".chart")).to_contain_text("Alarm draught watches for open.")
     check_view(page, "chart-states")
 
 

@@ -31,6 +31,7 @@ def states_of(field: LatestField, known: Known, said: FieldDescription) -> State
     """Return a field's states, with the alarming one first."""
     state = stored_text(field.value)
     pair: tuple[str, ...]
+    worded: tuple[str, ...]
     if said.on is not None and said.off is not None and said.unit != "":
         pair = worded = (said.on, said.off)
     else:

@@ -61,6 +61,17 @@ async def test_an_unknown_word_warns_until_a_description_explains_it(node):
     assert "open (ON) or closed (OFF)" in (await node.set(state("value", "ajar"))).warning
 
 
+@pytest.mark.parametrize(("wanted", "value"), [("ON", "on"), ("False", "false"), ("rinse", "idle")])
+async def test_a_text_warns_unless_the_field_has_taken_it(node, wanted, value):
+    await send(node, "washer", phase=value)
+    alarm = await node.set(state("phase", wanted))
+    assert not alarm.firing
+    assert f'not known to take "{wanted}"' in alarm.warning
+    await send(node, "washer", phase=wanted)
+    await send(node, "washer", phase=value)
+    assert (await node.set(state("phase", wanted), name="later")).warning is None
+
+
 async def test_a_door_of_home_assistant_has_its_words_and_may_rest(node):
     stream = "state,domain=binary_sensor,entity_id=back"
     point = {"device_class_str": "door", "friendly_name_str": "Back door"}

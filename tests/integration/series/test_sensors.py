@@ -196,6 +196,7 @@ async def test_a_late_batch_does_not_hide_the_latest_value(node: HttpNode) -> No
     assert (stream["version"], stream["epoch_us"], stream["first_epoch_us"]) == (39, at(95), at(0))
     field = {"field": "c", "type": "t", "kind": "number", "value": 95, "epoch_us": at(95)}
     shown = {"label": "C", "unit": None, "rank": 500, "diagnostic": False, "counter": False}
+    shown |= {"silent_after_us": 17.5 * MINUTE_US, "silent_at_us": at(95) + 17.5 * MINUTE_US}
     assert stream["fields"] == [field | shown | {"interval_us": 5 * MINUTE_US, "regular": True}]
 
 

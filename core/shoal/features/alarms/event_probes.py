@@ -323,7 +323,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._has_events = False
         self._stream_with_value: str | None = None
         self._mismatch: str | None = None
-        """A warning, set as long as no value has had a type that can meet the condition."""
+        """A warning, set as long as nothing shows that the field can meet the condition."""
+        self._searched_for_text: set[str] = set()
         self._unreadable: dict[str, tuple[tuple[int, int], Value]] = {}
         """Maps each stream whose latest value has the wrong type for the condition to ((time, position), value)."""
         self._late_ms: dict[str, tuple[int, int]] = {}
@@ -337,7 +338,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
             for stream_id in reworded:
                 self._timelines.pop(stream_id, None)
             if self._stream_with_value in reworded:
-                self._stream_with_value = None
+                self._stream_with_value, self._searched_for_text = None, set()
             self._unscanned += sorted(reworded)
             self.scanning = True
         if (deletes := self._store.deletes) != self._deletes:
@@ -345,8 +346,27 @@ class ValueProbe(_EventProbe[ValueCondition]):
             self._deletes = deletes
         await self._continue_scan()
         await self._read_new_events()
+        if self._mismatch and self._stream_with_value:
+            await self._search_for_text(self._stream_with_value)
         self._started = True
         self.warning = self._warning()
+
+    async def _search_for_text(self, stream_id: str) -> None:
+        """End the warning about an unknown state if the stream has been in that state before."""
+        if stream_id in self._searched_for_text or len(self._searched_for_text) >= MAX_FIRING:
+            return
+        remaining = SEARCHED_EVENTS
+
+        def take(event: Event) -> int | None:
+            nonlocal remaining
+            remaining -= 1
+            value = self._fields.value(event, self._condition.field)
+            if isinstance(value, str) and value == self._condition.equals:
+                self._mismatch = None
+            return EARLIEST_US if remaining and self._mismatch else None
+
+        await self._read_backward(stream_id, None, take)
+        self._searched_for_text.add(stream_id)
 
     async def _forget_deleted_streams(self) -> None:
         # A stream may have been deleted and recreated, so rebuild its timeline when needed.

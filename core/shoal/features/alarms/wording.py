@@ -8,6 +8,7 @@ import msgspec
 
 from shoal.features.alarms.evaluation import short
 from shoal.features.alarms.rules import ValueCondition
+from shoal.model.series.series import state_in
 from shoal.sensors.shown import ShownField
 
 _NAMED_STATES: Final = 6
@@ -50,8 +51,8 @@ def mismatch(condition: ValueCondition, value: object, wording: Wording) -> str 
             f"{words[each]} ({each})" if each in words else each for each in field.states[:_NAMED_STATES]
         )
         advice = f"is not known to take {_quoted(wanted)}: set `equals` to {' or '.join(choices)}"
-    elif isinstance(value, str) and wanted and value.casefold() == wanted.strip().casefold():
-        advice = f"texts are compared exactly: set `equals` to {_quoted(value)}"
+    elif is_unknown and field.kind == "text" and state_in(value):
+        advice = f"is not known to take {_quoted(wanted)}: check the spelling, unless that state is just rare"
     elif fits:
         return None
     elif isinstance(value, bool):

@@ -1,6 +1,7 @@
 // Finds the alarms that apply to a chart or a tile.
 
 import { status } from "../status.js";
+import { valueText } from "./sensors.js";
 import { matches, sameField } from "./series.js";
 
 function watchesStreams({ condition, problem }) {
@@ -22,7 +23,8 @@ export function alarmsOf(series) {
 			if (kind === "value" ? !sameField(field, query.field) : kind !== "silent") continue;
 			for (const side of ["above", "below"])
 				if (rule[side] != null && !states) limits.set(name + side, { name, side, value: rule[side] * factor });
-			if (rule.equals != null) texts.push({ name, value: rule.equals });
+			if (rule.equals != null)
+				texts.push({ name, value: valueText({ value: rule.equals, words: lines[0].info?.words }) });
 			for (const { subject, since, until } of [...past, ...firing])
 				if (watched.includes(subject))
 					firings.push({ name, from: Date.parse(since), until: until ? Date.parse(until) : Infinity });
