@@ -21,7 +21,6 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.verify import verify
 from shoal.system import ownership
 from shoal.testing import PowerCutDisk, build_image, images
-from shoal_host.commands.data import salvage as command
 from tests.damage.worn_store import EVENTS, make_store, zero_a_page
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.nodes import FailingFiles
@@ -76,7 +75,7 @@ def finish(damaged: Path, new: Path) -> str:
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize(
     ("module", "slow_step"),
-    [(library, "role_of"), (command, "checked_backups"), (library, "DamagedDirectory")],
+    [(library, "role_of"), (library, "open_backups"), (library, "DamagedDirectory")],
 )
 def test_ctrl_c_before_the_copying_leaves_a_target_that_no_node_starts_on(
     damaged: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: Any, slow_step: str, exists: bool
