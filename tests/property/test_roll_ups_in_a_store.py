@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from itertools import zip_longest
 from pathlib import Path
@@ -20,12 +19,14 @@ import aiohttp
 import cbor2
 import pytest
 
+from shoal.model.series.runs import Mark
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
 from shoal.testing.clock import FakeClock
 from shoal.testing.power_cut import PowerCutDisk
 from shoal.testing.power_cut_images import build_image
 from shoal.types import ANY_VERSION, CBOR, NewEvent
+from tests.support.counters import added
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
@@ -94,15 +95,16 @@ class Sensors:
         return 0.0 if self.random.random() < 0.1 else self._kwh
 
 
-def added(values: list[float]) -> Iterator[float]:
-    """Yield what each reading of a counter adds."""
-    for at, value in enumerate(values):
-        if at == 0:
-            yield 0
-        elif at > 1 and values[at - 1] == 0 and value >= 0.9 * values[at - 2] > 0:
-            yield value - values[at - 2]
-        else:
-            yield value if value < 0.9 * values[at - 1] else value - values[at - 1]
+def increases(marks: list[Mark], query: dict[str, Any]) -> dict[int, float]:
+    """Return what a counter adds in each interval, from all its readings."""
+    starts_us = {interval_start(each.time_us, query) for each in marks}
+    found: dict[int, float] = defaultdict(float)
+    for (time_us, *_), amount in zip(marks, added(marks), strict=True):
+        own_us, before_us = interval_start(time_us, query), interval_start(time_us - 1, query)
+        closes = own_us != before_us and before_us in starts_us
+        if query.get("from", time_us) <= time_us <= query.get("until", time_us) + closes:
+            found[before_us if closes else own_us] += amount
+    return found
 
 
 def interval_start(time_us: int, query: dict[str, Any]) -> int:
@@ -129,22 +131,22 @@ def expected(sent: list[Sent], query: dict[str, Any]) -> tuple[list[dict[str, An
         if (each.stream, each.type) == (query.get("stream", each.stream), query.get("type", each.type))
         and (value := (each.states if states else each.numbers).get(field)) is not None
     ]
-    amounts = added([float(value) for _, value in own]) if "increase" in query else [0.0] * len(own)
+    growth = increases([Mark(each.time_us, value) for each, value in own if "increase" in query], query)
     intervals: dict[int, list[Any]] = defaultdict(list)
     previous = None
-    for (each, value), amount in zip(own, amounts, strict=True):
+    for each, value in own:
         if each.time_us < query.get("from", each.time_us):
             previous = (each.time_us, value) if "previous" in query else None
         elif each.time_us <= query.get("until", each.time_us):
             low, high = (each.numbers.get(query.get(name, ""), value) for name in ("min_field", "max_field"))
-            intervals[interval_start(each.time_us, query)].append((each.time_us, value, low, high, amount))
+            intervals[interval_start(each.time_us, query)].append((each.time_us, value, low, high))
     points = []
     for start_us, readings in intervals.items():
-        times_us, values, lows, highs, growth = zip(*readings, strict=True)
+        times_us, values, lows, highs = zip(*readings, strict=True)
         point = {"epoch_us": start_us, "min": min(lows), "max": max(highs), "count": len(values)}
         point |= {"last": values[-1], "last_epoch_us": times_us[-1]}
         point |= {} if states else {"mean": pytest.approx(sum(values) / len(values))}
-        points.append(point | ({"increase": pytest.approx(sum(growth))} if "increase" in query else {}))
+        points.append(point | ({"increase": pytest.approx(growth[start_us])} if "increase" in query else {}))
     return points, previous
 
 

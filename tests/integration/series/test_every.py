@@ -48,20 +48,20 @@ async def test_a_meter_grows_by_the_days_of_its_zone(node):
     assert [(point["time"][5:13], point["increase"]) for point in found["points"]] == [
         ("12-31T23", 0),
         ("10-22T22", 10),
-        ("10-23T22", 0),
-        ("10-24T22", 10),
-        ("10-25T23", 2),
+        ("10-23T22", 3),
+        ("10-24T22", 9),
+        ("10-25T23", 0),
     ]
     assert set(found) == {"points", "interval_us", "sampled"}
 
 
-@pytest.mark.parametrize(("since", "expected"), [("10-22T22", [10, 0, 10, 2]), ("10-24T22", [10, 2])])
+@pytest.mark.parametrize(("since", "expected"), [("10-22T22", [10, 3, 9, 0]), ("10-24T22", [9, 0])])
 async def test_the_readings_before_the_range_are_the_baseline(node, since, expected):
     assert increases((await get(node, f"stream=meter-a&{DAYS}&from=2026-{since}:00:00Z")).json) == expected
 
 
 async def test_each_stream_is_a_counter_of_its_own(node):
-    assert increases((await get(node, f"type=t&{DAYS}")).json) == [0, 1010, 0, 1010, 202]
+    assert increases((await get(node, f"type=t&{DAYS}")).json) == [0, 1010, 303, 909, 0]
     assert increases((await get(node, "type=t&field=kwh&increase=true&points=1")).json) == [2222]
     page = (await get(node, f"stream_pattern=meter-*&{DAYS}")).json
     assert [sum(increases(each)) for each in page["series"]] == [22, 2200]
@@ -70,7 +70,7 @@ async def test_each_stream_is_a_counter_of_its_own(node):
 
 async def test_a_table_has_the_increase_only_on_request(node):
     lines = (await get(node, f"stream=meter-a&{DAYS}&format=csv")).body.decode().splitlines()
-    assert [line.split(",")[-1] for line in lines[:3]] == ["increase", "0.0", "10.0"]
+    assert [line.split(",")[-2] for line in lines[:3]] == ["increase", "0.0", "10.0"]
     assert b"increase" not in (await get(node, "stream=meter-a&field=kwh&every=1d&format=csv")).body
 
 

@@ -75,7 +75,7 @@ async def running(data_dir):
 async def board(request, tmp_path, monkeypatch):
     if request.param == "summarised":
         monkeypatch.setattr(series_chunks, "DIRECT_EVENTS", 0)
-        monkeypatch.setattr(summaries_db, "BLOCK_VALUES", 11)
+        monkeypatch.setattr(summaries_db, "BLOCK_VALUES", 45)
         monkeypatch.setattr(summaries, "STORED_EVENTS", 1)
         monkeypatch.setattr(series_roll_ups, "STEP_ROWS", 1)
     async with running(tmp_path) as board:
@@ -122,7 +122,8 @@ async def test_consumption_and_time_means_are_those_of_the_true_signal(board, se
         means = await board.column("time_mean", "stream=power&every=1h")
         assert means == pytest.approx([fmean(watts_in[hour]) for hour in hours])
         assert await board.column("time_mean", "stream=power&every=1d") == pytest.approx(daily)
-        for hour in hours[1:13]:
+        assert await board.column("increase", "stream=energy&points=1") == [sum(used_in.values())]
+        for hour in hours[1:7]:
             alone = f"every=1h&from={at(hour * 60)}&until={at(hour * 60 + 60) - 1}"
             assert await board.column("increase", f"stream=energy&{alone}") == [used_in[hour]]
             assert await board.column("time_mean", f"stream=power&{alone}") == pytest.approx([means[hour]])

@@ -95,7 +95,7 @@ class Blocks(NamedTuple):
         summaries = ((block.times_us[0], block.summary(0, len(block.values))) for block in blocks)
         rows = [(first_us, s.minimum, s.maximum, *s.last, s.events, s.total) for first_us, s in summaries]
         runs = [
-            () if isinstance(block.values[0], str) else run_of(block.times_us, block.values)
+            () if isinstance(block.values[0], str) else run_of(block.times_us, block.values, is_counter=False)
             for block in blocks
         ]
         return cls(*zip(*rows, strict=True))._replace(runs=runs)

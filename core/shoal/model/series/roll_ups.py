@@ -65,7 +65,7 @@ class Column(NamedTuple):
         ends = (self.first_times_us, self.last_times_us, self.minima, self.maxima)
         kept = [not each for each in map(sieve.touches, *ends, map(self.gaps, self.starts_us))]
         arrays = ([*compress(each, kept)] for each in self[:-2])
-        return self._make((*arrays, lambda: [*compress(self.runs(), kept)], self.gaps))
+        return Column._make((*arrays, lambda: [*compress(self.runs(), kept)], self.gaps))
 
     def count_in(self, span: Span) -> int:
         """Count the values of the intervals whose first value lies in `span`."""

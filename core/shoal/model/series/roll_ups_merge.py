@@ -124,9 +124,14 @@ def _add(
         found = _samples(own, admitted)
         opening = _samples([each for each in own if each.clock_us == start_us], admitted)
         found.update((key._replace(opening=True), samples) for key, samples in opening.items())
+        made: dict[Key, tuple[object, Cell]] = {}
         for key, samples in found.items():
             cells = content.columns.setdefault(key, {})
-            cell = _cell(cells.get(start_us), samples, states=key.states)
+            # Most fields come in one event type, whose cell equals that of all types.
+            field, inputs = key._replace(event_type=None), (cells.get(start_us), samples)
+            if field not in made or made[field][0] != inputs:
+                made[field] = inputs, _cell(*inputs, states=key.states)
+            cell = made[field][1]
             if sieve := sieves(key.name):
                 cell = cell._replace(gaps=_gaps(cells.get(start_us), cell, sieve))
             cells[start_us] = _shortened(key, cell, EXTREMES, left_out)

@@ -6,6 +6,7 @@ sums up only those between two readings that no neighbour can prove false. Runs 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, pairwise
 from operator import mul, sub
@@ -55,16 +56,17 @@ class Mark(NamedTuple):
 Run = tuple[Mark, ...]
 
 
-def run_of(times_us: Sequence[int], values: Sequence[float]) -> Run:
-    """Reduce one or more readings, which are in time order."""
+def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool = True) -> Run:
+    """Reduce one or more readings in time order. Unless `is_counter`, an `extra` that is slow to find is NaN."""
     edge = EDGE_READINGS + SHORT_READINGS
     inner = [*values[edge - 1 - SHORT_READINGS : 1 + SHORT_READINGS - edge]]
     # Most fields never come near a reset, and their middle is summed up far more quickly without the rules.
-    if len(values) > 2 * edge and (min(inner) >= RESET_BELOW * max(inner) or inner == sorted(inner)):
+    is_calm = not inner or min(inner) >= RESET_BELOW * max(inner) or inner == sorted(inner)
+    if len(values) > 2 * edge and (is_calm or not is_counter):
         steps_us = [*map(sub, times_us[edge : 1 - edge], times_us[edge - 1 :])]
         if max(steps_us) <= HOLD_US:
             area = sum(map(mul, steps_us, values[edge - 1 :]))
-            middle = Mark(times_us[-edge], values[-edge], 0.0, area, sum(steps_us))
+            middle = Mark(times_us[-edge], values[-edge], 0.0 if is_calm else math.nan, area, sum(steps_us))
             tail = map(Mark, times_us[1 - edge :], values[1 - edge :])
             return joined([map(Mark, times_us[:edge], values), [middle], tail])
     return joined([map(Mark, times_us, values)])
@@ -122,7 +124,7 @@ def _is_reset(before: float, value: float) -> bool:
 
 def _excursion(marks: Sequence[Mark], index: int) -> int:
     """Return how many readings after `index` are false, if that one is true. The last return wins."""
-    before, length, nearest = marks[index].value, 0, float("inf")
+    before, length, nearest = marks[index].value, 0, math.inf
     for count, after in enumerate(marks[index + 1 : index + SHORT_READINGS + 2]):
         if after.extra is not None or after.is_first:
             break

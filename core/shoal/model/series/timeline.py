@@ -207,6 +207,8 @@ class Timeline:
             first_us = blocks.first_us[index]
             last = Value(blocks.last_us[index], blocks.last_positions[index], blocks.last_values[index])
             run = (*map(Mark._make, blocks.runs[index]),) if first_us >= span.since_us else None
+            if run and self._query.increase and any(math.isnan(mark.extra or 0.0) for mark in run):
+                run = None
             yield _Readings(first_us, last, run, partial(cached.load, index))
 
     def _count(self, parts: Iterable[_Readings]) -> None:
@@ -246,7 +248,9 @@ class Timeline:
         while start < len(readings) and (time_us := readings[start][0]) <= until_us:
             stop = bisect_left(readings, (self.around(time_us).until_us + 1,), start)
             times_us, _, values = zip(*readings[start:stop], strict=True)
-            self._extend(time_us, run_of(times_us, values), Value(*readings[stop - 1]))
+            self._extend(
+                time_us, run_of(times_us, values, is_counter=self._query.increase), Value(*readings[stop - 1])
+            )
             start = stop
 
     def _extend(self, time_us: int, run: Run, last: Value) -> None:

@@ -160,6 +160,7 @@ def test_a_page_of_related_events_ends_at_its_limit(
 async def test_many_charts_at_once_take_few_readers(tmp_path: Path, monkeypatch):
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
+        await store.descriptions.index()  # Only the first chart reads the overrides.
         reader = store._context.reader
         jobs, run = [], reader._await
         monkeypatch.setattr(reader, "_await", lambda worker, job: jobs.append(job) or run(worker, job))
