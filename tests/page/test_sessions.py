@@ -107,7 +107,7 @@ def test_the_page_reports_an_unreachable_node_and_continues_when_it_returns(
 def test_the_keyboard_reaches_a_view_and_returns_from_a_dialog(page, visit) -> None:
     visit("now")
     expect(page.locator("h1")).to_have_text("Now")
-    for key in ("Tab", "Tab", "Enter"):
+    for key in ("Tab", "Tab", "Tab", "Enter"):
         page.keyboard.press(key)
     expect(page.get_by_role("heading", name="Events", exact=True)).to_be_focused()
     for key in ("Tab", "Enter"):
