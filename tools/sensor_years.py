@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from shoal.config import Config
 from shoal.model.machine.deleted_ids import KNOWN_IDS
@@ -81,13 +81,11 @@ async def _simulate(
         await store.retention.set("air-*", max_age_ms=plan.kept_days * DAY_MS, roll_up_ms=HOUR_MS)
         last_month = plan.days - plan.kept_days
         for day in (*range(0, last_month, plan.every_days), *range(last_month, plan.days)):
-            clock.advance(start_ms + day * DAY_MS - clock.epoch_ms())
-            await wait_for_background_tasks(lasting)
+            await _advance(clock, start_ms + day * DAY_MS - clock.epoch_ms(), lasting)
             for _ in range(DAY_MS // 1_000 // plan.interval_s):
                 await store.streams.append_many([_reading(sensor, random) for sensor in range(plan.sensors)])
                 readings += plan.sensors
-                clock.advance(plan.interval_s * 1_000)
-            await wait_for_background_tasks(lasting)
+                await _advance(clock, plan.interval_s * 1_000, lasting)
             peak_journal = max(peak_journal, used_bytes(data_dir / "journal"))
             on_day(day + 1, readings)
         for _ in range(10):  # The rows of removed events wait a while for those of other streams.
@@ -101,6 +99,14 @@ async def _simulate(
             [first] = await store.streams.read(f"air-{sensor}", 0, 1)
             kept += readings // plan.sensors - first.version
         return _parts(plan, data_dir, kept, readings - kept, peak_journal)
+
+
+async def _advance(clock: FakeClock, by_ms: int, lasting: set[asyncio.Task[Any]]) -> None:
+    """Advance the clock, and finish the work that falls due. The next jump would make its reads time out."""
+    clock.advance(by_ms)
+    for _ in range(2):  # Due timers run after the tasks that were already waiting.
+        await asyncio.sleep(0)
+    await wait_for_background_tasks(lasting)
 
 
 def _reading(sensor: int, random: Random) -> StreamWrite:

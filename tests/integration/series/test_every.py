@@ -52,7 +52,7 @@ async def test_a_meter_grows_by_the_days_of_its_zone(node):
         ("10-24T22", 9),
         ("10-25T23", 0),
     ]
-    assert set(found) == {"points", "interval_us", "sampled"}
+    assert set(found) == {"points", "interval_us", "sampled", "increase_from_us", "increase_until_us"}
 
 
 @pytest.mark.parametrize(("since", "expected"), [("10-22T22", [10, 3, 9, 0]), ("10-24T22", [9, 0])])
