@@ -217,17 +217,19 @@ def latest(
         time_us = max([last_us, *(each.epoch_us for each in fields)])
         if name in rolled_up:
             fields += _rolled_up(connection, view, name, fields, needed.get(name, ()))
-        incomplete: Incomplete | UnsetType = UNSET
-        if name in damaged:
-            incomplete = "damaged"
-        elif not indexes[name].is_complete:
-            incomplete = "indexing"
-        elif index.overflow >= index.first:
-            incomplete = "too_many_fields"
+        incomplete = _incomplete(indexes[name]._replace(fields=index), is_damaged=name in damaged)
         lost = sum(each.lost for each in newest[name]) or UNSET
         head = (name, version, timestamp(time_us), time_us, first_us)
         found[name] = LatestStream(*head, fields, name in sampled, lost, incomplete=incomplete)
     return [found[name] for name in names if name in found]
+
+
+def _incomplete(indexed: Indexed, *, is_damaged: bool) -> Incomplete | UnsetType:
+    if is_damaged:
+        return "damaged"
+    if not indexed.is_complete:
+        return "indexing"
+    return "too_many_fields" if indexed.fields.overflow >= indexed.fields.first else UNSET
 
 
 def _rolled_up(

@@ -193,10 +193,10 @@ class LocalScans:
         """Count the lost events that could have had values of a series. Raises Timeout."""
         context = self._context
         index = await context.descriptions()
-        count = partial(context.reader.run, context.queries.count_placeholders, _stored_view(context, scope))
-        if stream_id is None:
-            return await count(None, pattern)
-        return sum([await count(name, pattern) for name in index.chain(stream_id, partial(_allows, scope))])
+        view, lost = _stored_view(context, scope), 0
+        for name in [None] if stream_id is None else index.chain(stream_id, partial(_allows, scope)):
+            lost += await context.reader.run(context.queries.count_placeholders, view, name, pattern)
+        return lost
 
     async def stream_ids(self, search: StreamSearch, scope: Scope, count: int) -> list[str]:
         """Return the ids of the first `count` streams that match `search`. Raises Timeout."""
