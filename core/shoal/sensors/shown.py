@@ -38,7 +38,8 @@ class ShownField(LatestField, frozen=True, kw_only=True):
     `states` lists the stored texts that the field is known to take, and `alarm_state` is the one that means trouble.
 
     `silent_after_us` is the longest normal pause between readings, and the field counts as silent from the time
-    `silent_at_us` on. Both are null if any pause is normal.
+    `silent_at_us` on. Both are null if any pause is normal. `valid` and `ignore` repeat the overrides, for
+    clients that follow live events.
     """
 
     label: str
@@ -52,6 +53,8 @@ class ShownField(LatestField, frozen=True, kw_only=True):
     alarm_state: str | UnsetType = UNSET
     silent_after_us: int | None = None
     silent_at_us: int | None = None
+    valid: tuple[float | None, float | None] | UnsetType = UNSET
+    ignore: tuple[tuple[int | str, int | str], ...] | UnsetType = UNSET
 
 
 class ShownStream(LatestStream, frozen=True, kw_only=True):
@@ -231,6 +234,8 @@ def _field(
         diagnostic=diagnostic,
         counter=field.kind == "number" and _first(override.counter, _first(said.counter, known.counter)),
         words=words or UNSET,
+        valid=override.valid or UNSET,
+        ignore=override.ignore or UNSET,
         states=states or UNSET,
         alarm_state=alarming or UNSET,
         warning="low battery" if _is_low(field, known, unit, words) else UNSET,

@@ -47,3 +47,12 @@ export function numericFields(data, limit = 100) {
 	visit(data, []);
 	return found;
 }
+
+/** A time of an override, which is RFC 3339 or microseconds. */
+export const overrideMs = (time) => Number(time) / 1000 || new Date(time).getTime();
+
+/** Whether the overrides of a field of /v1/latest take a live reading out. */
+export function isIgnored({ valid, ignore }, value, ms) {
+	if (typeof value === "number" && (value < (valid?.[0] ?? value) || value > (valid?.[1] ?? value))) return true;
+	return Boolean(ignore?.some(([from, until]) => overrideMs(from) <= ms && ms <= overrideMs(until)));
+}

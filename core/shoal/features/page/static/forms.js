@@ -1,7 +1,7 @@
 // Forms, and dialogs that explain an action before it runs.
 
 import { h } from "./dom.js";
-import { visible } from "./format.js";
+import { day, timeOfDay, visible } from "./format.js";
 import { button, problem, row, stack } from "./widgets.js";
 
 let fields = 0;
@@ -21,6 +21,15 @@ export function labelled(label, control, help) {
 
 export function field(label, name, { help, ...attributes } = {}) {
 	return labelled(label, h("input", { name, autocapitalize: "off", spellcheck: "false", ...attributes }), help);
+}
+
+/** A field for a time in the viewer's zone, and a function that reads it. */
+export function timeField(label, name, shownMs) {
+	const value = `${day(new Date(shownMs))}T${timeOfDay(new Date(shownMs))}`;
+	const element = field(label, name, { type: "datetime-local", step: 1, required: true, value });
+	const typedMs = () => Date.parse(element.querySelector("input").value);
+	// An unchanged time keeps its instant, since the hour at the end of daylight saving time occurs twice.
+	return { element, ms: () => (typedMs() === Date.parse(value) ? shownMs : typedMs()) };
 }
 
 /** `options` are pairs of a value and its label. */

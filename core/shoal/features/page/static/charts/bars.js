@@ -5,11 +5,11 @@ import { DAY_MS } from "./ranges.js";
 
 const HOUR_MS = 3_600_000;
 const RESET_BELOW = 0.9; // as on the node
-const NEAR_ZERO = 0.01;
 const DATE = { day: "numeric", month: "short" };
+const CLOCK = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
 
 function ofClock(every, name, ms, longestMs) {
-	const options = { ...DATE, hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
+	const options = { ...DATE, ...CLOCK };
 	const format = new Intl.DateTimeFormat(undefined, options);
 	const zoned = new Intl.DateTimeFormat(undefined, { ...options, timeZoneName: "short" });
 	const start = (time, step = 0) => {
@@ -21,16 +21,13 @@ function ofClock(every, name, ms, longestMs) {
 		const [before, after] = [time - HOUR_MS, time + HOUR_MS].map((each) => new Date(each).getTimezoneOffset());
 		return before === after ? format.formatRange(time, time + ms) : [time, time + ms].map(zoned.format).join(" – ");
 	}
-	return { every, name, ms, longestMs, start, format, title };
+	return { every, name, ms, longestMs, start, title };
 }
 
 function ofCalendar(every, name, days, longestDays, options, dateOf) {
 	const format = new Intl.DateTimeFormat(undefined, options);
 	const start = (time, step = 0) => new Date(...dateOf(new Date(time), step)).getTime();
-	const title = format.format;
-	// A day that lies weeks back at most needs neither its weekday nor its year.
-	const short = every === "1d" ? new Intl.DateTimeFormat(undefined, DATE) : format;
-	return { every, name, ms: days * DAY_MS, longestMs: longestDays * DAY_MS, start, format: short, title };
+	return { every, name, ms: days * DAY_MS, longestMs: longestDays * DAY_MS, start, title: format.format };
 }
 
 /** `start(time, step)` is the start of the period that contains `time`, or of a later one. */
@@ -57,11 +54,11 @@ export const periodFor = (lengthMs, leastMs = 0) =>
 /** The start and the end of the whole periods that cover a range. */
 export const wholePeriods = (period, from, until) => [period.start(from), period.start(until - 1, 1)];
 
-/** Add a live reading to the bars of `line`. Return false if only the node can tell what it adds, as after a reset. */
+/** Add a live reading to the bars of `line`. Return false if only the node can tell what it adds, as after a jump. */
 export function addReading(line, point, period) {
 	const before = line.points.at(-1);
-	const continues = point.last >= RESET_BELOW * before?.last && before.last >= NEAR_ZERO * point.last;
-	if (!continues || point.ms < before.ms) return false;
+	const continues = point.last >= RESET_BELOW * before?.last && before.last >= RESET_BELOW * point.last;
+	if (!continues || point.ms < before.ms || point.ms === period.start(point.ms)) return false;
 	const [start, increase] = [period.start(point.ms), point.last - before.last];
 	if (before.start === start && "increase" in before) {
 		before.increase += increase;
@@ -87,6 +84,20 @@ export function totalOf(bars) {
 	return Math.abs(total) >= 10_000 ? Math.round(total) : rounded(total);
 }
 
+/** Words for the time in which the total of `line` was measured. The bars begin at `from`. `now` is null in the past. */
+export function coveredTime({ points, countedFromMs, silentAtMs }, period, from, now) {
+	// Bars may have left the chart since it was loaded.
+	const left = points.findLast((point) => "increase" in point && point.start < from);
+	const [firstMs, lastMs] = [left?.ms ?? (countedFromMs || points[0].ms), points.at(-1).ms];
+	const inDays = period.ms >= DAY_MS && lastMs - firstMs > 2 * DAY_MS;
+	const year = new Date(firstMs).getFullYear() === new Date().getFullYear() ? undefined : "numeric";
+	const name = (ms) => new Date(ms).toLocaleString(undefined, { ...DATE, year, ...(!inDays && CLOCK) });
+	// A reading just before midnight does not make the total cover that day.
+	const first = name(inDays && firstMs < from && from - firstMs <= HOUR_MS ? from : firstMs);
+	const goesOn = now && now < Math.min(silentAtMs, lastMs + DAY_MS);
+	return goesOn ? `since ${first}` : `from ${first} to ${name(lastMs)}`;
+}
+
 /** The lowest and the highest value of the axis. A small dip of a counter is noise, and is drawn as zero. */
 export function barExtent(bars) {
 	const highest = bars.reduce((most, { value }) => Math.max(most, value), 0);
@@ -101,5 +112,5 @@ export function barShapes(bars, index, count, x, y) {
 		const edge = (place) => x(start + (end - start) * (0.12 + (0.76 * place) / count));
 		return box(edge(index), edge(index + 1), y(value), y(0));
 	};
-	return bars.map((bar) => path("bar", shape(bar)));
+	return bars.map((bar) => path(bar.since ? "bar late" : "bar", shape(bar)));
 }

@@ -8,7 +8,8 @@ import { coalesced, repeat } from "../polling.js";
 import { nodeNowMs, status } from "../status.js";
 import { address, badge, hint, problem, row, stack, text } from "../widgets.js";
 import { alarmsOf } from "./alarms.js";
-import { barExtent, barShapes, barsOf, totalOf, wholePeriods } from "./bars.js";
+import { barExtent, barShapes, barsOf, coveredTime, totalOf, wholePeriods } from "./bars.js";
+import { levelOf } from "./line.js";
 import { bandShapes, box, keepOnScreen, label, lineShapes, lineStyle, path, stateStyle } from "./plot.js";
 import { DAY_MS, RANGES } from "./ranges.js";
 import { clamp, formatValue, percent, timeTicks, valueTicks } from "./scales.js";
@@ -227,7 +228,8 @@ export class Chart {
 		const [grid, axis] = this.#scale(lowest, highest);
 		const y = (value) => this.#view.y(lowest ? value : Math.max(0, value));
 		const group = (line, index) => h("g", { class: style(line) }, barShapes(bars.get(line), index, lines.length, x, y));
-		const legend = lines[0].label ? `. The legend has the increase ${this.#since()}` : "";
+		const isLate = [...bars.values()].flat().some(({ since, value }) => since && value);
+		const legend = isLate ? ". A pale bar includes the gap before it" : "";
 		const summary = `Increase per ${this.period.name}, at most ${this.#format(highest)}${legend}`;
 		return [[grid, lines.map(group)], axis, summary];
 	}
@@ -239,7 +241,12 @@ export class Chart {
 		// A distant limit would flatten the line, so it is only named at the edge.
 		const margin = Math.max(4 * (max - min), Math.abs(max));
 		const near = limits.map(({ value }) => value).filter((value) => value >= min - margin && value <= max + margin);
-		const [grid, axis] = this.#scale(Math.min(this.floor, min, ...near), Math.max(max, ...near));
+		// A mean over time includes the value that held before its interval, which may not be shown.
+		const levels = [...runs.values()]
+			.flat(2)
+			.map(levelOf)
+			.filter((value) => value < min || value > max);
+		const [grid, axis] = this.#scale(Math.min(this.floor, min, ...near, ...levels), Math.max(max, ...near, ...levels));
 		const { y } = this.#view;
 		const shapes = [
 			grid,
@@ -264,6 +271,7 @@ export class Chart {
 
 	#emptyText() {
 		if (this.period && this.sampled) return "The node is still adding up the readings. The bars follow";
+		if (this.series.some(({ ignored }) => ignored)) return "No values are left in this time";
 		const series = this.series.find(({ response }) => response.numeric_fields);
 		if (!series) return "No values in this time. Try a longer range";
 		const others = series.response.numeric_fields.map((name) => visible(name, 40)).join(", ");
@@ -278,12 +286,12 @@ export class Chart {
 		const ageMs = this.range.until ? 0 : end - point?.ms;
 		const own = bars?.get(line);
 		const value = bars ? (own?.length ? totalOf(own) : undefined) : point?.last;
-		const silent = ageMs > Math.max(60_000, line.maxGapMs);
-		const since = own?.length > 0 && this.#since();
+		const silent = !this.range.until && end > line.silentAtMs;
+		const since = own?.length > 0 && this.#covered(line);
 		const content = [
 			line.label && h("small", {}, style(line) && key(style(line)), text(line.name, 40), " "),
 			h("strong", {}, h("bdi", {}, value === undefined ? "–" : this.#format(value, line))),
-			since && !line.label && h("small", {}, ` ${since} `),
+			since && h("small", {}, ` ${since} `),
 			(bars ? silent : ageMs > 15_000) && h("small", {}, ` ${duration(ageMs / 1000)} ago `),
 			silent && badge(false, "silent"),
 		];
@@ -292,17 +300,19 @@ export class Chart {
 		return h("button", { type: "button", "aria-pressed": pressed, onclick: () => this.toggle(line.label) }, content);
 	}
 
-	#since() {
-		return this.range.until ? "in total" : `since ${this.period.format.format(this.#view.from)}`;
+	#covered(line) {
+		return coveredTime(line, this.period, this.#view.from, this.range.until ? null : this.#view.end);
 	}
 
 	#describe(hasValues, summary) {
 		if (this.error) return problem(this.error);
 		if (!this.#reloadMs) return hint("Loading…");
 		const bars = this.compact && this.#view.bars && hasValues && [...this.#view.bars.values()].flat();
+		const ignored = this.series.reduce((sum, series) => sum + series.ignored, 0);
 		const notes = [
-			bars && h("span", {}, h("b", {}, this.#format(totalOf(bars))), ` ${this.#since()}`),
+			bars && h("span", {}, h("b", {}, this.#format(totalOf(bars))), ` ${this.#covered(this.#view.lines[0])}`),
 			(!this.small || !hasValues) && h("span", {}, summary),
+			ignored > 0 && h("span", {}, `${count(ignored, "reading")} ignored.`),
 			alarmNames(this.#view.firings),
 			this.#view.rules.map(({ name, value }) => h("span", {}, "Alarm ", text(name), " watches for ", text(value), ".")),
 			this.lost > 0 && badge(false, `Values may be missing: ${count(this.lost, "event")} lost to damage`),
@@ -331,10 +341,16 @@ export class Chart {
 		const dotMs = ((until - from) * SNAP_PIXELS) / (this.#width || Infinity);
 		const read = lines.map((line) => [line, line.at(runs.get(line), ms, dotMs)]).filter(([, point]) => point);
 		const dot = ([line, point]) =>
-			path(`dots ${style(line)}`, `M${x(line.stepped ? ms : point.ms)},${y(point.mean)}h0.01`);
-		const value = ([line, { min, max, mean }]) => {
+			path(`dots ${style(line)}`, `M${x(line.stepped ? ms : point.ms)},${y(levelOf(point))}h0.01`);
+		const value = ([line, point]) => {
+			const { min, max, readMs } = point;
+			if (readMs && read.length <= FEW_LINES) return [line, point.last, ` (read ${dateTime(new Date(readMs))})`];
 			const spread = min !== max && (!y || read.length <= MANY_LINES);
-			return [line, mean, spread && ` (${this.#format(min, line)} ${y ? "to" : "and"} ${this.#format(max, line)})`];
+			return [
+				line,
+				levelOf(point),
+				spread && ` (${this.#format(min, line)} ${y ? "to" : "and"} ${this.#format(max, line)})`,
+			];
 		};
 		return [dateTime(new Date(ms)), [path("", `M${x(ms)},0V100`), y && read.map(dot)], read.map(value)];
 	}

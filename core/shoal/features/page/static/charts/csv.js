@@ -1,5 +1,6 @@
 // Exports the data of charts as CSV.
 
+import { day, timeOfDay } from "../format.js";
 import { button, download } from "../widgets.js";
 
 const VALUES = ["min", "max", "mean", "last", "count"];
@@ -16,15 +17,22 @@ export function csvButton(charts) {
 	return button("Download CSV", () => {
 		const hasGaps = charts().some((chart) => chart.lost);
 		const hasBars = charts().some((chart) => chart.period);
-		const columns = hasBars ? [...VALUES, "increase"] : VALUES;
-		const rows = [["stream_id", "field", "time", ...columns, ...(hasGaps ? ["lost"] : [])]];
+		const all = charts().flatMap((chart) => chart.series);
+		const hasLines = all.some(({ period, states }) => !period && !states);
+		const hasZone = all.some(({ zoned }) => zoned);
+		const columns = [...VALUES, hasBars && "increase", hasLines && "time_mean"].filter(Boolean);
+		const rows = [
+			["stream_id", "field", "time", ...columns, hasGaps && "lost", hasZone && "local_time"].filter(Boolean),
+		];
 		for (const chart of charts())
 			for (const { query, lines, states, response } of chart.series)
 				for (const line of lines.filter((each) => !chart.hidden.has(each.label)))
 					for (const point of line.points.filter(({ ms }) => ms >= chart.shownFrom)) {
 						const values = columns.map((key) => (states && key === "mean" ? null : cell(point[key])));
 						if (hasGaps) values.push(response.lost ?? 0);
-						rows.push([cell(line.stream), cell(query.field), new Date(point.start).toISOString(), ...values]);
+						const start = new Date(point.start);
+						if (hasZone) values.push(`${day(start)} ${timeOfDay(start)}`);
+						rows.push([cell(line.stream), cell(query.field), start.toISOString(), ...values]);
 					}
 		const sampled = charts().some((chart) => chart.sampled);
 		const suffix = charts().some(isPartial) ? "-partial" : sampled ? "-sample" : "";

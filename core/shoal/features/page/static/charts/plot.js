@@ -2,6 +2,7 @@
 
 import { h } from "../dom.js";
 import { visible } from "../format.js";
+import { levelOf, levelUntil } from "./line.js";
 
 const INACTIVE = /^(false|off|closed|no|idle|clear|dry|ok|normal|locked)$/i;
 const COLOURS = 6;
@@ -21,21 +22,28 @@ export const stateStyle = (state, states) =>
 
 /** The mean as a line, the range from minimum to maximum around it, and dots for lone values and the newest one. */
 export function lineShapes(line, runs, x, y) {
-	const steps = (point, key, before) =>
-		`${x(point.start)},${y(before?.last ?? point[key])}V${y(point[key])}H${x(point.ms)}V${y(point.last)}`;
+	const steps = (point, before, next) =>
+		`${x(point.start)},${y(before?.last ?? levelOf(point))}V${y(levelOf(point))}H${x(levelUntil(point, next))}`;
+	// The last value of an interval shows only if some time passes before the next one.
+	const rests = (point, next) => !next || levelUntil(point, next) < next.start;
+	const stairs = (run) =>
+		run.map((point, index) => {
+			const next = run[index + 1];
+			const before = index > 0 && rests(run[index - 1], point) ? run[index - 1] : null;
+			return steps(point, before, next) + (rests(point, next) ? `V${y(point.last)}` : "");
+		});
 	// A roll-up does not tell how the value moved within its interval, so it is drawn level.
-	const corners = (point, key) =>
-		(point.rolledUp ? [point.start, point.ms] : [point.ms]).map((ms) => `${x(ms)},${y(point[key])}`);
-	const along = (run, key) =>
-		run.flatMap((point, index) => (line.stepped ? steps(point, key, run[index - 1]) : corners(point, key)));
+	const corners = (point, value) =>
+		(point.rolledUp ? [point.start, point.ms] : [point.ms]).map((ms) => `${x(ms)},${y(value)}`);
+	const along = (run, pick) => run.flatMap((point) => corners(point, pick(point)));
 	const band = (run) =>
 		line.stepped
 			? run.map(({ start, ms, min, max }) => (min < max ? box(x(start), x(ms), y(min), y(max)) : "")).join("")
-			: `M${[...along(run, "max"), ...along(run, "min").reverse()].join("L")}Z`;
+			: `M${[...along(run, ({ max }) => max), ...along(run, ({ min }) => min).reverse()].join("L")}Z`;
 	const dots = [...runs.filter((run) => run.length === 1).flat(), ...line.points.slice(-1)];
 	return [
 		path("band", runs.map(band).join("")),
-		path("line", runs.map((run) => `M${along(run, "mean").join("L")}`).join("")),
+		path("line", runs.map((run) => `M${(line.stepped ? stairs(run) : along(run, levelOf)).join("L")}`).join("")),
 		path("dots", dots.map(({ ms, last }) => (x(ms) ? `M${x(ms)},${y(last)}h0.01` : "")).join("")),
 	];
 }

@@ -1,8 +1,9 @@
 // Loads the lines of one query from the node, and extends them with live events.
 
 import { getLocal, inStore } from "../api.js";
-import { eventMs, keysOf, numberAt, pointer, valueAt } from "../fields.js";
+import { eventMs, isIgnored, keysOf, numberAt, pointer, valueAt } from "../fields.js";
 import { offset } from "../format.js";
+import { nodeNowMs } from "../status.js";
 import { addReading, periodFor, wholePeriods } from "./bars.js";
 import { Line, single } from "./line.js";
 import { alignedIntervals, widened } from "./ranges.js";
@@ -36,6 +37,8 @@ export class Series {
 	/** Whether the field is a counter, and the period of its bars if it is drawn so. */
 	counter = false;
 	period = null;
+	/** Whether the intervals follow the calendar of a zone. */
+	zoned = false;
 	#pending = null;
 	#inUtc = false;
 
@@ -57,7 +60,7 @@ export class Series {
 		try {
 			const fields = this.info ? new Map([[stream, this.info]]) : await this.#readFields(limit);
 			const all = (test) => fields.size > 0 && [...fields.values()].every(test);
-			const read = (states) => this.#read({ ...this.query, states, limit }, range, points);
+			const read = (states) => this.#read({ ...this.query, states, time_mean: !states, limit }, range, points);
 			const counter = all((each) => each.counter && each.kind === "number");
 			let states = all(({ kind }) => kind !== "number");
 			let [response, period] =
@@ -68,20 +71,33 @@ export class Series {
 				if (hasValues(texts)) [states, response] = [true, texts];
 			}
 			Object.assign(this, { states, period });
-			const lines = (response.series ?? [response]).map(({ stream_id = stream, points, previous }) => {
-				const all = points.map((point) => this.#point(point));
-				const rolledUpUntil = Date.parse(response.rolled_up_until);
-				for (const point of all) point.rolledUp = point.start < rolledUpUntil;
-				if (previous) all.unshift(single(previous.epoch_us / 1000, this.#scaled(previous.value)));
-				const [label, name] = stream ? [this.label] : [stream_id, nameOf(stream_id, this.titles)];
-				return new Line(stream_id, label, all, fields.get(stream_id), name);
-			});
+			const untilMs = Math.min(nodeNowMs(), Date.parse(range.until) || Infinity);
+			const lines = (response.series ?? [response]).map(
+				({ stream_id = stream, points, previous, increase_from_us }) => {
+					const all = points.map((point) => this.#point(point));
+					const rolledUpUntil = Date.parse(response.rolled_up_until);
+					for (const point of all) {
+						point.rolledUp = point.start < rolledUpUntil;
+						if (point.count > 1 && "time_mean" in point)
+							point.weighedMs = Math.max(point.ms, Math.min(point.start + response.interval_us / 1000, untilMs));
+					}
+					if (previous) all.unshift(single(previous.epoch_us / 1000, this.#scaled(previous.value)));
+					const [label, name] = stream ? [this.label] : [stream_id, nameOf(stream_id, this.titles)];
+					const line = new Line(stream_id, label, all, fields.get(stream_id), name);
+					return Object.assign(line, { countedFromMs: increase_from_us / 1000 });
+				},
+			);
 			if (range.from && !period) await this.#lookBack(lines, { ...this.query, states, limit }, range);
 			Object.assign(this, { lines, response, counter });
 		} finally {
 			this.#pending = this.info = null;
 		}
 		for (const event of pending) this.add(event, true);
+	}
+
+	/** How many readings the overrides have taken out. */
+	get ignored() {
+		return (this.response.series ?? [this.response]).reduce((sum, { ignored = 0 }) => sum + ignored, 0);
 	}
 
 	/** Add a matching event and return true. With `counted`, the loaded points may already include it. */
@@ -99,6 +115,10 @@ export class Series {
 		const isNew = this.period ? !line?.info?.interval_us : line?.points.length < 4;
 		this.stale ||= line ? isNew || (this.states && typeof value === "number") : !this.response.next;
 		if (!line) return;
+		if (line.info ? isIgnored(line.info, value, eventMs(event)) : this.ignored) {
+			this.stale = true; // the node counts it
+			return;
+		}
 		const point = single(eventMs(event), this.#scaled(value));
 		if (!this.states)
 			[point.min, point.max] = [min_field, max_field].map((name) => this.#scaled(numberAt(data, name) ?? value));
@@ -148,12 +168,16 @@ export class Series {
 			const fitting = periodFor(lengthMs, response.roll_up_us / 1000 || 0);
 			return fitting.ms > period.ms ? read(fitting) : [response, period];
 		}
+		this.zoned = true;
 		return read(periodFor(lengthMs));
 	}
 
 	/** Read `range` in about `points` intervals. Long ranges get intervals that are aligned, as roll-ups are. */
 	async #read(query, range, points) {
-		const read = (more) => getLocal(inStore("series"), { ...query, ...more, previous: Boolean(range.from) });
+		const read = (more) => {
+			this.zoned = Boolean(more.zone);
+			return getLocal(inStore("series"), { ...query, ...more, previous: Boolean(range.from) });
+		};
 		// Without a range, the first response tells how long the series is.
 		const all = range.from ? null : await read({ points });
 		const lengthMs = all ? (all.interval_us / 1000) * points : Date.parse(range.until) - Date.parse(range.from);
@@ -180,9 +204,10 @@ export class Series {
 		return this.states ? String(value) : value * this.factor;
 	}
 
-	#point({ epoch_us, last_epoch_us, count, increase, ...values }) {
+	#point({ epoch_us, last_epoch_us, count, increase, time_mean, ...values }) {
 		const point = { start: (count > 1 ? epoch_us : last_epoch_us) / 1000, ms: last_epoch_us / 1000, count };
 		for (const key of ["min", "max", "mean", "last"]) point[key] = this.#scaled(values[key] ?? values.last);
+		if (time_mean !== undefined) point.time_mean = this.#scaled(time_mean);
 		if (increase === undefined) return point;
 		// The middle of the period is in the right one also if the node's offset differs from the browser's.
 		return { ...point, start: this.period.start(epoch_us / 1000 + this.period.ms / 2), increase };

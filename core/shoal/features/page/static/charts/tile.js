@@ -2,7 +2,7 @@
 
 import { hasGlobalRole } from "../api.js";
 import { h, patch } from "../dom.js";
-import { eventMs, numberAt, valueAt } from "../fields.js";
+import { eventMs, isIgnored, numberAt, valueAt } from "../fields.js";
 import { visible } from "../format.js";
 import { badge, firingBadge, link, problem, text } from "../widgets.js";
 import { isFiring } from "./alarms.js";
@@ -116,6 +116,7 @@ export class Tile {
 		const epoch_us = Math.min(eventMs(event), Date.parse(event.timestamp)) * 1000;
 		for (const info of this.stream.fields) {
 			const value = valueIn(event, info);
+			if (isIgnored(info, value, eventMs(event))) continue;
 			const silent_at_us = info.silent_after_us && epoch_us + info.silent_after_us;
 			if (value !== null && epoch_us > info.epoch_us - 1000) Object.assign(info, { value, epoch_us, silent_at_us });
 		}

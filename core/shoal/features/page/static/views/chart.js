@@ -4,15 +4,13 @@ import { hasGlobalRole } from "../api.js";
 import { Chart, keepLive } from "../charts/chart.js";
 import { csvButton } from "../charts/csv.js";
 import { addToDashboard } from "../charts/dashboard.js";
+import { openMendDialog } from "../charts/mend.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
-import { day, timeOfDay } from "../format.js";
-import { field, form } from "../forms.js";
+import { field, form, timeField } from "../forms.js";
 import { address, button, heading, hint, row, text } from "../widgets.js";
 import { openAlarmDialog } from "./alarms.js";
 
 const LAST_MS = Date.UTC(9999, 0);
-
-const local = (ms) => `${day(new Date(ms))}T${timeOfDay(new Date(ms))}`;
 
 function list(json) {
 	try {
@@ -72,6 +70,7 @@ export async function chartView(parameters, signal) {
 			move("Later", 0.5, 0.5),
 			move("Zoom out", -0.5, 0.5),
 			!parameters.lines && chart.series[0].counter && counterSwitch(raw, navigate),
+			stream && hasGlobalRole("admin") && button("Mend the history", () => openMendDialog(chart)),
 			hint("Drag across the chart to zoom in."),
 		),
 		settings(chart, parameters.lines ? null : query, navigate),
@@ -98,16 +97,13 @@ function alarmButton({ stream, stream_pattern, type, field }) {
 /** The form for the range, and for the streams and the field of `query` if there is one. */
 function settings(chart, query, navigate) {
 	const shown = { from: chart.from, until: chart.until };
-	const time = (label, name) =>
-		field(label, name, { type: "datetime-local", step: 1, required: true, value: local(shown[name]) });
+	const times = [timeField("From", "from", shown.from), timeField("To", "until", shown.until)];
 	const streams = query?.stream ?? query?.stream_pattern ?? "*";
 	function show(typed) {
-		// An unchanged time keeps its instant, since the hour at the end of daylight saving time occurs twice.
-		const instant = (name) => (Date.parse(typed[name]) === Date.parse(local(shown[name])) ? shown[name] : typed[name]);
-		const [from, until] = ["from", "until"].map((name) => new Date(instant(name)));
+		const [from, until] = times.map(({ ms }) => new Date(ms()));
 		if (!(from < until)) throw new Error("From must be earlier than To.");
 		const changes = { field: typed.field };
-		if (instant("from") !== shown.from || instant("until") !== shown.until)
+		if (times[0].ms() !== shown.from || times[1].ms() !== shown.until)
 			Object.assign(changes, { range: null, from: from.toISOString(), until: until.toISOString() });
 		if (query && typed.field !== query.field)
 			Object.assign(changes, { title: null, type: null, unit: null, min_field: null, max_field: null });
@@ -121,7 +117,7 @@ function settings(chart, query, navigate) {
 		field("Stream or pattern", "streams", { required: true, placeholder: "room-*", value: streams }),
 		field("Field", "field", { required: true, value: query.field }),
 	];
-	const element = form([source, time("From", "from"), time("To", "until")], "Show", show);
+	const element = form([source, times.map((each) => each.element)], "Show", show);
 	element.className = "card filters";
 	return element;
 }

@@ -9,6 +9,14 @@ export function textChange(typed, shown, usual) {
 	return value === (usual ?? "") ? null : value;
 }
 
+const cleared = (values) => Object.fromEntries(Object.keys(values).map((key) => [key, null]));
+
+/** The patch that restores how a stream is shown. It keeps the overrides that mend its history. */
+export function resetChanges({ continues, fields = {}, ...shown }) {
+	const each = Object.entries(fields).map(([name, { valid, ignore, ...own }]) => [name, cleared(own)]);
+	return { ...cleared(shown), fields: Object.fromEntries(each) };
+}
+
 /** Ranks that give `rows` their order. Only those that were `moved` get a new one, unless there is no room between two. */
 function ranksOf(rows) {
 	const ranks = [];

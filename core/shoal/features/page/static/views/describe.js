@@ -5,8 +5,8 @@ import { h } from "../dom.js";
 import { checkbox, labelled, openDialog } from "../forms.js";
 import { loadSection } from "../loading.js";
 import { suggestions } from "../titles.js";
-import { button, hint, problem, stack, text } from "../widgets.js";
-import { orderChanges, textChange } from "./describe-changes.js";
+import { button, hint, link, problem, stack, text } from "../widgets.js";
+import { orderChanges, resetChanges, textChange } from "./describe-changes.js";
 
 export const hasStyleSheet = true;
 
@@ -38,12 +38,16 @@ export async function openDescriptionDialog(id, onSaved) {
 	}
 	async function save() {
 		const body = edited.changes();
-		if (isReset) await request("DELETE", path, { query });
+		if (isReset) await request("PATCH", path, { query, body: resetChanges(override) });
 		if (Object.keys(body).length) await request("PATCH", path, { query, body });
 		await onSaved();
 	}
 	show(override, latest.streams[0]?.fields.map(({ field }) => field) ?? []);
-	const parts = [hint(text(id)), content, button("Use the defaults", reset)];
+	// A field whose readings are all ignored has no chart in its tile.
+	const mended = Object.entries(override.fields ?? {})
+		.filter(([, { valid, ignore }]) => valid || ignore)
+		.map(([field]) => link("chart", { stream: id, field, range: "All" }, "Mended history of ", text(field)));
+	const parts = [hint(text(id)), content, mended, button("Use the defaults", reset)];
 	if (!document.querySelector("dialog")) openDialog(TITLE, parts, "Save", save); // not twice after a double click
 }
 
