@@ -300,7 +300,7 @@ async def test_a_release_decodes_placeholders_but_refuses_to_hold_them(
     assert "lost to damage" in used.stdout
     opening = f"import asyncio, shoal.sync; shoal.sync.open('main', {str(data_dir)!r}).close()"
     assert (
-        "level 4" in (refusal := (await asyncio.to_thread(run, "-c", opening)).stderr)
+        "understands levels up to" in (refusal := (await asyncio.to_thread(run, "-c", opening)).stderr)
         or "later release" in refusal
     )
     if commit == "99698b2":

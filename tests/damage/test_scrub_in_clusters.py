@@ -45,17 +45,14 @@ async def test_a_changed_byte_is_found_and_repaired(tmp_path, monkeypatch, mode,
 
         with monkeypatch.context() as patched:
             patched.setattr(scrub, "START_S", 1.0)
-            failed = (await cluster.start(victim, **SMALL)).node.node.failed
-            await until(failed.done)
-        assert "position 1 cannot be read" in str(failed.exception())
-        assert "Restart the node" in str(failed.exception())
+            member = (await cluster.start(victim, **SMALL)).node
+            # A member works on until it has a copy, and `shoald` then opens it again. A cache is simply filled anew.
+            await until(member.must_reopen.is_set if mode == "cluster" else member.node.failed.done)
+        assert member.node.failed.done() == (mode == "jetstream")
+        assert "position 1 cannot be read" in member.node.info()["damage"][0]
         await cluster.stop(victim)
 
         repaired = await cluster.start(victim, **SMALL)
-        if mode == "cluster":  # `shoald` opens the node again when the copy is complete
-            await until(repaired.node.must_reopen.is_set)
-            await cluster.stop(victim)
-            repaired = await cluster.start(victim, **SMALL)
         await until(lambda: repaired.node.why_unavailable() is None)
         read = await repaired.http.call("GET", "/v1/streams/s?consistency=local")
         assert [event["data"] for event in read.json["events"]] == ["celsius=19"]
