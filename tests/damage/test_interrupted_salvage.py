@@ -119,7 +119,8 @@ def test_a_power_cut_at_any_point(damaged: Path, tmp_path: Path, monkeypatch: py
     disk.mark("done")
     disk.close()
     target = tmp_path / "image"
-    last = (build_image(disk.log, target, cut, seed=cut) for cut in disk.log.cuts()[-8:])
+    cuts = [*disk.log.cuts()[-8:], *[disk.log.cuts()[-2]] * 20]  # The last rename is not synced yet.
+    last = (build_image(disk.log, target, cut, seed) for seed, cut in enumerate(cuts))
     for series in (images(disk.log, target, 12, seed=1), last):
         for image in (each for each in series if "marked" in each.marks):
             state = finish(damaged, image.path / "new")

@@ -123,6 +123,7 @@ def next_generation(name: str) -> str:
 
 def write_current(files: Files, root: Path, name: str) -> None:
     """Atomically record `name` as the current generation (the directory of databases that is in use)."""
+    files.sync_dir(root)  # Otherwise a power cut could keep the record and lose the directory that it names.
     write_atomically(files, root / CURRENT, name.encode())
 
 
