@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -17,9 +18,14 @@ def commit(request: pytest.FixtureRequest) -> str:
     return name
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture
 def release(commit: str) -> Path:
     """The folder with the release's packages. A process with this folder on PYTHONPATH runs the release."""
+    return _checked_build(commit)
+
+
+@cache  # A session fixture would keep its value in a test that sets `commit` itself.
+def _checked_build(commit: str) -> Path:
     try:
         built = build(commit)
     except NoHistory as reason:
