@@ -192,5 +192,7 @@ def _remarks(found: Series, field: str) -> Iterator[str]:
             f"until {found.rolled_up_until:%Y-%m-%d %H:%M}, the values come from roll-ups of "
             f"{duration(found.roll_up_us // 1_000)}, which do not fit into these intervals"
         )
+    if found.ignored:
+        yield f"overrides take out {found.ignored:,} of the readings"
     if found.lost:
         yield f"warning: {found.lost:,} events that damage has destroyed could have had values"
