@@ -11,6 +11,7 @@ from typing import Any
 from urllib.request import Request, urlopen
 
 from shoal import ANY_VERSION, NewEvent
+from shoal.storage.backups.directory import UNFINISHED
 from shoal_host.image.programs import run
 from shoal_host.qemu.machine import virt_arguments
 from tests.support.processes.emulated_board import EmulatedBoard, until
@@ -69,12 +70,17 @@ def test_a_new_card_gets_all_that_a_dead_one_recorded(image: Path, tmp_path: Pat
         until(lambda: "lacks this board's key" in get(old, "device/disk")["problem"])
         usb.plug(stick)
         record(old)
+        assert "Dirty bit" in old.ssh("cat /run/shoal/log/agent"), "the pulled disk was not repaired"
         recorded = events_and_chart(old)
         old.machine.cut_power()
         old.card.unlink()
         assert clone.read_bytes() == untouched
 
-        run("mcopy", "-s", "-i", stick, "::shoal/backups", tmp_path)
+        # The cut may have torn the draft of the next backup. A restore does not read that, but mcopy would.
+        (tmp_path / "backups").mkdir()
+        for name in run("mdir", "-b", "-i", stick, "::shoal/backups").split():
+            if UNFINISHED not in name:
+                run("mcopy", "-s", "-i", stick, name.rstrip("/"), tmp_path / "backups")
         new.expect("READY")
         new.shoal("restore", tmp_path / "backups", input="y\n")
         assert events_and_chart(new) == recorded

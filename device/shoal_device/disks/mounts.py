@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import logging
 import os
+import subprocess
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +16,7 @@ from shoal_device.paths import STORE_USER
 _READ_ONLY, _NO_SUID, _NO_DEVICES, _NO_EXEC, _NO_LINKS, _NO_ATIME, _BIND = 1, 2, 4, 8, 256, 1024, 4096
 _ONLY_DATA: Final = _NO_SUID | _NO_DEVICES | _NO_EXEC | _NO_LINKS | _NO_ATIME
 _DETACH: Final = 2
+_log = logging.getLogger(__name__)
 
 
 class LinuxMounts:
@@ -24,6 +27,8 @@ class LinuxMounts:
         if file_system == "ext4":
             # Without noload, even a read-only mount replays the journal, and so writes to the disk.
             options = "errors=remount-ro" if writable else "errors=remount-ro,noload"
+        elif writable:
+            _repair(device, file_system)
         flags = ctypes.c_ulong(_ONLY_DATA | (0 if writable else _READ_ONLY))
         target.mkdir(exist_ok=True)
         _call("mount", bytes(device), bytes(target), file_system.encode(), flags, options.encode())
@@ -38,6 +43,20 @@ class LinuxMounts:
         except OSError as error:
             if error.errno not in {errno.EINVAL, errno.ENOENT}:
                 raise
+
+
+def _repair(device: Path, file_system: FileSystem) -> None:
+    """Mend a FAT or exFAT that was not unmounted. Having no journal, it may count a file's blocks as free."""
+    with device.open("rb") as volume:
+        boot = volume.read(512).ljust(512, b"\0")
+    if file_system == "exfat":
+        program, is_dirty = "/usr/sbin/fsck.exfat", boot[106] & 2
+    else:
+        program, is_dirty = "/sbin/fsck.fat", boot[65 if boot.startswith(b"FAT32", 82) else 37] & 1
+    if is_dirty:
+        # A disk that could not be mended may still work. If it does not, the node reports its failed backups.
+        done = subprocess.run([program, "-p", device], capture_output=True, check=False)  # noqa: S603 - fixed programs
+        _log.warning("checked the USB disk: %r", (done.stdout + done.stderr)[-500:].decode(errors="replace"))
 
 
 def _call(function: str, *arguments: object) -> None:
