@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import shoal
+from shoal.base.portable.machine import require_posix
 from shoal.config import CONFIG_FILE_VARIABLE, CONFIGURATION, Config, Key, load, unknown_variables
-from shoal.errors import ConfigError
+from shoal.errors import ConfigError, InvalidRequest
 from shoal.server.signals import prepare_signals
 from shoal.system.safe_output import flush_or_discard, open_standard_files, print_line
 from shoal.system.text_files import read_text
@@ -45,8 +46,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(argv: Sequence[str] | None) -> int:
     arguments = vars(parser().parse_args(argv))
     try:
+        require_posix("a node")
         config = read_config(arguments, os.environ)
-    except ConfigError as error:
+    except (ConfigError, InvalidRequest) as error:
         print_line(f"shoald: {error}")
         return 2
     for name in unknown_variables(os.environ):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Any, ClassVar, Final, Literal, Protocol, Self, TypeVar, overload
 from uuid import UUID
@@ -333,7 +333,8 @@ def timestamp(epoch_us: int) -> str:
 @lru_cache(maxsize=64)
 def _second(seconds: int) -> str:
     """Format a whole second. The result is cached, because formatting is slow and nearby events share a second."""
-    return datetime.fromtimestamp(seconds, UTC).isoformat().removesuffix("+00:00")
+    # On Windows, `fromtimestamp` refuses times before 1970 and after 3000.
+    return (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=seconds)).isoformat().removesuffix("+00:00")
 
 
 class Appended(int):

@@ -19,7 +19,8 @@ def main() -> None:
         _replace_closed_files()
         from shoal_host.group import main as shoal
 
-        shoal()
+        # On Windows, Click would replace a stream pattern with file names, and %NAME% in data even within quotes.
+        shoal(windows_expand_args=False)
     except KeyboardInterrupt:
         sys.exit(130)
     except ModuleNotFoundError as error:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import click
 
+from shoal.base.portable.streams import is_broken_pipe
 from shoal.errors import ShoalError
 from shoal.system.durable import allowing_shares
 from shoal_host.arguments.options import expect_json, wants_json
@@ -200,10 +201,10 @@ def _handling_errors(ctx: click.Context) -> Iterator[None]:
             raise
         advice = f"{one_line(wrong[0])} is not UTF-8: type it in a terminal that uses UTF-8"
         ctx.exit(report_usage_error(click.UsageError(advice, ctx), as_json=wants_json(ctx)))
-    except BrokenPipeError:
-        discard_stdout()  # the reader of the pipe, such as `head`, has exited
-        ctx.exit(0)
     except OSError as error:
+        if is_broken_pipe(error):
+            discard_stdout()  # the reader of the pipe, such as `head`, has exited
+            ctx.exit(0)
         ctx.exit(report_system_error(error, as_json=wants_json(ctx)))
     except (KeyboardInterrupt, click.Abort):
         ctx.exit(INTERRUPTED)

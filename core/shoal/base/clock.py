@@ -7,6 +7,8 @@ import os
 import time
 from typing import Final, Literal, NamedTuple, Protocol
 
+from shoal.base.portable.machine import c_function, is_personal_computer, uptime_ms
+
 Quality = Literal["ntp", "rtc", "unknown"]
 
 BUILD_EPOCH_US: Final = 1_793_491_200_000_000
@@ -51,9 +53,7 @@ class SystemClock:
         self._quality: Quality = "unknown"
         self._quality_until_ms = -1
 
-    def monotonic_ms(self) -> int:
-        """Return the milliseconds since boot. Suspended time counts, so a suspend is not mistaken for a clock jump."""
-        return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
+    monotonic_ms = staticmethod(uptime_ms)
 
     def epoch_ms(self) -> int:
         """Milliseconds of CLOCK_REALTIME."""
@@ -70,8 +70,8 @@ class SystemClock:
 
 
 def has_hardware_clock() -> bool:
-    """Return whether the machine has a clock that runs while it is off. Every x86 machine is assumed to."""
-    return os.uname().machine in {"x86_64", "i686"} or os.path.exists("/sys/class/rtc/rtc0")  # noqa: PTH110
+    """Return whether the machine has a clock that runs while it is off. Every PC and Mac is assumed to."""
+    return is_personal_computer() or os.path.exists("/sys/class/rtc/rtc0")  # noqa: PTH110
 
 
 class _Timex(ctypes.Structure):
@@ -93,7 +93,7 @@ def kernel_synchronised() -> bool:
 
     The check uses the `maxerror` field, because chrony leaves STA_UNSYNC set unless `rtcsync` is configured.
     """
-    call = getattr(ctypes.CDLL(None), "adjtimex", None)
+    call = c_function("adjtimex")
     if call is None:
         return False
     timex = _Timex()

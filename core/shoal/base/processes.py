@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
+from shoal.base.portable.machine import after_fork
 from shoal.errors import InvalidRequest, OtherProcess
 
 
@@ -93,4 +94,4 @@ class Home:
         return True
 
 
-os.register_at_fork(after_in_child=notice_fork)
+after_fork(notice_fork)

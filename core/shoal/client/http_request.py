@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 from shoal.base.futures import run_detached
+from shoal.base.portable.machine import IS_POSIX
 from shoal.base.processes import Home, own
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
 from shoal.client.problems import error_of
@@ -359,7 +360,9 @@ def _unreachable(url: str, error: Exception, outgoing: HttpRequest, sending: Sen
         return _refused_certificate(url, error.certificate_error)
     cause: Exception = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
     number = (cause.errno or 0) if isinstance(cause, OSError) and not isinstance(cause, ssl.SSLError) else 0
-    why = os.strerror(number) if number > 0 else str(cause)
+    if isinstance(cause, ConnectionRefusedError):  # Windows gives it other numbers
+        number = errno.ECONNREFUSED
+    why = os.strerror(number) if number > 0 and IS_POSIX else str(cause)
     other = ""
     if isinstance(cause, ssl.SSLError):
         other = ", and does it serve HTTPS"

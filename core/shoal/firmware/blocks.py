@@ -14,6 +14,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
+from shoal.base.portable.files import sync_all
 from shoal.firmware.layout import Block
 
 T = TypeVar("T")
@@ -54,7 +55,7 @@ class CardFile:
             file.seek(offset)
             file.write(content)
             file.flush()
-            os.fsync(file.fileno())
+            sync_all(file.fileno())
 
     def size(self) -> int:
         """The size in bytes."""

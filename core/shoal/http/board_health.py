@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Final, Literal
 
@@ -143,7 +142,7 @@ def read_health(data_dir: Path, now_s: float) -> Health:
     return Health(
         level=max(levels, key=_LEVELS.index),
         uptime_s=max(0, int(now_s - psutil.boot_time())),
-        cpu=Cpu(limit_processors(psutil.cpu_count() or 1), *os.getloadavg()),
+        cpu=Cpu(limit_processors(psutil.cpu_count() or 1), *psutil.getloadavg()),
         memory=memory_space,
         disk=disk_space,
         temperatures=temperatures,

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from shoal.base.portable.files import NO_FOLLOW, open_file
 from shoal.config import Config
 from shoal.errors import InvalidRequest
 from shoal.node.restore import restore_files
@@ -58,13 +59,13 @@ def copy_kept_files(source: Path, target: Path) -> None:
     for name in KEPT_FILES:
         if (source / name).exists():
             # Root runs this in a directory of the node's user, whose links must not make it copy other files.
-            with os.fdopen(os.open(source / name, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+            with os.fdopen(open_file(source / name, os.O_RDONLY | NO_FOLLOW), "rb") as file:
                 write_durably(target / name, file.read())
 
 
 def exchange(first: Path, second: Path) -> None:
     """Exchange two names atomically. Between two renames, a node would start with an empty store. Raises OSError."""
-    rename = ctypes.CDLL(None, use_errno=True).renameat2
+    rename = ctypes.CDLL(None, use_errno=True).renameat2  # noqa: TID251 - only services and cards call this
     if rename(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), _RENAME_EXCHANGE) != 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number), str(first), None, str(second))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -11,6 +10,8 @@ from pathlib import Path
 import apsw
 import msgspec
 
+from shoal.base.portable.files import open_file
+from shoal.base.portable.locks import lock
 from shoal.config import Config
 from shoal.errors import ConfigError, DataDirLocked, DiskFull, StorageError
 from shoal.model.machine.feature_levels import FIRST_LEVEL, PLACEHOLDERS, ROLL_UPS
@@ -349,10 +350,10 @@ def _keeping_nodes_out(data_dir: Path) -> Iterator[None]:
     """Hold the lock of a data directory without writing to it. Raises DataDirLocked."""
     with ExitStack() as stack:
         if (data_dir / LOCK_FILE).exists():
-            descriptor = os.open(data_dir / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
+            descriptor = open_file(data_dir / LOCK_FILE, os.O_RDONLY)
             stack.callback(os.close, descriptor)
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                lock(descriptor, shared=True)
             except BlockingIOError as error:
                 raise DataDirLocked(f"{data_dir} is in use: stop its node, then salvage it") from error
         yield

@@ -9,11 +9,13 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Final, Protocol
 
+from shoal.base.portable.files import DAMAGED_INODE, open_file, read_at
+
 BLOCK_BYTES: Final = 4096
 """The unit in which the kernel reads a file, and so the least that a read error costs."""
 
-_DAMAGE: Final = frozenset({errno.ENOENT, errno.EIO, errno.EBADMSG, errno.EUCLEAN})
-"""How opening a file fails if it is gone or its inode is damaged. ext4 reports damage with the last two."""
+_DAMAGE: Final = DAMAGED_INODE | {errno.ENOENT, errno.EIO}
+"""How opening a file fails if it is gone or its inode is damaged."""
 
 
 class Source(Protocol):
@@ -47,7 +49,7 @@ class _FileSource:
         self.size = os.fstat(fd).st_size
 
     def read(self, offset: int, length: int) -> bytes:
-        return os.pread(self._fd, length, offset)
+        return read_at(self._fd, length, offset)
 
 
 @contextmanager
@@ -57,7 +59,7 @@ def open_source(path: Path) -> Iterator[Source]:
     Other failures raise OSError, because a missing permission must not be taken for a loss.
     """
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        fd = open_file(path, os.O_RDONLY)
     except OSError as error:
         if error.errno not in _DAMAGE:
             raise

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from shoal.base.portable.files import open_file, set_mode, sync_all
 from shoal.errors import ShoalError
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine.payload import prepare
@@ -104,17 +105,17 @@ class Unplaced:
         if not self._evidence.one("SELECT 1 FROM unplaced"):
             return 0
         writer = Writer(Header(origin={"salvage": True}), None)
-        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        with os.fdopen(open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             give_to_owner(file.fileno(), path.parent)
             with if_supported():
-                os.fchmod(file.fileno(), 0o600)
+                set_mode(file.fileno(), 0o600)
             for (row,) in self._evidence.execute("SELECT fields FROM unplaced ORDER BY position"):
                 event = _valid(Event.of_row(tuple(msgspec.msgpack.decode(row))))
                 file.write(writer.encode([self._without_conflict(event)]))
                 self._tick()
             file.write(writer.end())
             file.flush()
-            os.fsync(file.fileno())
+            sync_all(file.fileno())
         return writer.events
 
     def _without_conflict(self, event: Event) -> Event:

@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
+from shoal.base.portable.sockets import nonblocking_socket
+
 STATUS_S: Final = 30.0
 """The interval between status reports if the service manager has no watchdog."""
 _REPORTS_PER_TIMEOUT: Final = 4
@@ -39,7 +41,7 @@ class ServiceManager:
         lines = (f"{name}={' '.join(str(value).splitlines())}" for name, value in values.items())
         with (
             suppress(OSError),
-            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender,
+            nonblocking_socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender,
         ):
             sender.sendto("\n".join(lines).encode("utf-8", "replace"), self._address)
 

@@ -12,6 +12,7 @@ from contextlib import AbstractAsyncContextManager
 from types import FrameType
 from typing import Final, Protocol, Self
 
+from shoal.base.portable.signals import forget_signal, on_signal, signals_named
 from shoal.server.service_manager import ServiceManager
 from shoal.system.safe_output import LogFiles
 
@@ -40,7 +41,7 @@ class RunningNode(Protocol):
 
 def prepare_signals() -> None:
     """Set up signals for startup: SIGTERM and SIGINT end the process, and SIGHUP, SIGUSR1 and SIGUSR2 are ignored."""
-    for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+    for number in signals_named("SIGHUP", "SIGUSR1", "SIGUSR2"):
         signal.signal(number, signal.SIG_IGN)
     for number in _STOP_SIGNALS:
         exit_immediately_on(number)
@@ -91,8 +92,9 @@ class Daemon:
     def __enter__(self) -> Self:
         """Install the signal handlers, and begin to report to the service manager."""
         for number in _STOP_SIGNALS:
-            self._loop.add_signal_handler(number, self._shut_down)
-        self._loop.add_signal_handler(signal.SIGHUP, self._reload_wanted.set)
+            on_signal(number, self._shut_down)
+        for number in signals_named("SIGHUP"):
+            on_signal(number, self._reload_wanted.set)
         self._tasks = [self._loop.create_task(self._reload_when_wanted())]
         if self._manager.interval_s is not None:
             self._manager.notify(STATUS="starting")
@@ -107,7 +109,7 @@ class Daemon:
     def _shut_down(self) -> None:
         _log.info("shutting down: finishing the requests in progress")
         for number in _STOP_SIGNALS:
-            self._loop.remove_signal_handler(number)
+            forget_signal(number)
             exit_immediately_on(number)
         self._manager.notify(STOPPING=1, STATUS="shutting down: finishing the requests in progress")
         self.stop.set()

@@ -13,7 +13,6 @@ db/quarantine-1/          a damaged generation, kept for inspection
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import platform
@@ -27,6 +26,9 @@ import apsw
 import msgspec
 
 from shoal.base.findings import Finding
+from shoal.base.portable.files import open_file
+from shoal.base.portable.locks import lock, unlock
+from shoal.base.portable.machine import require_posix
 from shoal.base.processes import own
 from shoal.config import Config
 from shoal.errors import (
@@ -77,17 +79,18 @@ class Lock:
     """
 
     def __init__(self, data_dir: Path, files: Files | None = None) -> None:
+        require_posix("opening a data directory")
         try:
             make_directory(files or RealFiles(), data_dir)
             prepare_file(data_dir / LOCK_FILE)
-            self._fd = os.open(data_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._fd = open_file(data_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
             raise ConfigError(
                 "data_dir",
                 f"{data_dir} cannot be used: {error.strerror}; choose another --data-dir, or fix its permissions",
             ) from error
         try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock(self._fd)
         except BlockingIOError as error:
             os.close(self._fd)
             advice = "is in use by another process; stop that process, or choose another --data-dir"
@@ -100,7 +103,7 @@ class Lock:
 
     def close(self) -> None:
         """Release the lock, even if a child process still has the file open."""
-        fcntl.flock(self._fd, fcntl.LOCK_UN)
+        unlock(self._fd)
         self._close_file()
 
     def inherited(self) -> None:

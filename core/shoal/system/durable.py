@@ -10,14 +10,10 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Final
 
+from shoal.base.portable.files import DIRECTORY, open_file, sync_all, sync_entries
+from shoal.base.portable.locks import lock, unlock
+from shoal.base.portable.machine import IS_POSIX
 from shoal.system.ownership import UNSUPPORTED, give_to_owner, make_directories
-
-try:
-    import fcntl
-except ImportError:  # `shoal flash` and `shoal provision` also run on Windows
-    HAS_FCNTL = False
-else:
-    HAS_FCNTL = True
 
 _CANNOT_SYNC: Final = UNSUPPORTED | {errno.ENOENT, errno.EBADF, errno.ENOTTY}
 """The errno values with which a network share reports that it cannot sync a directory.
@@ -44,16 +40,15 @@ def allowing_shares() -> Iterator[None]:
 def locked(directory: Path) -> Iterator[None]:
     """Hold an exclusive advisory lock for a directory, which is created if necessary. Raises OSError."""
     make_directories(directory)
-    if not HAS_FCNTL:
+    if not IS_POSIX:
         yield from _holding_lock_file(directory / "lock")
         return
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    descriptor = open_file(directory, os.O_RDONLY | DIRECTORY)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        lock(descriptor, wait=True)
         yield
     finally:
-        # Unlock explicitly: closing would not release the lock if a forked process shares the descriptor.
-        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        unlock(descriptor)
         os.close(descriptor)
 
 
@@ -74,12 +69,12 @@ def write_durably(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     make_directories(path.parent)
     partial = path.with_name(f"{path.name}.new")
     partial.unlink(missing_ok=True)  # left over from an interrupted attempt
-    descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    descriptor = open_file(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:
         give_to_owner(descriptor, path.parent)
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        sync_all(file.fileno())
     partial.replace(path)
     sync_directory(path.parent)
 
@@ -92,14 +87,8 @@ def move_durably(source: Path, target: Path) -> None:
 
 def sync_directory(path: Path) -> None:
     """Make the entries of a directory durable. Raises OSError."""
-    if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open a directory
-        return
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_entries(path)
     except OSError as error:
         if not (_lenient.get() and error.errno in _CANNOT_SYNC):
             raise

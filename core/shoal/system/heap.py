@@ -7,9 +7,10 @@ block separately, and release unused pages a few seconds after the last large re
 from __future__ import annotations
 
 import asyncio
-import ctypes
 from collections.abc import Callable
 from typing import Final
+
+from shoal.base.portable.machine import c_function
 
 LARGE_BYTES: Final = 256 * 1024
 QUIET_S: Final = 3.0
@@ -33,7 +34,7 @@ def limit_heap() -> None:
 
     This affects the whole process, so call it only from shoal's own programs.
     """
-    set_option = _glibc_function("mallopt")
+    set_option = c_function("mallopt")
     if set_option is not None:
         set_option(_M_MMAP_THRESHOLD, _MAP_BYTES)
         set_option(_M_TRIM_THRESHOLD, _TRIM_BYTES)
@@ -72,11 +73,6 @@ class HeapTrimmer:
 
 def trim_heap() -> None:
     """Return unused pages to the system. This takes milliseconds."""
-    trim = _glibc_function("malloc_trim")
+    trim = c_function("malloc_trim")
     if trim is not None:
         trim(0)
-
-
-def _glibc_function(name: str) -> Callable[..., int] | None:
-    found: Callable[..., int] | None = getattr(ctypes.CDLL(None), name, None)
-    return found

@@ -6,11 +6,13 @@ import asyncio
 import errno
 import logging
 import socket
-import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from shoal.base.address import split_address
+from shoal.base.portable.machine import IS_LINUX
+from shoal.base.portable.sockets import allow_rebinding, nonblocking_socket
 
 _FREE_BIND: Final = {socket.AF_INET: (socket.IPPROTO_IP, 15), socket.AF_INET6: (socket.IPPROTO_IPV6, 78)}
 """Linux's IP_FREEBIND and IPV6_FREEBIND options, which allow binding to an address that is not assigned."""
@@ -49,7 +51,8 @@ async def close_listeners(*listeners: asyncio.Server) -> None:
     try:
         for listener in listeners:
             for each in listener.sockets:
-                listener.get_loop().remove_reader(each.fileno())
+                with suppress(NotImplementedError):  # the loop of Windows has no readers
+                    listener.get_loop().remove_reader(each.fileno())
         for _ in range(2):
             await asyncio.sleep(0)
     finally:
@@ -66,8 +69,8 @@ def _bind(endpoints: Sequence[_Endpoint], *, missing: bool) -> list[socket.socke
     bound: list[socket.socket] = []
     try:
         for family, endpoint in endpoints:
-            bound.append(socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
-            bound[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            bound.append(nonblocking_socket(family, socket.SOCK_STREAM))
+            allow_rebinding(bound[-1])
             if family == socket.AF_INET6:
                 bound[-1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, endpoint[0] != "::")
             if missing:
@@ -75,7 +78,7 @@ def _bind(endpoints: Sequence[_Endpoint], *, missing: bool) -> list[socket.socke
             try:
                 bound[-1].bind(endpoint)
             except OSError as error:
-                if error.errno != errno.EADDRNOTAVAIL or missing or sys.platform != "linux":
+                if error.errno != errno.EADDRNOTAVAIL or missing or not IS_LINUX:
                     raise
                 bound.pop().close()
     except BaseException:

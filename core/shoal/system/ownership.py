@@ -14,13 +14,16 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from shoal.base.portable.files import DIRECTORY, NO_FOLLOW, open_file, set_mode, set_owner
+from shoal.base.portable.machine import user_id
+
 UNSUPPORTED: Final = frozenset({errno.EPERM, errno.EACCES, errno.EINVAL, errno.ENOTSUP, errno.ENOSYS})
 """The errno values that FAT and network shares return for a call that they do not support."""
 
 
 def is_root() -> bool:
-    """Return whether this process runs as root. Windows has no user ids."""
-    return hasattr(os, "geteuid") and os.geteuid() == 0
+    """Return whether this process runs as root."""
+    return user_id() == 0
 
 
 @contextmanager
@@ -45,11 +48,11 @@ def give_to_owner(descriptor: int, directory: Path) -> None:
     if parent.st_uid == parent.st_gid == 0:
         return
     with if_supported():
-        os.fchown(descriptor, parent.st_uid, parent.st_gid)
+        set_owner(descriptor, parent.st_uid, parent.st_gid)
         if parent.st_uid == 0:
             made = os.fstat(descriptor).st_mode
             shared = stat.S_IRWXG if stat.S_ISDIR(made) else stat.S_IRGRP | stat.S_IWGRP
-            os.fchmod(descriptor, stat.S_IMODE(made) | parent.st_mode & shared)
+            set_mode(descriptor, stat.S_IMODE(made) | parent.st_mode & shared)
 
 
 def make_directories(path: Path, mode: int = 0o700) -> None:
@@ -60,7 +63,7 @@ def make_directories(path: Path, mode: int = 0o700) -> None:
     path.mkdir(mode=mode, exist_ok=True)
     if not is_root():
         return
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    descriptor = open_file(path, os.O_RDONLY | DIRECTORY | NO_FOLLOW)
     try:
         give_to_owner(descriptor, path.parent)
     finally:
@@ -76,11 +79,11 @@ def make_directory_like(path: Path, model: Path) -> None:
     if not is_root() or any(path.iterdir()):
         return
     wanted = model.stat()
-    descriptor = os.open(path.resolve(), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    descriptor = open_file(path.resolve(), os.O_RDONLY | DIRECTORY | NO_FOLLOW)
     try:
         with if_supported():
-            os.fchown(descriptor, wanted.st_uid, wanted.st_gid)
-            os.fchmod(descriptor, stat.S_IMODE(wanted.st_mode) | stat.S_IRWXU)
+            set_owner(descriptor, wanted.st_uid, wanted.st_gid)
+            set_mode(descriptor, stat.S_IMODE(wanted.st_mode) | stat.S_IRWXU)
     finally:
         os.close(descriptor)
 
@@ -93,7 +96,7 @@ def prepare_file(path: Path) -> None:
     if not is_root():
         return
     with suppress(FileExistsError):
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+        descriptor = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
         try:
             give_to_owner(descriptor, path.parent)
         finally:

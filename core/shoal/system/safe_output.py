@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
-import select
 import stat
 import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, TextIO
+
+from shoal.base.portable.files import open_file
+from shoal.base.portable.streams import append_always, wait_until_writable
 
 STDOUT: Final = 1
 STDERR: Final = 2
@@ -21,7 +22,7 @@ def open_standard_files() -> None:
 
     Otherwise the next file that is opened gets that descriptor, and printed text goes into that file.
     """
-    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= STDERR:
+    while (descriptor := open_file(os.devnull, os.O_RDWR)) <= STDERR:
         pass
     os.close(descriptor)
 
@@ -43,9 +44,7 @@ def _is_writable(stream: TextIO) -> bool:
         descriptor = stream.fileno()
     except OSError:
         return True  # the stream has no file descriptor
-    poll = select.poll()
-    poll.register(descriptor, select.POLLOUT)
-    return bool(poll.poll(WRITE_TIMEOUT_MS))
+    return wait_until_writable(descriptor, WRITE_TIMEOUT_MS)
 
 
 def print_ready(line: str) -> None:
@@ -60,7 +59,7 @@ def flush_or_discard() -> None:
             if stream is not None:
                 stream.flush()
         except (OSError, ValueError):
-            nowhere = os.open(os.devnull, os.O_WRONLY)
+            nowhere = open_file(os.devnull, os.O_WRONLY)
             os.dup2(nowhere, stream.fileno())
             os.close(nowhere)
 
@@ -79,8 +78,7 @@ class LogFiles:
                 path = Path(f"/proc/self/fd/{descriptor}").readlink()
                 if stat.S_ISREG(status.st_mode) and path.samefile(f"/proc/self/fd/{descriptor}"):
                     self._paths[descriptor] = path
-                    flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
-                    fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
+                    append_always(descriptor)
 
     def reopen(self) -> str:
         """Reopen each file by its path, creating it if needed. Blocks. Returns an error message, or "" on success."""
@@ -88,7 +86,7 @@ class LogFiles:
         for descriptor, path in self._paths.items():
             try:
                 mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
-                opened = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, mode)
+                opened = open_file(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, mode)
             except OSError as error:
                 problem = (
                     f"{path} cannot be opened again ({error.strerror}), so the previous file stays in use"

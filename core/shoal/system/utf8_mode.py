@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import sys
 
+from shoal.base.portable.streams import use_plain_streams
+
 _VARIABLE = "PYTHONUTF8"
 
 
@@ -14,6 +16,7 @@ def use_utf8() -> None:
     Otherwise a non-ASCII path such as `/srv/küche` could fail to open, or refer to a different directory.
     """
     if sys.getfilesystemencoding() == "utf-8" or os.environ.get(_VARIABLE) == "1":
+        use_plain_streams()
         return
     os.environ[_VARIABLE] = "1"
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - the same program again

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from shoal.base.portable.files import open_file, write_at
 from shoal.testing.disk_state import Change, DiskState, Tree, make
 from shoal.testing.fates import FATES, Fate, surviving_bytes, surviving_changes
 from shoal.testing.write_log import ROOT, Entry, Write, WriteLog
@@ -157,10 +158,10 @@ def _remove(place: str, *, is_directory: bool) -> None:
 
 
 def _write_file(place: str, content: bytearray) -> None:
-    fd = os.open(place, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    fd = open_file(place, os.O_WRONLY | os.O_CREAT, 0o600)
     try:
         if content:
-            os.pwrite(fd, content, 0)
+            write_at(fd, content, 0)
         os.ftruncate(fd, len(content))
     finally:
         os.close(fd)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 
+from shoal.base.portable.machine import IS_POSIX
 from shoal_host.image.downloads import install_wheels
 from shoal_host.terminal.exits import USAGE, Failure
 
@@ -22,7 +23,7 @@ _EXCLUDED: Final = frozenset({".git", "__pycache__", ".mypy_cache", ".pytest_cac
 def require_program(directory: Path) -> None:
     """Raises Failure if the directory contains no program that a board can start."""
     run = directory / "run"
-    if run.is_file() and not run.stat().st_mode & stat.S_IXUSR:
+    if IS_POSIX and run.is_file() and not run.stat().st_mode & stat.S_IXUSR:
         raise Failure(f"{run} is not executable: run `chmod +x {run}`", USAGE)
     if not run.is_file() and not (directory / "main.py").is_file():
         raise Failure(f"{directory} needs a file main.py, or an executable file named run", USAGE)
@@ -85,6 +86,8 @@ def _add(archive: ZipFile, name: Path, path: Path) -> None:
     if entry.is_dir():
         archive.writestr(entry, b"")
         return
+    if not IS_POSIX and name == Path("run"):  # Windows cannot mark a file as executable
+        entry.external_attr |= stat.S_IXUSR << 16
     entry.compress_type = ZIP_DEFLATED
     with path.open("rb") as source, archive.open(entry, "w") as target:
         shutil.copyfileobj(source, target)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from shoal.base.clock import SystemClock
+from shoal.base.portable.signals import forget_signal, on_signal
 from shoal.cluster.enrolment.signer import Enroller
 from shoal.errors import ConfigError
 from shoal.security.authority import load_authority
@@ -78,11 +79,10 @@ async def _bind(listen: str) -> list[socket.socket]:
 
 async def _wait_for_signal() -> None:
     stop = asyncio.Event()
-    loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+        on_signal(number, stop.set)
     try:
         await stop.wait()
     finally:
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.remove_signal_handler(number)
+            forget_signal(number)

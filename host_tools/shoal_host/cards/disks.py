@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from shoal.base.portable.files import device_numbers
 from shoal.firmware.layout import SECTOR
 
 _LARGE_BYTES: Final = 256 * 2**30
@@ -35,9 +36,7 @@ def writable_disks(root: Path) -> list[Disk]:
 
 def find_disk(root: Path, number: int) -> Disk:
     """Return the disk with the device number `number`. Unlike a path, the number identifies a disk uniquely."""
-    return _describe(
-        root, (root / f"sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve(strict=True)
-    )
+    return _describe(root, (root / f"sys/dev/block/{device_numbers(number)}").resolve(strict=True))
 
 
 def backing_files(root: Path) -> set[str]:

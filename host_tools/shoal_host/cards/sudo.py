@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from shoal.base.portable.files import set_owner
 from shoal.system.ownership import if_supported, is_root
 
 
@@ -13,7 +14,7 @@ def give_to_caller(path: Path) -> None:
     user, group = os.environ.get("SUDO_UID", ""), os.environ.get("SUDO_GID", "")
     if is_root() and user.isdecimal() and group.isdecimal():
         with if_supported():
-            os.chown(path, int(user), int(group), follow_symlinks=False)
+            set_owner(path, int(user), int(group))
 
 
 def expand_home(name: str) -> Path:

@@ -11,7 +11,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from shoal.system.durable import HAS_FCNTL
+from shoal.base.portable.files import DIRECT, drop_cached, open_file, sync_all
+from shoal.base.portable.locks import lock_content
+from shoal.base.portable.machine import IS_LINUX
 from shoal_host.cards.disks import Disk, backing_files, find_disk
 from shoal_host.cards.sudo import give_to_caller
 from shoal_host.terminal.atomic_file import make_private
@@ -40,15 +42,14 @@ class OpenTarget:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def sync(self) -> None:
-        os.fsync(self._file)
+        sync_all(self._file.fileno())
         # Image files are opened without O_DIRECT, so drop their cached pages to make the next read reach the disk.
-        if hasattr(os, "posix_fadvise"):  # macOS and Windows lack it
-            os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        drop_cached(self._file.fileno())
 
 
 def require_linux(root: Path) -> None:
     """Raise Failure on a system without Linux's /sys, because nothing else tells shoal whether a disk is in use."""
-    if not (root / "sys/block").is_dir():
+    if not (IS_LINUX and (root / "sys/block").is_dir()):
         raise Failure(
             "shoal can write disks only on Linux: name an image file such as card.img instead, and write that file "
             "to the card with Raspberry Pi Imager",
@@ -66,7 +67,7 @@ def examine(path: Path, root: Path = Path("/")) -> Disk | None:
         return disk
     real = path.resolve()
     among_devices = real.is_relative_to(root / "dev") and not real.is_relative_to(root / "dev/shm")
-    if among_devices or (path.exists() and not path.is_file()):
+    if among_devices or str(path).startswith("\\\\.\\") or (path.exists() and not path.is_file()):
         require_linux(root)
         raise Failure(f"there is no disk at {path}: `shoal flash` lists what can be written", USAGE)
     if str(real) in backing_files(root):
@@ -83,7 +84,7 @@ def open_target(path: Path, disk: Disk | None, *, new_size: int | None = None) -
     if examine(path) != disk:
         raise Failure(f"{path} is no longer the same disk, and was not written: run the command again", USAGE)
     is_new = not path.exists()
-    descriptor = _open(path, os.O_EXCL | os.O_DIRECT if disk else os.O_CREAT if new_size else 0)
+    descriptor = _open(path, os.O_EXCL | DIRECT if disk else os.O_CREAT if new_size else 0)
     try:
         if disk is None:
             _lock(path, descriptor)
@@ -100,7 +101,7 @@ def open_target(path: Path, disk: Disk | None, *, new_size: int | None = None) -
 
 def _open(path: Path, flags: int) -> int:
     try:
-        return os.open(path, os.O_RDWR | getattr(os, "O_BINARY", 0) | flags, 0o600)
+        return open_file(path, os.O_RDWR | flags, 0o600)
     except PermissionError as error:
         raise Failure(
             f"you may not write to {path}: begin the command with `sudo {sys.argv[0]}`", USAGE
@@ -113,12 +114,8 @@ def _open(path: Path, flags: int) -> int:
 
 def _lock(path: Path, descriptor: int) -> None:
     """Lock an image file. Fails if QEMU is running a board from that file, because QEMU takes the same lock."""
-    if not HAS_FCNTL:
-        return
-    import fcntl
-
     try:
-        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_content(descriptor)
     except BlockingIOError as error:
         raise _busy(path) from error
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 from pathlib import Path
 
+from shoal.base.portable.files import open_file
+from shoal.base.portable.locks import lock, unlock
+from shoal.base.portable.machine import IS_POSIX
 from shoal.errors import ConfigError, NotFound
 from shoal.system.node_files import LOCK_FILE
 from shoal_host.local.cluster_layout import count_nodes
@@ -64,13 +66,15 @@ def _database_files(data_dir: Path) -> dict[str, Path]:
 
 def in_use(data_dir: Path) -> bool:
     """Return whether a `shoald` is running on this directory."""
+    if not IS_POSIX:  # no node runs on Windows
+        return False
     try:
-        descriptor = os.open(data_dir / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = open_file(data_dir / LOCK_FILE, os.O_RDONLY)
     except OSError:
         return False
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        lock(descriptor, shared=True)
+        unlock(descriptor)
     except BlockingIOError:
         return True
     finally:

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 from shoal.base.futures import BackgroundTasks
+from shoal.base.portable.signals import on_signal
 from shoal.system.safe_output import flush_or_discard
 from shoal_host.local.agent import LocalAgent
 from shoal_host.local.node import LocalNode
@@ -49,7 +50,7 @@ class Foreground:
     async def _run(self, main: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(main)
         for number in ending_signals():
-            asyncio.get_running_loop().add_signal_handler(number, self._on_signal, task)
+            on_signal(number, lambda: self._on_signal(task))
         async with self._stops:
             await asyncio.wait([task])
             self._stopping = True

@@ -23,6 +23,7 @@ import msgspec
 
 from shoal.__main__ import read_config
 from shoal.base.address import is_loopback, join_address, split_address
+from shoal.base.portable.machine import require_linux
 from shoal.config import Config
 from shoal.errors import ConfigError
 from shoal.peers.addresses import reachable_urls
@@ -96,6 +97,7 @@ class System(NamedTuple):
 
 def system_at(root: Path, *, dry_run: bool) -> System:
     """Return the system below `root`. Raises Failure if this process cannot manage its services."""
+    require_linux("a systemd service")
     if root != Path("/"):
         return System(root, running=False)
     if not Path("/run/systemd/system").is_dir():  # the test of sd_booted(3)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import re
 import struct
 from pathlib import Path
 from typing import Final
 
+from shoal.base.portable.files import sync_all
 from shoal_host.terminal.exits import USAGE, Failure
 
 MAGIC: Final = b"UF2\nWQ]\x9e"
@@ -60,7 +60,7 @@ def copy_to_drive(content: bytes, drive: Path) -> str:
         file.write(content)
         file.flush()
         try:
-            os.fsync(file.fileno())
+            sync_all(file.fileno())
         except OSError as error:
             raise Failure(
                 f"{drive} did not confirm the copy ({error.strerror}). The board may just have restarted early: "

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from shoal.base.portable.files import sync_all
 from shoal.system.durable import allowing_shares, sync_directory
 from shoal.system.ownership import give_to_owner, if_supported
 from shoal_host.terminal.exits import USAGE, Failure, one_line
@@ -35,7 +36,7 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
             give_to_owner(descriptor, path.parent)
             yield file
             file.flush()
-            os.fsync(file.fileno())
+            sync_all(file.fileno())
         _refuse_existing(path)  # another program may have created it meanwhile
         part = part.replace(path)
         with allowing_shares():

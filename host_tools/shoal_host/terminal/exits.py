@@ -15,6 +15,8 @@ import click
 import msgspec
 
 from shoal import errors
+from shoal.base.portable.files import open_file
+from shoal.base.portable.streams import is_broken_pipe
 from shoal.base.text import escape_controls, escape_json_controls, escape_lines
 
 ERROR: Final = 1
@@ -197,7 +199,9 @@ def exiting_with(code: int) -> Iterator[None]:
     """
     try:
         yield
-    except BrokenPipeError:
+    except OSError as error:
+        if not is_broken_pipe(error):
+            raise
         discard_stdout()
     if code:
         sys.exit(code)
@@ -205,4 +209,4 @@ def exiting_with(code: int) -> Iterator[None]:
 
 def discard_stdout() -> None:
     """Redirect stdout to /dev/null, so that the interpreter's final flush does not fail."""
-    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    os.dup2(open_file(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -56,7 +56,7 @@ def local_time(epoch_us: int) -> str:
     seconds, microseconds = divmod(epoch_us, 1_000_000)
     try:
         when = datetime.fromtimestamp(seconds, UTC).astimezone().replace(microsecond=microseconds)
-    except (ValueError, OverflowError):  # in this time zone, the time is outside the years 1 to 9999
+    except (ValueError, OverflowError, OSError):  # outside the years 1 to 9999, or 1970 to 3000 on Windows
         return timestamp(min(max(epoch_us, EARLIEST_US), LATEST_US))
     return when.isoformat(" ", "milliseconds")[:23]
 

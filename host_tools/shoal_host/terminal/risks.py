@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from shoal.base.portable.streams import is_in_background
 from shoal_host.terminal.exits import Failure, one_line
 from shoal_host.terminal.output import note
 from shoal_host.terminal.prompts import ask_yes_no
@@ -14,13 +14,8 @@ from shoal_host.terminal.prompts import ask_yes_no
 
 def can_ask() -> bool:
     """Return whether a person would see a question and could answer it."""
-    if not (sys.stdin.isatty() and sys.stderr.isatty()):
-        return False
-    try:
-        # Reading would stop a process in the background, where `timeout` puts the commands of a script.
-        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-    except OSError:  # it is not the controlling terminal, so it may always be read
-        return True
+    # `timeout` puts the commands of a script in the background.
+    return sys.stdin.isatty() and sys.stderr.isatty() and not is_in_background()
 
 
 def warn(warnings: Sequence[str]) -> None:

@@ -8,13 +8,17 @@ import threading
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from shoal.base.portable.signals import on_signal, signals_named
+
 T = TypeVar("T")
 
 
 def ending_signals() -> list[signal.Signals]:
     """Return the signals that should end this process. SIGHUP is left out if it is ignored, as under `nohup`."""
-    ignores_hangup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
-    return [signal.SIGINT, signal.SIGTERM, *([] if ignores_hangup else [signal.SIGHUP])]
+    hangups = [
+        each for each in signals_named("SIGHUP", "SIGBREAK") if signal.getsignal(each) != signal.SIG_IGN
+    ]
+    return [signal.SIGINT, signal.SIGTERM, *hangups]
 
 
 def run_until_signalled(work: Coroutine[Any, Any, T]) -> T:
@@ -27,7 +31,7 @@ def run_until_signalled(work: Coroutine[Any, Any, T]) -> T:
         working = asyncio.ensure_future(work)
         if threading.current_thread() is threading.main_thread():  # only the main thread can handle signals
             for number in ending_signals():
-                asyncio.get_running_loop().add_signal_handler(number, working.cancel)
+                on_signal(number, working.cancel)
         return await working
 
     try:

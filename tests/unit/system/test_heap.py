@@ -49,7 +49,7 @@ def test_the_memory_of_large_blocks_is_returned_to_the_system(size: int) -> None
 
 
 def test_without_glibc_nothing_happens(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(heap.ctypes, "CDLL", lambda _: object())
+    monkeypatch.setattr("ctypes.CDLL", lambda _: object())
     heap.limit_heap()
     heap.trim_heap()
 

@@ -11,10 +11,15 @@ import asyncio
 import errno
 import logging
 import socket
-import struct
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
+from shoal.base.portable.sockets import (
+    bind_to_group,
+    multicast_interface,
+    multicast_membership,
+    nonblocking_socket,
+)
 from shoal.config import DiscoveryConfig
 
 Interface = tuple[int, str]
@@ -57,13 +62,13 @@ class Multicast:
         return self._send(opened, self._next_beacon())
 
     async def _open(self) -> socket.socket:
-        opened = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        opened = nonblocking_socket(socket.AF_INET, socket.SOCK_DGRAM)
         try:
             # Several nodes on one host can share the port, and each of them receives every multicast datagram.
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 1)
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 1)
-            opened.bind((self._config.multicast_addr, self._config.port))
+            bind_to_group(opened, self._config.multicast_addr, self._config.port)
             loop = asyncio.get_running_loop()
             self._transport, _ = await loop.create_datagram_endpoint(
                 lambda: _Listener(self._on_datagram), sock=opened
@@ -83,7 +88,7 @@ class Multicast:
         self._leave(self._joined.keys() - {index for index, _ in interfaces})
         for index, name in interfaces:
             try:
-                opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, self._request(index))
+                opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, multicast_interface(index))
                 if not self._join(index):
                     not_joined.append(name)
                 if datagram is not None:
@@ -94,10 +99,6 @@ class Multicast:
                 errors.append(f"{name}: {error}")
         self._warn_not_joined(not_joined)
         return "" if sent else "; ".join(errors) or "there is no network interface"
-
-    def _request(self, index: int) -> bytes:
-        """Pack the group and an interface as `struct ip_mreqn` (see ip(7))."""
-        return struct.pack("4s4si", socket.inet_aton(self._config.multicast_addr), bytes(4), index)
 
     def _join(self, index: int) -> bool:
         """Join the group on an interface. Returns False if the kernel's limit is reached. Raises OSError."""
@@ -115,7 +116,11 @@ class Multicast:
 
     def _join_with(self, joining: socket.socket, index: int) -> bool:
         try:
-            joining.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, self._request(index))
+            joining.setsockopt(
+                socket.IPPROTO_IP,
+                socket.IP_ADD_MEMBERSHIP,
+                multicast_membership(self._config.multicast_addr, index),
+            )
         except OSError as error:
             if error.errno in {errno.ENOBUFS, errno.ENOMEM}:
                 return False
@@ -134,7 +139,11 @@ class Multicast:
             if joined is not None:
                 # Leaving the group fails if the interface was removed, but the kernel has then dropped the membership.
                 with suppress(OSError):
-                    joined.setsockopt(socket.IPPROTO_IP, socket.IP_DROP_MEMBERSHIP, self._request(index))
+                    joined.setsockopt(
+                        socket.IPPROTO_IP,
+                        socket.IP_DROP_MEMBERSHIP,
+                        multicast_membership(self._config.multicast_addr, index),
+                    )
 
     def _warn_not_joined(self, names: Sequence[str]) -> None:
         """Warn about the interfaces on which beacons cannot be received, unless the list is unchanged."""

@@ -7,13 +7,24 @@ then drops, tears and reorders the writes that were not synced.
 from __future__ import annotations
 
 import errno
+import io
 import mmap
 import os
-import resource
-import sys
+import shutil
 from pathlib import Path
 from typing import Final, Protocol
 
+from shoal.base.portable.files import (
+    DIRECT,
+    allocate,
+    open_file,
+    read_at,
+    sync_data,
+    sync_entries,
+    write_at,
+    written_bytes,
+)
+from shoal.base.portable.machine import open_file_limit, raise_open_file_limit
 from shoal.system.ownership import give_to_owner, make_directories
 
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -76,36 +87,30 @@ class RealFiles:
     """Implements `Files` with system calls."""
 
     def create(self, path: Path) -> int:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        fd = open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         give_to_owner(fd, path.parent)
         return fd
 
     def open(self, path: Path) -> int:
-        return os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        return open_file(path, os.O_RDWR)
 
     def close(self, fd: int) -> None:
         os.close(fd)
 
     def write(self, fd: int, data: bytes, offset: int) -> None:
-        written = os.pwrite(fd, data, offset)
-        while written < len(data):
-            written += os.pwrite(fd, memoryview(data)[written:], offset + written)
+        write_at(fd, data, offset)
 
     def allocate(self, fd: int, size: int) -> None:
-        os.posix_fallocate(fd, 0, size)
+        allocate(fd, size)
 
     def truncate(self, fd: int, size: int) -> None:
         os.ftruncate(fd, size)
 
     def sync_data(self, fd: int) -> None:
-        os.fdatasync(fd)
+        sync_data(fd)
 
     def sync_dir(self, path: Path) -> None:
-        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        sync_entries(path)
 
     def replace(self, source: Path, target: Path) -> None:
         os.replace(source, target)
@@ -123,9 +128,9 @@ class RealFiles:
         return sorted(os.listdir(path))
 
     def read(self, path: Path) -> bytes:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        fd = open_file(path, os.O_RDONLY)
         try:
-            return os.pread(fd, _written_bytes(fd), 0)
+            return read_at(fd, written_bytes(fd), 0)
         finally:
             os.close(fd)
 
@@ -133,8 +138,7 @@ class RealFiles:
         return os.stat(path).st_size
 
     def free_bytes(self, path: Path) -> int:
-        stat = os.statvfs(path)
-        return stat.f_bavail * stat.f_frsize
+        return shutil.disk_usage(path).free
 
 
 def make_directory(files: Files, path: Path) -> None:
@@ -181,21 +185,6 @@ def preallocate(files: Files, path: Path, size: int) -> bool:
     return True
 
 
-def _written_bytes(fd: int) -> int:
-    """Return the offset at which a file's data ends, not counting a preallocated hole at the end of the file."""
-    end = 0
-    while True:
-        try:
-            start = os.lseek(fd, end, os.SEEK_DATA)
-        except OSError as error:
-            if error.errno == errno.ENXIO:
-                return end
-            if error.errno == errno.EINVAL:  # the file system does not support SEEK_DATA
-                return os.fstat(fd).st_size
-            raise
-        end = os.lseek(fd, start, os.SEEK_HOLE)
-
-
 _BLOCK_BYTES: Final = 4096
 """A read size that satisfies the alignment of O_DIRECT on every disk."""
 
@@ -206,14 +195,14 @@ def read_past_cache(journal: Path) -> None:
     if segment is None:
         return
     try:
-        descriptor = os.open(segment, os.O_RDONLY | os.O_CLOEXEC | getattr(os, "O_DIRECT", 0))
+        descriptor = open_file(segment, os.O_RDONLY | DIRECT)
     except OSError as error:
         if error.errno == errno.EINVAL:  # the file system lacks O_DIRECT (as tmpfs may), so skip the check
             return
         raise
     try:
-        with mmap.mmap(-1, _BLOCK_BYTES) as aligned:
-            os.preadv(descriptor, [aligned], 0)
+        with mmap.mmap(-1, _BLOCK_BYTES) as aligned, io.FileIO(descriptor, closefd=False) as file:
+            file.readinto(aligned)
     finally:
         os.close(descriptor)
 
@@ -228,15 +217,10 @@ OTHER_FILES: Final = 64
 
 def allow_files(count: int) -> int:
     """Raise this process's open file limit to `count`, as far as permitted. Returns the resulting limit."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= count:
-        return count
-    most = count if hard == resource.RLIM_INFINITY else min(count, hard)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
-    return most
+    raise_open_file_limit(count)
+    return min(count, open_file_limit())
 
 
 def stores_that_fit() -> int:
     """Return how many stores fit within the open file limit. A node keeps all its stores open."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return sys.maxsize if soft == resource.RLIM_INFINITY else max(0, soft - OTHER_FILES) // FILES_PER_STORE
+    return max(0, open_file_limit() - OTHER_FILES) // FILES_PER_STORE

@@ -6,6 +6,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from shoal.base.portable.files import drop_cached
+
 
 def forget_cached(path: Path) -> None:
     """Drop the unchanged pages of a file that this process has open from the page cache. Only Linux supports this.
@@ -13,11 +15,11 @@ def forget_cached(path: Path) -> None:
     The file is not opened again, because closing any descriptor of a file releases all of SQLite's locks on it.
     """
     descriptors = Path("/proc/self/fd")
-    if not hasattr(os, "posix_fadvise") or not descriptors.is_dir():
+    if not descriptors.is_dir():
         return
     wanted = path.stat()
     for entry in descriptors.iterdir():
         with suppress(OSError):  # another thread has closed the descriptor meanwhile
             if os.path.samestat(os.fstat(int(entry.name)), wanted):
-                os.posix_fadvise(int(entry.name), 0, 0, os.POSIX_FADV_DONTNEED)
+                drop_cached(int(entry.name))
                 return

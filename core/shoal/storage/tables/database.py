@@ -304,6 +304,8 @@ def _set_up(connection: apsw.Connection, cache_bytes: int, *, read_only: bool) -
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
     for pragma in (
         f"cache_size=-{max(cache_bytes // 1024, 64)}",
+        "fullfsync=ON",  # these two make a sync durable on macOS, and have no effect elsewhere
+        "checkpoint_fullfsync=ON",
         "mmap_size=0",
         "temp_store=MEMORY",
         "trusted_schema=OFF",

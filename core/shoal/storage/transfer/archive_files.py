@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
@@ -16,6 +17,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from shoal.base.portable.files import drop_cached
 from shoal.storage.disk.files import Files, sync_file
 from shoal.store.common.archives import Archived
 from shoal.store.transfer.export_file import DamagedFile, Header, Reader, Writer
@@ -108,7 +110,7 @@ class ArchiveDirectory:
         """Raise OSError if the archive cannot be written."""
         self._device()
         # Some network shares report a total size of 0. Their 0 free bytes do not mean that they are full.
-        if self._files.free_bytes(self.path) == 0 and os.statvfs(self.path).f_blocks:
+        if self._files.free_bytes(self.path) == 0 and shutil.disk_usage(self.path).total:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def _device(self) -> int:
@@ -182,8 +184,7 @@ class ArchiveDirectory:
                 self._files.write(descriptor, content, 0)
                 self._files.sync_data(descriptor)
                 # Evict the file from the page cache, so that the check below reads the disk.
-                if hasattr(os, "posix_fadvise"):
-                    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+                drop_cached(descriptor)
             finally:
                 self._files.close(descriptor)
             for _ in events_in(file._replace(path=unfinished), stream_id):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
+from shoal.base.portable.machine import require_posix
 from shoal.errors import DiskFull
 from shoal.types import timestamp
 from shoal_host.arguments.options import (
@@ -173,6 +174,7 @@ def _restore_new(
     cluster_id: str | None,
     as_json: bool,
 ) -> None:
+    require_posix("restoring without --url")
     from shoal.node.restore import restore as fill
     from shoal.storage.backups.selection import open_files
     from shoal.storage.dependencies import Dependencies

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import click
 import msgspec
 
+from shoal.base.portable.machine import require_posix
 from shoal.errors import ConfigError, DataDirLocked, NotFound
 from shoal_host.admin.salvage_output import (
     backups_option,
@@ -90,6 +91,7 @@ def salvage(
     "from_backups", "lost", "lost_positions", "estimated", "unverified", "unknown", "kept", "dropped", "export",
     "exported"}.
     """
+    require_posix("`shoal salvage`")
     from shoal.__main__ import read_config
 
     _require_directories(data_dir, to, has_backups=bool(backups))

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from shoal.base.portable.machine import require_linux
 from shoal_host.arguments.options import DIRECTORY, examples, json_option
 from shoal_host.terminal.exits import ERROR, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_table
@@ -96,6 +97,7 @@ def lab(
     acknowledgement. That time ignores periods with two faults at once. The exit code is 1 if a check fails or a fault
     hit no traffic. The same --seed repeats the faults and clients, but not their exact timing.
     """
+    require_linux("`shoal lab`")
     from shoal_host.lab.recorder import read_lines
     from shoal_host.lab.report import evaluate
     from shoal_host.lab.runner import Plan, run

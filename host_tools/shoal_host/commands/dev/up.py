@@ -12,6 +12,7 @@ from typing import Final
 
 import click
 
+from shoal.base.portable.machine import require_posix
 from shoal.config import load
 from shoal.errors import ConfigError
 from shoal.raft.membership import MEMBERS_MAX
@@ -101,6 +102,7 @@ def up(
     With --json the first line, once all nodes are ready, is {"nodes": [{"id", "url", "pid", "data_dir"}]}.
     With --jetstream it also has "nats", which lists the same fields for each NATS server.
     """
+    require_posix("`shoal up`")
     _require_same_cluster(data_dir, nodes, jetstream=jetstream)
     if archives:
         # Validate now, so that a bad option does not show up as a crashed node.

@@ -10,6 +10,7 @@ from typing import Final
 import click
 
 import shoal
+from shoal.base.portable.machine import require_linux
 from shoal.firmware.blocks import CardFile, read_record
 from shoal.firmware.provisioning import Provisioning
 from shoal_host.arguments.options import json_option
@@ -101,6 +102,7 @@ def build(
 
     The image accepts updates that are signed with --keys. No private key is needed to build it.
     """
+    require_linux("`shoal image build`")
     from shoal_host.image.build import build_image, new_release
 
     output, started_s = output or Path(f"build/{board}.img"), time.monotonic()
@@ -143,6 +145,7 @@ def bundle(file: Path, *, output: Path | None, keys: Path | None, as_json: bool)
     The bundle contains the kernel and the root file system, but no provisioned settings or keys. Use the keys that the
     image was built with.
     """
+    require_linux("`shoal image bundle`")
     output, keys = _prepare(output or file.with_suffix(".raucb")), keys or development_keys()
     if output.exists() and output.samefile(file):
         raise click.BadParameter(
@@ -168,6 +171,7 @@ def sign(file: Path, *, output: Path | None, keys: Path | None, as_json: bool) -
     The new signature does not change the keys built into the image, which a board trusts after the update. The old
     signature is not checked: use `shoal image inspect` for that.
     """
+    require_linux("`shoal image sign`")
     output, keys = _prepare(output or file), keys or development_keys()
     sign_bundle(file, keys, output)
     _show_bundle(output, keys, as_json=as_json)

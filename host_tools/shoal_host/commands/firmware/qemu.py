@@ -11,6 +11,7 @@ from typing import Final
 
 import click
 
+from shoal.base.portable.machine import require_linux
 from shoal.firmware.status import REPAIR_PORT
 from shoal_host.image.card_image import read_extent, read_manifest
 from shoal_host.image.sources import card_layout
@@ -62,6 +63,7 @@ def run(*, board: str, image: Path | None, nodes: int, port: int, cards_dir: Pat
     The first run copies the image to a card for each board, and provisions the cards. Later runs boot the same cards,
     with their events and their firmware. The boards cannot reach your network.
     """
+    require_linux("`shoal qemu run`")
     directory = cards_dir or Path("shoal-qemu" if nodes == 1 else f"shoal-qemu-{nodes}")
     ports = {directory / f"board-{index + 1}.img": port + index * _PORT_STEP for index in range(nodes)}
     for each in ports.values():

@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from shoal.base.portable.signals import forget_signal, on_signal
 from shoal.errors import LeaseExpired, NotFound
 from shoal.model.event_json import event_fields
 from shoal.store.api import Consumer, Store
@@ -223,7 +224,7 @@ async def _note_others(store: Store, name: str, own: str | None) -> None:
 @contextmanager
 def _until_sigterm() -> Iterator[None]:
     """Exit the block cleanly on SIGTERM, so that the consumer releases its leases as it does on Ctrl-C."""
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    task = asyncio.current_task()
     terminated = False
 
     def end() -> None:
@@ -232,14 +233,14 @@ def _until_sigterm() -> Iterator[None]:
         if task is not None:
             task.cancel()
 
-    loop.add_signal_handler(signal.SIGTERM, end)
+    on_signal(signal.SIGTERM, end)
     try:
         yield
     except asyncio.CancelledError:
         if not terminated:
             raise
     finally:
-        loop.remove_signal_handler(signal.SIGTERM)
+        forget_signal(signal.SIGTERM)
 
 
 async def _show_and_ack(consumer: Consumer, count: int | None, *, no_ack: bool, as_json: bool) -> None:

@@ -82,7 +82,7 @@ def test_files_are_flashed_and_provisioned_without_posix_calls() -> None:
 
 
 def test_a_lock_without_fcntl_excludes_others_until_it_is_released(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(durable, "HAS_FCNTL", False)
+    monkeypatch.setattr(durable, "IS_POSIX", False)
     for _ in range(2):
         with (
             durable.locked(tmp_path),

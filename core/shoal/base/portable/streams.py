@@ -1,0 +1,56 @@
+"""Standard input and output."""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import select
+import sys
+
+from shoal.base.portable.machine import IS_POSIX, any_os, fcntl
+
+
+def use_plain_streams() -> None:
+    """Give pipes and redirected files UTF-8 and Unix line ends on Windows, whose default is a code page and CRLF."""
+    if IS_POSIX:
+        return
+    if isinstance(sys.stdin, io.TextIOWrapper):
+        sys.stdin.reconfigure(encoding="utf-8-sig", errors=sys.stdin.errors)  # PowerShell may send the mark
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(encoding="utf-8", errors=stream.errors, newline="\n")
+
+
+def is_broken_pipe(error: OSError) -> bool:
+    """Return whether `error` means that the reader of stdout has gone. Windows reports that as EINVAL."""
+    if not IS_POSIX and error.errno == errno.EINVAL:
+        try:
+            sys.stdout.flush()
+        except OSError:
+            return True
+    return isinstance(error, BrokenPipeError)
+
+
+def wait_until_writable(descriptor: int, timeout_ms: int) -> bool:
+    """Return whether a descriptor becomes writable in time. Windows cannot tell, so there it always counts as such."""
+    writable = True
+    if hasattr(select, "poll") and hasattr(select, "POLLOUT"):
+        poll = select.poll()
+        poll.register(descriptor, select.POLLOUT)
+        writable = bool(poll.poll(timeout_ms))
+    return writable
+
+
+def append_always(descriptor: int) -> None:
+    """Put an open file in append mode, except on Windows."""
+    if IS_POSIX:
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
+
+
+def is_in_background() -> bool:
+    """Return whether reading from the terminal at stdin would stop this process."""
+    try:
+        return hasattr(os, "tcgetpgrp") and bool(os.tcgetpgrp(sys.stdin.fileno()) != any_os.getpgrp())
+    except OSError:  # it is not the controlling terminal, so it may always be read
+        return False
