@@ -61,6 +61,8 @@ def test_a_new_card_gets_all_that_a_dead_one_recorded(image: Path, tmp_path: Pat
         old.shoal("alarm", "set", "thawing", "value", "--stream", "freezer", "--field", "t", "--above", 5)
         record(old)
 
+        assert "timeout" not in old.shoal("status").lower()
+
         usb.pull(stick)
         until(lambda: "USB disk is missing" in str(get(old, "health")))
         shutil.copy(stick, clone)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
@@ -24,6 +25,8 @@ CHANGE_TIMEOUT_MS: Final = 20_000
 CONNECT_TIMEOUT_MS: Final = 1_000
 IDLE_TIMEOUT_MS: Final = 60_000
 """A streamed response fails if no data arrives for this long."""
+TURN_S: Final = 0.25
+"""How long a request may keep the next one to the same node waiting for its connection."""
 RETRY_DELAY_S: Final = 0.5
 MAX_ATTEMPTS: Final = 20
 QUERY_ROUNDS: Final = 3
@@ -48,6 +51,7 @@ class ClusterClient:
         self.urls = tuple(_base(url) for url in target.urls)
         self._exchange = exchange
         self._tls = all_tls(self.urls)
+        self._turns: dict[str, asyncio.Lock] = {}
 
     def device(self, url: str) -> DeviceClient:
         """Return a client for the agent that runs on the board at `url`."""
@@ -55,9 +59,17 @@ class ClusterClient:
 
     async def get(self, url: str, path: str) -> Response:
         """Send a GET request to one node. Raises ShoalError."""
-        return await self._exchange.send(
-            url, HttpRequest("GET", path), RESPONSE_TIMEOUT_MS, CONNECT_TIMEOUT_MS
-        )
+        send = partial(self._exchange.send, url, HttpRequest("GET", path), RESPONSE_TIMEOUT_MS)
+        if url not in self._turns:
+            response = await send(CONNECT_TIMEOUT_MS)
+            self._turns.setdefault(url, asyncio.Lock())
+            return response
+        # The node is there, but a small board or a port forwarder cannot take many new connections at once.
+        with ExitStack() as turn:
+            await self._turns[url].acquire()
+            turn.callback(self._turns[url].release)
+            turn.callback(asyncio.get_running_loop().call_later(TURN_S, turn.close).cancel)
+            return await send(RESPONSE_TIMEOUT_MS)
 
     async def report_backup(self, url: str, every_ms: int | None) -> None:
         """Tell one node that a backup is stored. Raises ShoalError."""
