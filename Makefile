@@ -110,6 +110,17 @@ bench-test: $(TEST) $(BENCH) native  ## Run every scenario of the benchmark once
 firmware-test: $(SLOW)  ## Build real images and test them in an emulator. .ci/packages lists what that needs.
 	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 $(ARGS)
 
+.PHONY: service-test
+service-test: $(TEST) build/service/debian  ## Follow the manual on Debian under systemd-nspawn; needs root, mmdebstrap, systemd-container and iproute2.
+	$(BIN)/python -m pip download --quiet --only-binary :all: --python-version 3.11 --dest build/service/wheels hatchling '.[host]'
+	unshare --mount --net $(BIN)/pytest tests/service --exitfirst --timeout=900 $(ARGS)
+
+build/service/debian:
+	@hash mmdebstrap systemd-nspawn ip || { echo "run first: apt install mmdebstrap systemd-container iproute2" >&2; exit 1; }
+	rm -rf $@.new && mkdir -p $(@D)
+	mmdebstrap --variant=apt --include=systemd,systemd-sysv,dbus,sudo,passwd,python3-venv,procps,mount,tzdata bookworm $@.new
+	mv $@.new $@
+
 .PHONY: buildroot-check
 buildroot-check:  ## Check buildroot/ with the tools of the Buildroot in BUILDROOT=../buildroot.
 	buildroot/check.sh "$(BUILDROOT)"

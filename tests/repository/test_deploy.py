@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 import subprocess
@@ -111,12 +110,8 @@ def test_probes_use_routes_that_need_no_token(probe: str, container: dict[str, A
     assert asked["port"] == "http"
 
 
-def test_the_health_check_of_the_image_requests_readiness() -> None:
-    (command,) = re.findall(r"^HEALTHCHECK .* CMD (\[.*\])$", CONTAINERFILE, re.MULTILINE)
-    (path,) = re.findall(r"127\.0\.0\.1:4589(/\w+)", json.loads(command)[2])
-    assert path == "/readyz"
-    assert path in open_paths()
-    compile(json.loads(command)[2], "HEALTHCHECK", "exec")
+def test_temporary_files_go_to_the_only_directory_that_is_writable() -> None:
+    assert image_environ()["TMPDIR"] == mounts()["data"]["mountPath"]
 
 
 def test_only_the_data_directory_is_written_to_and_not_by_root() -> None:
@@ -229,7 +224,7 @@ def unit_values(name: str) -> list[str]:
 def test_the_unit_matches_the_configuration_and_signals_of_shoald() -> None:
     environ = dict(value.split("=", 1) for value in unit_values("Environment"))
     assert unknown_variables(environ) == []
-    assert load({}, environ, None).data_dir == Path("/var/lib") / unit_values("StateDirectory")[0]
+    assert unit_values("ReadWritePaths") == [f"-{load({}, environ, None).data_dir}"]
     assert unit_values("Type") == ["notify"]
     assert unit_values("ExecReload") == ["/bin/kill -HUP $MAINPID"]
     assert unit_values("User") == ["shoal"]

@@ -58,6 +58,13 @@ _HEADER: Final = "# `shoal service install` replaces this file. Make your change
 _ACCOUNT: Final = f'u shoal - "shoal event store" {DATA_DIR}'
 _ANY_TO_LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - only compared
 _COMMAND_TIMEOUT_S: Final = 120
+_RELEASED_DIRECTIVES: Final = {
+    "StateDirectory=shoal",
+    "StateDirectoryMode=0700",
+    f"WorkingDirectory={DATA_DIR}",
+}
+"""What a copy of an earlier release's unit has in place of the directives that `_FOR_DATA_DIR` matches."""
+_FOR_DATA_DIR: Final = ("ExecStartPre=", "ReadWritePaths=", "RequiresMountsFor=", "WorkingDirectory=")
 
 
 class Step(NamedTuple):
@@ -145,7 +152,7 @@ def plan_install(system: System, installation: Installation, listen: str | None)
         steps.append(Step(f"create {file.parent}", partial(file.parent.mkdir, parents=True)))
     steps.append(system.command("systemd-sysusers", "--inline", _ACCOUNT))
     if not data_dir.is_dir():
-        if config.data_dir != DATA_DIR:  # A custom directory may be missing because its disk is not mounted.
+        if config.data_dir != DATA_DIR or data_dir.is_symlink():  # Its disk may not be mounted.
             raise Failure(
                 f"the data directory {data_dir} is missing: mount or create it, or correct {file}", USAGE
             )
@@ -212,7 +219,9 @@ def _refuse_foreign_unit(file: Path) -> None:
     """
     found, shipped = _read(file), _read(_SHIPPED_UNITS / file.name)
     directives = re.compile(r"(?m)^\s*([^#;\s].*)")
-    if not found.startswith(_HEADER) and directives.findall(found) != directives.findall(shipped):
+    current = {*directives.findall(shipped)}
+    released = {each for each in current if not each.startswith(_FOR_DATA_DIR)} | _RELEASED_DIRECTIVES
+    if not found.startswith(_HEADER) and {*directives.findall(found)} not in (current, released):
         raise Failure(
             f"{file} was written or changed by hand: move your settings to {SETTINGS} or to "
             f"`sudo systemctl edit {file.name}`, and remove the file",
@@ -269,8 +278,7 @@ def _ownership(system: System, directory: Directory) -> Step:
 def _make_data_dir(system: System, data_dir: Path) -> None:
     data_dir.parent.mkdir(parents=True, exist_ok=True)
     data_dir.mkdir(mode=0o700)
-    # The `chown` needs root and an existing `shoal` user. Without it, systemd sets the directory's owner when it starts
-    # the node (StateDirectory=).
+    # The `chown` needs root and an existing `shoal` user. Without it, the unit sets the owner at its start.
     if account := _account(system):
         os.chown(data_dir, *account)
 
@@ -369,7 +377,35 @@ def _write(file: Path, text: str, mode: int) -> None:
     write_durably(file, text.encode("utf-8", "surrogateescape"), mode=mode)
 
 
+def _reason_in_log(since_s: float) -> str:
+    """Return what the node has last said in the system's log, or nothing if that cannot be read."""
+    ask = partial(subprocess.run, capture_output=True, text=True, errors="replace", timeout=10, check=False)
+    try:
+        ask(["journalctl", "--sync"])
+        # The last words of a process may reach the log too late to be filed under its unit.
+        log = ask(
+            [
+                "journalctl",
+                "-q",
+                "-o",
+                "cat",
+                "-n",
+                "20",
+                "-t",
+                "shoald",
+                "-t",
+                "(shoald)",
+                f"--since=@{since_s:.6f}",
+            ]
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    lines = log.stdout.strip().splitlines() or [""]
+    return next((line for line in reversed(lines) if line.startswith("shoald: ")), lines[-1])
+
+
 def _run(command: list[str]) -> None:
+    began_s = time.time()
     try:
         done = subprocess.run(
             command, capture_output=True, text=True, errors="replace", timeout=_COMMAND_TIMEOUT_S, check=False
@@ -381,8 +417,13 @@ def _run(command: list[str]) -> None:
             UNAVAILABLE,
         ) from error
     if done.returncode:
-        log = " (see `sudo journalctl -e -u shoald -u shoal-agent`)" if "restart" in command else ""
+        reason, log = done.stderr.strip(), ""
+        if {"start", "restart"} & {*command}:
+            reason, log = (
+                _reason_in_log(began_s) or reason,
+                " (see `sudo journalctl -e -u shoald -u shoal-agent`)",
+            )
         raise Failure(
-            f"`{shlex.join(command)}` failed: {done.stderr.strip().rstrip('.')}. "
+            f"`{shlex.join(command)}` failed: {reason.rstrip('.')}. "
             f"Correct the cause{log}, and run this command again"
         )

@@ -44,7 +44,7 @@ class Account(NamedTuple):
 def directories_of(config: Config, state_dir: Path, root: Path) -> list[Directory]:
     """Return the directories of `config` outside `state_dir`, for the system below `root`. Raises Failure.
 
-    `state_dir` is the service's working directory, which systemd makes writable by itself.
+    `state_dir` is the service's working directory, which its unit makes writable.
     """
     stores = [config.data_dir, *(config.store(store.name).data_dir for store in config.stores)]
     marked = [*config.archives.values(), *filter(None, [config.backup_dir])]
@@ -56,6 +56,13 @@ def directories_of(config: Config, state_dir: Path, root: Path) -> list[Director
         real = "/" / resolved.relative_to(root) if resolved.is_relative_to(root) else path
         if re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", f"{path}{real}"):
             raise Failure(f"systemd cannot use the path {str(real)!r}: rename the directory", USAGE)
+        # Only root can make this link, so its target counts as named by root.
+        if (
+            path == state_dir
+            and here.is_symlink()
+            and os.path.normpath(here.parent / here.readlink()) == str(resolved)
+        ):
+            path, here = real, resolved
         if not real.is_relative_to(state_dir):
             found.append(Directory(path, real, here, is_archive))
     return found

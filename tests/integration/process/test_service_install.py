@@ -181,6 +181,9 @@ def test_a_failed_start_is_reported_and_the_token_is_not_lost(root: Path, calls:
     assert (result.exit_code, len(tokens_in(result.stdout))) == (1, 1)
     assert re.search("Job failed.*journalctl", result.stderr)
     assert "is running" not in result.stdout
+    put(log := root.parent / "bin/journalctl", "#!/bin/sh\necho 'shoald: cannot listen'; echo stopped\n")
+    log.chmod(0o755)
+    assert "shoald: cannot listen" in run("service", "install", "--root", str(root)).stderr
 
 
 def test_the_revoked_token_of_the_agent_is_replaced_and_its_settings_are_kept(
@@ -322,7 +325,30 @@ def test_the_commands_of_the_units_record_the_board_and_a_sensor(root: Path) -> 
 
 
 def directives(root: Path, name: str) -> list[str]:
-    return re.findall(rf"(?m)^{name}=(.*)", (root / UNITS / NODE).read_text())
+    """The values of a directive, without those for the usual data directory."""
+    return re.findall(rf"(?m)^{name}=(?!-?/var/lib/shoal$)(.*)", (root / UNITS / NODE).read_text())
+
+
+def test_the_data_directory_may_be_a_link_once_its_disk_is_there(root: Path, calls: Path) -> None:
+    (root / DATA).parent.mkdir(parents=True)
+    (root / DATA).symlink_to("../../mnt/disk")
+    assert "mount or create it" in refusal(root, "install")
+    (root / "mnt/disk").mkdir(parents=True)
+    assert f"give the user shoal the empty directory {root}/mnt/disk" in succeed(root, "install")
+    assert (directives(root, "RequiresMountsFor"), directives(root, "StateDirectory")) == (
+        ['"/mnt/disk"'],
+        [],
+    )
+
+
+def test_a_copy_of_the_unit_of_an_earlier_release_is_replaced(root: Path, calls: Path) -> None:
+    unit = re.sub(
+        r"(?m)^(?!Environment).*=.*/var/lib.*\n", "", (ROOT / "host_tools/deploy" / NODE).read_text()
+    )
+    former = "[Service]\nStateDirectory=shoal\nStateDirectoryMode=0700\nWorkingDirectory=/var/lib/shoal"
+    put(root / UNITS / NODE, unit.replace("[Service]", former))
+    succeed(root, "install")
+    assert not directives(root, "StateDirectory")
 
 
 def test_a_repeat_grants_the_archives_and_stores_that_were_added(root: Path, calls: Path) -> None:
@@ -350,7 +376,7 @@ def test_systemd_reads_awkward_paths_as_they_are_meant(root: Path) -> None:
     verify = ("systemd-analyze", "verify", "--man=no", root / UNITS / NODE)
     environ = os.environ | {"SYSTEMD_LOG_LEVEL": "debug"}
     dump = subprocess.run(verify, capture_output=True, check=True, text=True, env=environ).stdout
-    assert f"ReadWritePaths: -{paths[0]} -{paths[1]}\n" in dump
+    assert f"ReadWritePaths: -/var/lib/shoal -{paths[0]} -{paths[1]}\n" in dump
     assert f"BindPaths: -{paths[1]}:{paths[1]}" in dump
     assert "ProtectHome: tmpfs" in dump
 

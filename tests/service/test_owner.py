@@ -1,0 +1,115 @@
+"""An owner follows the manual under a real systemd. Each test continues where the one before it has ended."""
+
+import re
+import shutil
+import threading
+from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from itertools import count
+
+import pytest
+
+from tests.service.guests import HOST, Guest, commands, make_network
+from tests.support.processes.emulated_board import until
+
+TUTORIAL = "start/raspberry-pi.md"
+SENSOR = """
+    sudo mount -t tmpfs tmpfs /sys/bus; sudo mkdir -p /sys/bus/w1/devices/28-01; sudo chmod -R a+rX /sys/bus
+    printf 'c8 01 4b 46 7f ff 08 10 3f : crc=3f YES\\nt=28500\\n' | sudo tee /sys/bus/w1/devices/28-01/w1_slave
+"""
+
+
+@pytest.fixture(scope="module")
+def boot():
+    make_network()
+    numbers = count(1)
+    with ExitStack() as stack:
+
+        def booted(name):
+            guest = Guest(name, next(numbers))
+            stack.callback(shutil.rmtree, guest.root)
+            stack.callback(guest.pull_the_plug)
+            guest.boot()
+            return guest
+
+        yield booted
+
+
+@pytest.fixture(scope="module")
+def pi(boot):
+    return boot("board-1")
+
+
+@pytest.fixture(scope="module")
+def token(pi):
+    (installation,) = commands(TUTORIAL, "1.")
+    return re.search(r"shoal_[0-9a-f]{64}", pi.run(installation))[0]
+
+
+@pytest.fixture
+def shoal(pi, token):
+    return lambda arguments, on=pi: on.run(f"SHOAL_TOKEN={token} shoal {arguments}")
+
+
+@pytest.fixture
+def phone(boot):
+    received = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            received.append(self.rfile.read(int(self.headers["Content-Length"])).decode())
+            self.send_response(204)
+            self.end_headers()
+
+    with HTTPServer((HOST, 80), Handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        yield received
+        server.shutdown()
+
+
+def test_a_sensor_raises_an_alarm_after_a_restart(pi, token, shoal, phone):
+    pi.run("sudo ln -s /bin/true /usr/bin/raspi-config")
+    pi.restart_by(*commands(TUTORIAL, "2."))
+    pi.run(SENSOR)
+    pi.run(*commands(TUTORIAL, "3."))
+    until(lambda: "ds18b20-01" in shoal("streams"))
+    pi.run(commands(TUTORIAL, "4.")[0].replace("https://ntfy.sh", f"http://{HOST}"), f"{token}\n")
+    until(lambda: "28.5, above 28" in str(phone))
+
+
+def test_the_backup_on_the_stick_is_restored(pi, shoal):
+    shoal("append diary before_the_backup '{}'")
+    # A container has no block devices, so a directory stands in for the stick.
+    pi.run("sudo install -d -o shoal /srv/stick")
+    pi.run(re.sub(r"UUID=\S+ (\S+) auto [^\"]+", r"/srv/stick \1 none bind", *commands(TUTORIAL, "5.")))
+    until(lambda: pi.succeeds("sudo shoal verify /mnt/backup"))
+    pi.run("sudo cp -a /mnt/backup /srv/copy")
+    shoal("append diary after_the_backup '{}'")
+    pi.run("sudo shoal restore /srv/copy --service", "y\n")
+    assert re.findall(r"\w+_the_backup", shoal("read diary")) == ["before_the_backup"]
+    assert "warm" in shoal("alarm list")
+
+
+def test_the_data_moves_to_another_disk_and_outlasts_a_reboot(pi, shoal):
+    pi.run(
+        "sudo systemctl stop shoald; sudo mv /var/lib/shoal /srv/disk; sudo ln -s /srv/disk /var/lib/shoal"
+    )
+    pi.run("sudo systemctl start shoald; sudo shoal service install")
+    pi.restart_by("sudo reboot")
+    pi.run("systemctl is-active shoald; systemctl is-active shoal-agent")
+    assert "before_the_backup" in shoal("read diary")
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ("SHOAL_LISTEN=0.0.0.0:80", "cannot listen on 0.0.0.0:80"),
+        ("SHOAL_HTTP_TLS_CERT=/etc/shadow\nSHOAL_HTTP_TLS_KEY=/etc/shadow", "Permission denied"),
+    ],
+    ids=["port", "certificate"],
+)
+def test_a_node_that_cannot_start_says_why(pi, token, settings, reason):
+    pi.run("sudo cp /etc/shoal/shoald.env /srv; sudo tee -a /etc/shoal/shoald.env", f"{settings}\n")
+    said = pi.run("sudo shoal service install", fails=True)
+    pi.run("sudo cp /srv/shoald.env /etc/shoal; sudo shoal service install")
+    assert reason in said
