@@ -115,3 +115,45 @@ def test_the_keyboard_reaches_a_view_and_returns_from_a_dialog(page, visit) -> N
     expect(page.get_by_role("dialog").get_by_label("Stream")).to_be_focused()
     page.keyboard.press("Escape")
     expect(page.get_by_role("button", name="Append an event")).to_be_focused()
+
+
+def test_an_admin_makes_a_token_that_a_tablet_remembers_until_it_is_revoked(
+    own_node, page, expected_errors
+) -> None:
+    def remember(tab, token: str) -> None:
+        tab.goto(own_node.url)
+        fill(tab, {"Token": token})
+        tab.get_by_label("Remember").check()
+        press(tab, "Sign in")
+
+    def revoke(row: int) -> None:
+        page.get_by_role("button", name="Revoke").nth(row).click()
+        page.get_by_role("dialog").get_by_role("button", name="Revoke").click()
+
+    expected_errors.extend(("400", "401"))
+    admin = TokenFile(own_node.data_dir).add("admin", name="laptop")
+    until_token_required(page, own_node)
+    remember(page, admin)
+    expect(page.get_by_role("alert")).to_contain_text("Only a token with the role read")
+    assert admin not in str(page.context.storage_state())
+    page.get_by_label("Remember").uncheck()
+    press(page, "Sign in")
+    follow(page, "Tokens")
+    press(page, "Create a token")
+    fill(page, {"Name": "<b>tablet</b>"})
+    page.get_by_role("button", name="Create", exact=True).click()
+    reader = page.get_by_label("New token").input_value()
+    expect(page.get_by_role("row").filter(has_text="<b>tablet</b>")).to_contain_text("laptop")
+    check_view(page, "tokens")
+    with page.context.new_page() as tab:
+        remember(tab, reader)
+        expect(tab.get_by_text("Role: read")).to_be_visible()
+    tablet = page.context.new_page()
+    tablet.goto(own_node.url)
+    expect(tablet.get_by_text("Role: read")).to_be_visible()
+    expect(tablet.get_by_role("link", name="Tokens")).to_have_count(0)
+    revoke(1)
+    expect(tablet.get_by_text("no longer accepts this session")).to_be_visible()
+    assert reader not in str(page.context.storage_state())
+    revoke(0)
+    expect(page.get_by_role("alert")).to_contain_text("last admin")

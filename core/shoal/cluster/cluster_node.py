@@ -306,6 +306,11 @@ class ClusterNode(Others):
                 return
             await self._moved.wait()
 
+    @property
+    def tokens(self) -> TokenSync:
+        """The access tokens that the nodes share."""
+        return self._tokens
+
     def may_lack_tokens(self) -> bool:
         """Return whether this node is receiving a history that may have tokens which its `tokens.json` still lacks."""
         is_behind = self.node.shared_tokens.index > self._tokens.index

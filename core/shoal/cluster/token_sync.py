@@ -15,8 +15,9 @@ from typing import Final
 
 import msgspec
 
-from shoal.errors import ShoalError, Timeout, TooBusy
+from shoal.errors import NoLeader, OutcomeUnknown, ShoalError, Timeout, TooBusy
 from shoal.model.machine.commands import ChangeTokens
+from shoal.model.machine.feature_levels import TOKEN_CREATORS
 from shoal.model.machine.shared_tokens import SHARED_SINCE, SharedTokens, fitting, merge
 from shoal.node.node import Node
 from shoal.raft.log import Configuration
@@ -67,6 +68,9 @@ class TokenSync:
         self._others: dict[str, TokensAt] = {}
         self._sent: dict[str, TokensAt] = {}
         self._woken = asyncio.Event()
+        self._written = asyncio.Event()
+        self._in_doubt = False
+        """Whether a client's change has failed in a way that may still let it be committed."""
         self._last_error = ""
         self.is_current = False
         """Whether `tokens.json` has caught up with the replicated log. Set it to False to make `run` catch up again."""
@@ -79,6 +83,64 @@ class TokenSync:
     def index(self) -> int:
         """The index of the last log entry that `tokens.json` reflects."""
         return 0 if self._record is None else self._record.index
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the feature level lets the nodes share their tokens."""
+        return self._committed().feature_level >= SHARED_SINCE
+
+    # -- changes by clients ----------------------------------------------------------------------
+
+    async def commit(self, decide: Callable[[Sequence[Token]], ChangeTokens]) -> int:
+        """Commit the change that `decide` makes of the latest tokens. Return its index once `tokens.json` has it.
+
+        Call it on the leader, for one change at a time, so that no decision misses another. Raises ShoalError.
+        """
+        term = self._node.leadership.term
+        if self._in_doubt:
+            await self._submit_in(term, ChangeTokens([], []))
+        try:
+            await self._catch_up()
+            await self._until_written()
+        except TimeoutError as error:
+            raise Timeout(
+                f"the node cannot bring its tokens up to date: {self._last_error or 'try again'}"
+            ) from error
+        await self._submit_in(term, decide(await asyncio.to_thread(self._file.tokens)))
+        try:
+            await self._node.hold()
+            return await self._until_written()
+        except (TimeoutError, ShoalError) as error:
+            raise OutcomeUnknown(f"the change is agreed, but not in force yet. {self._last_error}") from error
+
+    async def _submit_in(self, term: int, command: ChangeTokens) -> None:
+        """Commit a command while this node leads in `term`. Another leader may have made other changes."""
+        node = self._node
+        if not node.leads or node.leadership.term != term:
+            raise NoLeader("the leader has changed: try again")
+        result = node.sequencer.submit(command, len(msgspec.msgpack.encode(command)))
+
+        def withdraw() -> None:
+            # The sequencer does not pass a finished command on to the next leader.
+            if not result.done() and (not node.leads or node.leadership.term != term):
+                result.set_exception(OutcomeUnknown("the leader changed before the change was confirmed"))
+
+        self._in_doubt = True
+        node.leadership.on_change.append(withdraw)
+        try:
+            await result
+        finally:
+            node.leadership.on_change.remove(withdraw)
+        self._in_doubt = False
+
+    async def _until_written(self) -> int:
+        index = self._node.shared_tokens.index
+        self._woken.set()
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+            while self.index < index:
+                self._written.clear()
+                await self._written.wait()
+        return index
 
     # -- messages --------------------------------------------------------------------------------
 
@@ -152,6 +214,7 @@ class TokenSync:
     async def _share(self, step: Callable[[Sequence[Token] | None, TokenRecord], Shared]) -> Shared:
         found = await asyncio.to_thread(self._file.share, step)
         self._record, self.is_current = found.record, True
+        self._written.set()
         return found
 
     @property
@@ -179,6 +242,10 @@ class TokenSync:
     async def _propose(self, found: Shared, shared: SharedTokens) -> None:
         """Propose the changes made in this node's local token file to the cluster. Raises ShoalError."""
         made = fitting(shared.tokens, found.made)
+        if (
+            self._committed().feature_level < TOKEN_CREATORS
+        ):  # a restore or a new member may have brought creators
+            made = [msgspec.structs.replace(token, created_by=msgspec.UNSET) for token in made]
         if made or found.revoked:
             await self._submit(ChangeTokens(made, list(found.revoked)))
         if len(made) < len(found.made):

@@ -316,6 +316,11 @@ class JetStreamNode(Others):
 
     # -- tokens ----------------------------------------------------------------------------------
 
+    @property
+    def tokens(self) -> TokenSync:
+        """The access tokens that the nodes share."""
+        return self._tokens
+
     async def _share_tokens(self) -> None:
         await _until(lambda: self._can_read_tokens() and bool(self.node.stores), None)
         # A cluster restored from an old backup may be at a feature level that cannot replicate access tokens. Raise the

@@ -38,6 +38,8 @@ class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A stored token, which has a hash in place of the token's text.
 
     `streams` are wildcards on stream ids (`*` for any text, `?` for one character). An empty tuple allows every stream.
+    `created_by` is the id of the token that created this one over the network. It must stay unset below feature level
+    5, because earlier releases refuse the field.
     """
 
     id: str
@@ -46,6 +48,7 @@ class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str = ""
     streams: tuple[str, ...] = ()
     created_us: int = 0
+    created_by: str | msgspec.UnsetType = msgspec.UNSET
 
     def grants(self, role: Role) -> bool:
         """Return whether this token's role includes `role`."""
@@ -162,6 +165,11 @@ class TokenFile:
                     unsettled = tuple(each for each in record.seen if each in record.unshared)
                     save_record(self.path.parent, msgspec.structs.replace(record, seen=unsettled))
                 self._write([])
+
+    def keep_only(self, token: Token) -> None:
+        """Durably revoke all other tokens, even if the file is damaged. Raises ConfigError."""
+        with self._locked():
+            self._write([token])
 
     def remove(self, token_id: str) -> Token:
         """Durably revoke a token. Raises NotFound, ConfigError."""

@@ -291,6 +291,7 @@ class Shoald:
         context.authenticator.why_unavailable = mode.why_tokens_unavailable
         context.log_findings = mode.findings
         context.authenticator.may_lack_tokens = mode.may_lack_tokens
+        context.tokens.sharing = cluster.tokens
         context.leader_proxy = LeaderProxy(cluster, mode.sessions)
         self._stack.push_async_callback(mode.sessions.close)
         forwarded = Connections(

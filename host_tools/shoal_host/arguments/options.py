@@ -80,7 +80,7 @@ def examples(*commands: str) -> str:
     return f"\b\n{title}\n" + "".join(f"  {command}\n" for command in commands)
 
 
-def _addresses(ctx: click.Context, param: click.Parameter, urls: tuple[str, ...]) -> tuple[str, ...]:
+def check_urls(ctx: click.Context, param: click.Parameter | None, urls: tuple[str, ...]) -> tuple[str, ...]:
     """Reject a --url value that contains a comma or lacks a scheme. `shoal.connect` checks everything else."""
     for url in urls:
         if "," in url:
@@ -124,7 +124,7 @@ _TARGET_OPTIONS: Final = (
         show_envvar=True,
         show_default=True,
         metavar="URL",
-        callback=_addresses,
+        callback=check_urls,
         help="Address of a node. Repeat it to name several; in SHOAL_URL, separate them with spaces.",
     ),
     *_ACCESS_OPTIONS,

@@ -41,13 +41,20 @@ class Tokens(Protocol):
 class Access:
     """The streams that a request may use: those that match one of `patterns`, or all streams if `patterns` is empty."""
 
-    __slots__ = ("forwarded", "patterns", "token")
+    __slots__ = ("forwarded", "patterns", "token", "token_id")
 
     def __init__(
-        self, patterns: tuple[str, ...] = (), token: Token | None = None, *, forwarded: bool = False
+        self,
+        patterns: tuple[str, ...] = (),
+        token: Token | None = None,
+        *,
+        forwarded: bool = False,
+        token_id: str = "",
     ) -> None:
         self.patterns = patterns
         self.token = token
+        self.token_id = token_id if token is None else token.id
+        """The id of the client's token, also in a forwarded request, or "" if there is none."""
         self.forwarded = forwarded
         """Whether another member forwarded the request. That member checked the token and watches for revocation."""
 
@@ -279,11 +286,12 @@ def _predicates(patterns: tuple[str, ...]) -> tuple[Callable[[str], bool], ...]:
 
 class _ForwardedAccess(msgspec.Struct, frozen=True, array_like=True):
     patterns: tuple[str, ...]
+    token_id: str = ""  # earlier releases ignore it
 
 
 def encode_access(access: Access) -> str:
-    """Encode the stream patterns of `access` as the value of the `Shoal-Access` header."""
-    return base64.b64encode(msgspec.json.encode(_ForwardedAccess(access.patterns))).decode()
+    """Encode the stream patterns and the token id of `access` as the value of the `Shoal-Access` header."""
+    return base64.b64encode(msgspec.json.encode(_ForwardedAccess(access.patterns, access.token_id))).decode()
 
 
 def decode_access(text: str) -> Access:
@@ -294,4 +302,4 @@ def decode_access(text: str) -> Access:
         raise InvalidRequest(
             f"the {ACCESS} header of a forwarded request is not valid", pointer=ACCESS
         ) from error
-    return Access(sent.patterns, forwarded=True)
+    return Access(sent.patterns, forwarded=True, token_id=sent.token_id)

@@ -23,6 +23,7 @@ from shoal.http.protocol.bodies import BodyReader, decode
 from shoal.http.protocol.browser_guard import BrowserGuard
 from shoal.http.protocol.budget import MemoryBudget, Share
 from shoal.http.protocol.routing import Route
+from shoal.http.protocol.token_changes import TokenChanges
 from shoal.model.backup_rounds import Changes, Cursor
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.event_json import LazyValue
@@ -32,6 +33,7 @@ from shoal.observe.metrics import HANDLER_ID, Metric, Metrics, merged
 from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WearMeter
 from shoal.security.certificate_summary import CertificateSummary, Use, summarize
+from shoal.security.tokens import TokenFile
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.local import LocalStore
 from shoal.types import JSON, Limits, Moment
@@ -291,6 +293,7 @@ class Context:
         self.config = config
         self.limits: Limits = config.limits
         self.authenticator = authenticator
+        self.tokens = TokenChanges(TokenFile(config.data_dir))
         self.browsers = BrowserGuard(config.http.allowed_hosts, config.http.allowed_origins)
         self.ids = EventIds(now_ms=now_ms)
         self.now_ms = now_ms

@@ -65,6 +65,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "An alarm can fire for the problems that a node finds (`shoal alarm set NAME problem`).",
         "Roll-ups keep `time_mean`, and recognise a counter's false readings at the ends of their intervals.",
         "Overrides can take readings out of series (`valid`, `ignore`), and join two streams (`continues`).",
+        "A token that is created over the network records which token created it.",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -141,6 +142,9 @@ TIMED_ROLL_UPS: Final = 5
 
 MENDING: Final = 5
 """From this level on, overrides can have `valid`, `ignore` and `continues`, and descriptions `continues`."""
+
+TOKEN_CREATORS: Final = 5
+"""From this level on, a token can have `created_by`."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

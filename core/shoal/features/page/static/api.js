@@ -2,10 +2,12 @@
 
 const ROLES = ["read", "append", "admin"];
 const TIMEOUT_MS = 60_000;
+/** The key of a token that outlasts its tab. Behind a proxy, several nodes may share an origin. */
+export const REMEMBERED = `token ${location.pathname}`;
 
 /** `access` and `info` are the responses of /v1/access and /v1/info. `view` is aborted when the view changes. */
 export const session = {
-	token: sessionStorage.getItem("token"),
+	token: sessionStorage.getItem("token") ?? localStorage.getItem(REMEMBERED),
 	store: null,
 	access: null,
 	info: null,
@@ -77,9 +79,14 @@ function keepDigits(_key, value, context) {
 	return rounded ? JSON.rawJSON(context.source) : value;
 }
 
+export function forgetToken() {
+	sessionStorage.removeItem("token");
+	if (localStorage.getItem(REMEMBERED) === session.token) localStorage.removeItem(REMEMBERED);
+}
+
 /** Forget the token and everything that was read with it. The sign-in form shows `reason`. */
 export function signOut(reason = "") {
-	sessionStorage.removeItem("token");
+	forgetToken();
 	sessionStorage.setItem("signed-out", reason);
 	location.reload();
 }

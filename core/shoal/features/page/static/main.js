@@ -8,7 +8,7 @@ import { pause } from "./polling.js";
 import { watchStatus } from "./status.js";
 import "./views/now.js"; // usually the first view
 import { signIn } from "./views/sign-in.js";
-import { button, heading, hint, problem, stack } from "./widgets.js";
+import { button, heading, hint, link, problem, stack } from "./widgets.js";
 
 const RETRY_MS = 2000;
 
@@ -25,6 +25,7 @@ const SECTIONS = {
 	connectors: ["connectors"],
 	retention: ["retention"],
 	board: ["board"],
+	tokens: ["tokens"],
 };
 
 const main = document.querySelector("main");
@@ -72,6 +73,8 @@ function showHeader() {
 	const { stores, node } = session.info;
 	const onchange = ({ target }) => location.assign(queryString({ store: target.value }));
 	document.querySelector("header nav").hidden = false;
+	if (session.token && hasGlobalRole("admin"))
+		document.querySelector("header nav").append(link("tokens", {}, "Tokens"));
 	patch(document.querySelector("#node"), node.node_id);
 	const controls = document.querySelector("#session");
 	if (stores.length > 1)

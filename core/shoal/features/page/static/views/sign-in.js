@@ -1,8 +1,8 @@
 // Asks for a token if the node needs one.
 
-import { get, session } from "../api.js";
+import { forgetToken, get, REMEMBERED, session } from "../api.js";
 import { h } from "../dom.js";
-import { field, form } from "../forms.js";
+import { checkbox, field, form } from "../forms.js";
 import { heading, hint, warning } from "../widgets.js";
 
 /** Return the response of /v1/access, after asking for a valid token if necessary. */
@@ -12,6 +12,7 @@ export async function signIn(parent) {
 			return await get("v1/access");
 		} catch (error) {
 			if (error.fields?.code !== "unauthorized") throw error;
+			forgetToken();
 		}
 	}
 	return new Promise((resolve) => {
@@ -21,11 +22,15 @@ export async function signIn(parent) {
 }
 
 function tokenForm(accepted) {
-	async function submit({ token }) {
+	async function submit({ token, remember }) {
 		if (!/^[!-~]+$/.test(token.trim()))
 			throw new Error("That is not a token. Copy it again, without the text around it.");
 		session.token = token.trim();
-		accepted(await get("v1/access"));
+		const access = await get("v1/access");
+		if (remember && access.role !== "read")
+			throw new Error("Only a token with the role read can be remembered. Enter such a token, or clear the box.");
+		if (remember) localStorage.setItem(REMEMBERED, session.token);
+		accepted(access);
 		sessionStorage.setItem("token", session.token);
 		sessionStorage.removeItem("signed-out");
 	}
@@ -36,17 +41,20 @@ function tokenForm(accepted) {
 		heading("Sign in"),
 		reason && warning(reason),
 		form(
-			field("Token", "token", {
-				type: "password",
-				required: true,
-				autocomplete: "current-password",
-				help: "It is kept until you close this tab.",
-			}),
+			[
+				field("Token", "token", {
+					type: "password",
+					required: true,
+					autocomplete: "current-password",
+					help: "It is kept until you close this tab.",
+				}),
+				checkbox("Remember on this device (role read only)", "remember", false),
+			],
 			"Sign in",
 			submit,
 		),
 		hint(
-			"For a flashed card, it is in the file that `shoal flash` named. Otherwise make one on the board with `shoal tokens create --role read`.",
+			"For a flashed card, it is in the file that `shoal flash` named. An admin can make more on this page, or with `shoal tokens create --role read`.",
 		),
 	);
 }

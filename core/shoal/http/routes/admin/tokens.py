@@ -1,0 +1,139 @@
+"""Routes that list, create and revoke access tokens."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+from msgspec.structs import asdict, replace
+
+from shoal.errors import Forbidden, InvalidRequest, NotFound
+from shoal.http.protocol.auth import FRESH_S, NEW_S, Access
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Body, Response, RouteTable
+from shoal.model.machine.commands import ChangeTokens
+from shoal.model.machine.feature_levels import TOKEN_CREATORS, require_level
+from shoal.model.machine.shared_tokens import SHARED_SINCE, TOKENS_BYTES_MAX, fitting
+from shoal.security.token_rules import CreatedToken, RevokedToken, TokenList, made_by, revocable, shown
+from shoal.security.tokens import Role, Token, make_token
+
+_log: Final = logging.getLogger(__name__)
+
+
+class NewToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A token to create. If there are patterns in `streams`, it is limited to the streams that match one."""
+
+    role: Role
+    name: Annotated[str, Meta(max_length=256)] = ""
+    streams: Annotated[list[Annotated[str, Meta(min_length=1, max_length=1024)]], Meta(max_length=64)] = []
+
+
+class ChangeQuery(msgspec.Struct, frozen=True):
+    """The query of a change of the tokens."""
+
+    wait_ms: Annotated[
+        int, Meta(ge=0, le=60_000, description="How long to wait for the change to reach all nodes.")
+    ] = 5000
+
+
+ROUTES: Final = RouteTable(of_store=False, all_streams=True)
+
+
+@ROUTES.add("GET", "/v1/tokens", "admin", "List the access tokens", Response("The tokens", TokenList))
+async def list_tokens(call: Call, query: NoQuery) -> web.StreamResponse:
+    """List the tokens that this node accepts, without their secrets. A node without tokens refuses this."""
+    _caller(call)
+    tokens = await asyncio.to_thread(call.context.tokens.file.tokens)
+    return call.respond(TokenList([shown(token) for token in tokens]))
+
+
+@ROUTES.add(
+    "POST",
+    "/v1/tokens",
+    "admin",
+    "Create an access token",
+    {201: Response("The new token", CreatedToken)},
+    Body(NewToken),
+)
+async def create_token(call: Call, query: ChangeQuery) -> web.StreamResponse:
+    """Create a token. A node without tokens refuses this, and a cluster needs a quorum."""
+    caller, context = _caller(call), call.context
+    if (response := await _from_leader(call)) is not None:
+        return response
+    sent = await call.decoded(NewToken)
+    text, token = make_token(
+        sent.role, name=sent.name, streams=sent.streams, created_us=context.now_ms() * 1000
+    )
+    if context.node.feature_level.status().confirmed >= TOKEN_CREATORS:
+        token = replace(token, created_by=caller)
+
+    def decide(tokens: Sequence[Token]) -> ChangeTokens:
+        if not fitting(tokens, [token]):
+            raise InvalidRequest(
+                f"the tokens are limited to {TOKENS_BYTES_MAX // 1024} KiB in total: revoke some that are not needed"
+            )
+        return ChangeTokens([token], [])
+
+    waits_for = await context.tokens.make(caller, decide, query.wait_ms)
+    _log.info("token %s has created token %s, with the role %s", caller, token.id, token.role)
+    await asyncio.sleep(NEW_S)  # after that, no node's cache hides the token
+    created = CreatedToken(**asdict(shown(token)), token=text, waits_for=waits_for)
+    return call.respond(created, status=201, headers={"Cache-Control": "no-store"})
+
+
+@ROUTES.add(
+    "DELETE",
+    "/v1/tokens/{token_id}",
+    "admin",
+    "Revoke an access token",
+    Response("The revoked token", RevokedToken),
+    problems=(NotFound,),
+    id_schemas={"token_id": {"type": "string", "minLength": 1}},
+)
+async def revoke_token(call: Call, query: ChangeQuery) -> web.StreamResponse:
+    """Revoke a token permanently, unless it is the last admin for all streams, not counting those of agents."""
+    caller, token_id = _caller(call), call.ids["token_id"]
+    if (response := await _from_leader(call)) is not None:
+        return response
+    before: list[Token] = []
+
+    def decide(tokens: Sequence[Token]) -> ChangeTokens:
+        before.extend(tokens)
+        return ChangeTokens([], [revocable(tokens, token_id).id])
+
+    waits_for = await call.context.tokens.make(caller, decide, query.wait_ms)
+    _log.info("token %s has revoked token %s", caller, token_id)
+    await asyncio.sleep(FRESH_S)  # after that, no node's cache has the token
+    token = shown(revocable(before, token_id))
+    return call.respond(RevokedToken(**asdict(token), made=made_by(before, token_id), waits_for=waits_for))
+
+
+def _caller(call: Call) -> str:
+    """Return the id of the client's token. Otherwise any program on an open node could lock all others out."""
+    if not call.access.token_id:
+        raise Forbidden(
+            "the node has no tokens yet: create the first on its machine, "
+            "with `shoal tokens create --role admin --data-dir DIRECTORY`"
+        )
+    return call.access.token_id
+
+
+async def _from_leader(call: Call) -> web.StreamResponse | None:
+    """Return the leader's response, or None if this node is to make the change."""
+    context = call.context
+    if context.leader_proxy is None:
+        return None
+    if context.node.leads or call.access.forwarded:
+        if len(context.cluster.view()["members"]) > 1:
+            level = context.node.feature_level.status().confirmed
+            require_level(level, SHARED_SINCE, "changing a cluster's tokens over the network")
+        return None
+    # The leader checks the token again. If this node watched it, an admin who revokes it would get no response.
+    call.access = Access(token_id=call.access.token_id)
+    return await context.leader_proxy.forward(call)

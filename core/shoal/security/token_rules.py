@@ -1,0 +1,84 @@
+"""What the HTTP API shows of access tokens, and which of them it may revoke."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from shoal.errors import InvalidRequest, NotFound
+from shoal.security.tokens import Role, Token
+
+_AGENT_NAMES: Final = ("board agent", "shoal up")
+_AGENT_PREFIXES: Final = ("agent on ", "shoal up, ")
+"""Only their names mark the tokens that a service, a card and `shoal up` make for themselves."""
+
+
+class ShownToken(msgspec.Struct, frozen=True):
+    """An access token without its secret. Empty `streams` allow every stream.
+
+    `created_by` is the id of the token that created it over the network, from feature level 5.
+    """
+
+    id: str
+    role: Role
+    name: str
+    streams: tuple[str, ...]
+    created_us: int
+    created_by: str | None
+
+
+class TokenList(msgspec.Struct, frozen=True):
+    """The tokens that a node accepts."""
+
+    tokens: list[ShownToken]
+
+
+class CreatedToken(ShownToken, frozen=True):
+    """`token` is the secret, which is shown only once. The nodes in `waits_for` do not accept it yet."""
+
+    token: str
+    waits_for: tuple[str, ...]
+
+
+class RevokedToken(ShownToken, frozen=True):
+    """`made` lists the tokens that it created, which stay valid. The nodes in `waits_for` may still accept it."""
+
+    made: list[ShownToken]
+    waits_for: tuple[str, ...]
+
+
+def shown(token: Token) -> ShownToken:
+    """Return what may be shown of a token."""
+    return ShownToken(
+        token.id, token.role, token.name, token.streams, token.created_us, token.created_by or None
+    )
+
+
+def made_by(tokens: Sequence[Token], token_id: str) -> list[ShownToken]:
+    """Return the tokens that the token with this id has created."""
+    return [shown(token) for token in tokens if token.created_by == token_id]
+
+
+def revocable(tokens: Sequence[Token], token_id: str) -> Token:
+    """Return the token with this id, unless its loss would lock the owner out. Raises NotFound, InvalidRequest."""
+    token = next((each for each in tokens if each.id == token_id), None)
+    if token is None:
+        raise NotFound(f"no token has the id {token_id!r:.20}: see `shoal tokens list`", token=token_id[:12])
+    others = (each for each in tokens if each.id != token_id and not _is_of_agent(each))
+    if _manages_tokens(token) and not any(map(_manages_tokens, others)):
+        raise InvalidRequest(
+            "the last admin token for all streams, not counting those of agents, cannot be revoked over the network: "
+            "first create another with `shoal tokens create --role admin`",
+            pointer="token_id",
+        )
+    return token
+
+
+def _manages_tokens(token: Token) -> bool:
+    return token.role == "admin" and not token.streams
+
+
+def _is_of_agent(token: Token) -> bool:
+    return token.name in _AGENT_NAMES or token.name.startswith(_AGENT_PREFIXES)

@@ -1,0 +1,73 @@
+"""Lists, creates and revokes access tokens over the network. Every function may raise ShoalError."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final, TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+from shoal.client.http_messages import HttpRequest
+from shoal.errors import InternalError, NotFound, Unavailable
+from shoal.security.token_rules import CreatedToken, RevokedToken, ShownToken, TokenList
+from shoal.security.tokens import Role
+from shoal_host.admin.cluster_client import CHANGE_TIMEOUT_MS, ClusterClient, with_cluster
+from shoal_host.arguments.options import Target
+from shoal_host.terminal.output import note
+
+T = TypeVar("T")
+
+_PATH: Final = "/v1/tokens"
+
+
+def list_tokens(target: Target) -> list[ShownToken]:
+    """Return the tokens of the first node that responds."""
+    return _send(target, HttpRequest("GET", _PATH), TokenList).tokens
+
+
+def create_token(
+    target: Target, role: Role, name: str, streams: Sequence[str], patience_s: float
+) -> CreatedToken:
+    """Create a token."""
+    body = msgspec.json.encode({"role": role, "name": name, "streams": streams})
+    return _send(target, HttpRequest("POST", _PATH, _wait(patience_s), body), CreatedToken)
+
+
+def revoke_token(target: Target, token_id: str, patience_s: float) -> RevokedToken:
+    """Revoke a token."""
+    return _send(
+        target, HttpRequest("DELETE", f"{_PATH}/{quote(token_id, safe='')}", _wait(patience_s)), RevokedToken
+    )
+
+
+def _wait(patience_s: float) -> dict[str, str]:
+    return {"wait_ms": str(round(min(CHANGE_TIMEOUT_MS / 2, patience_s * 1000)))}
+
+
+def _send(target: Target, request: HttpRequest, shape: type[T]) -> T:
+    async def send(client: ClusterClient) -> bytes:
+        progress = asyncio.get_running_loop().call_later(2, note, "waiting for the nodes")
+        try:
+            return await client.send_to_leader(request, repeatable=False)
+        finally:
+            progress.cancel()
+
+    try:
+        return msgspec.json.decode(with_cluster(target, send), type=shape)
+    except NotFound as error:
+        if "token" in error.facts:
+            raise
+        raise Unavailable(
+            "the node or its leader runs an earlier release, which cannot manage tokens over the network: "
+            "update it, or run this command on its machine with --data-dir"
+        ) from error
+    except Unavailable as error:
+        if error.outcome == "unknown":
+            note("`shoal tokens list` shows whether the change was made")
+        raise
+    except msgspec.MsgspecError as error:
+        raise InternalError(
+            "the server at --url did not send the expected response: is it a shoal node?"
+        ) from error
