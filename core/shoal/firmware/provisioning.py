@@ -57,6 +57,9 @@ class Provisioning(msgspec.Struct, frozen=True):
 
     `shoald` holds the node's settings by dotted name, such as `http.tls`. `watchdog_s` is how long the node may hang
     before the board is reset. If `mqtt_password` is set, the board runs an MQTT broker.
+
+    `new_owner` is the id of the admin token from `--new-credentials`. The board revokes all other tokens, once for each
+    id. It is not in `Credentials`, which an earlier release erases, so it still takes effect after an update.
     """
 
     node_id: HostName
@@ -69,6 +72,7 @@ class Provisioning(msgspec.Struct, frozen=True):
     reading_interval_s: Annotated[float, Meta(ge=0.1, le=86_400)] = 1.0
     shoald: dict[SettingName, bool | int | str | list[str]] = {}
     mqtt_password: Annotated[str, Meta(min_length=1)] | None = None
+    new_owner: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class Credentials(msgspec.Struct, frozen=True):

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import Any, Final, get_args
 
 import msgspec
 
 from shoal.firmware.blocks import Card, erase, read_record
 from shoal.firmware.layout import Layout
-from shoal.firmware.provisioning import Credentials, Provisioning, store_settings
+from shoal.firmware.provisioning import Credentials, KeyFile, Provisioning, store_settings
+from shoal.peers.known_peers import load_peers
 from shoal.security.tokens import Role, TokenFile, find, make_token
 from shoal.system.durable import write_durably
 from shoal_device.paths import BoardPaths
+
+_CLUSTER_FILES: Final = ("ca.pem", "cert.pem", "key.pem", "discovery-secret")
 
 
 def saved_provisioning(paths: BoardPaths) -> Provisioning | None:
@@ -31,18 +34,54 @@ def save_provisioning(paths: BoardPaths, provisioning: Provisioning) -> None:
 def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
     """Move keys and tokens from the card's raw `credentials` area to the data partition.
 
-    The call is safe to repeat after a power cut.
+    After `--new-credentials`, they replace the former ones. The call is safe to repeat after a power cut.
     """
-    credentials = read_record(card, layout.blocks["credentials"], Credentials)
-    if credentials is None:
-        return
-    for name, content in credentials.files.items():
-        write_durably(paths.keys / name, content.encode(), mode=0o644 if name.endswith("ca.pem") else 0o600)
-    tokens = TokenFile(paths.store)
+    pending = read_record(card, layout.blocks["credentials"], Credentials)
+    credentials, tokens = pending or Credentials(), TokenFile(paths.store)
+    owner = _new_owner(card, layout, paths)
+    replaces = any(token.id == owner for token in credentials.tokens)
+    # With a new authority, a board that has got other members since it was flashed would be cut off from them.
+    kept = _CLUSTER_FILES if replaces and load_peers(paths.store) else ()
+    for name in get_args(KeyFile):
+        if name in kept:
+            continue
+        if name in credentials.files:
+            mode = 0o644 if name.endswith("ca.pem") else 0o600
+            write_durably(paths.keys / name, credentials.files[name].encode(), mode=mode)
+        elif replaces:
+            (paths.keys / name).unlink(missing_ok=True)
+    if owner:
+        _revoke_others(paths, owner, credentials)
     for token in credentials.tokens:
         if all(token.id != known.id for known in tokens.tokens()):
             tokens.keep(token)
-    erase(card, layout.blocks["credentials"])
+    if pending is not None:
+        erase(card, layout.blocks["credentials"])
+    if kept:
+        raise ValueError(
+            "the tokens were replaced, but not the cluster's authority, because the board has had other members: "
+            "see 'Lost keys' in docs/operate/cards.md"
+        )
+
+
+def _new_owner(card: Card, layout: Layout, paths: BoardPaths) -> str:
+    try:
+        found = read_record(card, layout.blocks["provisioning"], Provisioning)
+    except ValueError:  # init has reported the damage
+        found = None
+    found = found or saved_provisioning(paths)
+    return (found.new_owner or "") if found else ""
+
+
+def _revoke_others(paths: BoardPaths, owner: str, credentials: Credentials) -> None:
+    done, tokens = paths.system / "owner", TokenFile(paths.store)
+    if done.exists() and done.read_bytes() == owner.encode():
+        return
+    # An earlier release has imported the token without revoking the others.
+    for token in credentials.tokens or tokens.tokens():
+        if token.id == owner:
+            tokens.keep_only(token)
+            write_durably(done, owner.encode())
 
 
 def configure_store(paths: BoardPaths, provisioning: Provisioning) -> dict[str, str]:

@@ -113,7 +113,7 @@ def _salvaged(paths: BoardPaths, request: StartSalvage, progress: Progress) -> R
     backups = [backup_uploads(paths).file(sha256) for sha256 in request.backups]
     target = msgspec.structs.replace(damaged, data_dir=paths.salvaged_store)
     report = salvage(damaged, target, backups, Dependencies(), progress)
-    # Tokens are made only on the board, so without this one nobody could ever reach the board again.
+    # Only an admin can make tokens, so without this one nobody could reach the board over the network.
     tokens = TokenFile(paths.salvaged_store)
     if token not in tokens.tokens():
         tokens.keep(token)

@@ -54,6 +54,12 @@ class ClusterKeys:
             )
         self.cluster_id = found or cluster_id or "shoal"
 
+    def has_secrets(self) -> bool:
+        """Return whether an authority, a token or a discovery secret has been created here."""
+        return any(
+            file.exists() for file in (self._ca_file, self.https_ca_file, self.token_file, self.secret_file)
+        )
+
     def create_directory(self) -> None:
         """Create the key directory if it is missing. Files written there later get the same owner as the directory."""
         missing = [path for path in (self.directory, *self.directory.parents) if not path.exists()]

@@ -9,7 +9,7 @@ import click
 
 from shoal.firmware.provisioning import MQTT_PORT, MQTT_USER, broker_host, broker_input_name
 from shoal.firmware.release import Release
-from shoal.model.machine.feature_levels import CONNECTORS
+from shoal.model.machine.feature_levels import CONNECTORS, TOKEN_CREATORS
 from shoal_host.cards.cluster_keys import ClusterKeys
 from shoal_host.cards.provisioner import BoardRecords
 from shoal_host.terminal.exits import one_line
@@ -35,12 +35,34 @@ def warn_of_ignored_settings(release: Release, boards: Sequence[BoardRecords]) -
         )
 
 
+def warn_of_remaining_access(release: Release, board: BoardRecords) -> None:
+    """Say what `--new-credentials` shuts out, and what it cannot. `release` is the one that was flashed."""
+    if release.feature_level < TOKEN_CREATORS:
+        note(
+            one_line(
+                f"warning: the card was flashed with version {release.version}. If the board still runs it, THE FORMER "
+                "TOKENS STAY VALID until you update it with `shoal ota`, and it must not have other members."
+            )
+        )
+    else:
+        note("All former tokens will be refused. Give your programs new ones with `shoal tokens create`.")
+    note("All former SSH keys are removed, even if you named them again.")
+    if board.provisioning.mqtt_password:
+        note("If others may know the broker's password, set a new mqtt_password in a provisioning file.")
+    note(
+        "The update keys are part of the image and stay, but an update also needs an admin token. "
+        "If they are lost too, see 'Lost keys' in docs/operate/cards.md."
+    )
+
+
 def print_next_steps(keys: ClusterKeys, boards: Sequence[BoardRecords]) -> None:
     """Print what to do next with the boards on stderr, and a shell `export` line for reaching them on stdout."""
     for board in boards:
         name, expected = board.provisioning.node_id, board.provisioning.shoald["bootstrap_expect"]
         if board.credentials.files.keys().isdisjoint({"key.pem", "join-token"}):
             note(f"{name} keeps its events, its identity and its tokens.")
+        elif board.provisioning.new_owner:
+            note(f"{name} keeps its events, and takes the new keys and the new admin token when it starts.")
         elif expected == 0:
             note(
                 f"{name} must be added to the cluster. With the URL of a member, run: "

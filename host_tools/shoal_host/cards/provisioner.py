@@ -14,7 +14,7 @@ from shoal.base.address import join_address
 from shoal.config import load
 from shoal.errors import ConfigError
 from shoal.firmware.blocks import encode_record
-from shoal.firmware.provisioning import Credentials, KeyFile, Provisioning, store_settings
+from shoal.firmware.provisioning import Credentials, KeyFile, Provisioning, broker_host, store_settings
 from shoal.security.identity import own_hosts
 from shoal.system.durable import locked
 from shoal_host.cards.board_settings import HTTPS_FILES, given_files, given_store_settings, system_settings
@@ -111,7 +111,8 @@ class Provisioner:
             raise ConfigError(
                 "--ca-dir",
                 f"{board.node_id} was not made with {self.keys.directory}: "
-                "pass the directory of keys that this board was provisioned with",
+                "pass the directory of keys that this board was provisioned with, "
+                "or --new-credentials if that is lost",
             )
         if made.https and not self._file.https and "key.pem" not in pending.files:
             raise ConfigError(
@@ -119,6 +120,10 @@ class Provisioner:
                 "the board has stored its certificate, and will keep using it: remove the https setting",
             )
         records = self._checked(board, before.get("bootstrap_expect", 0))
+        if previous is not None:
+            records = records._replace(
+                provisioning=replace(records.provisioning, new_owner=previous.new_owner)
+            )
         given = records.credentials.files
         files = {name: text for name, text in pending.files.items() if name not in HTTPS_FILES}
         if "join-token" in given and _join_token_hash(records) != made.join_token_sha256:
@@ -129,6 +134,66 @@ class Provisioner:
             )
             records.pieces()
         return records
+
+    def new_credentials(
+        self, board: BoardTable, previous: Provisioning | None, *, keeps_settings: bool
+    ) -> BoardRecords:
+        """Return records that replace all keys and tokens of a single board.
+
+        With `keeps_settings`, the card's settings stay, since the provisioning file may have been lost with the keys.
+        """
+        before = previous.shoald if previous else {}
+        if before.get("bootstrap_expect", 1) != 1 or board.join_token_file:
+            raise ConfigError(
+                "--new-credentials",
+                f"{board.node_id} is one of several boards, and new keys would cut it off from the others: "
+                "see 'Lost keys' in docs/operate/cards.md",
+            )
+        if board.tls_dir or board.https_dir:
+            raise ConfigError(
+                "--new-credentials", "it makes new keys: remove tls_dir and https_dir from the file"
+            )
+        if self.keys.has_secrets():
+            raise ConfigError(
+                "--ca-dir",
+                f"{self.keys.directory} already has keys, of which others may have a copy: name a new directory",
+            )
+        self.keys.cluster_id = str(before.get("cluster_id", self.keys.cluster_id))
+        self._founders = (board.node_id,)
+        if previous and keeps_settings:
+            self._file = replace(self._file, https="advertise" in before)
+            records = self._with_settings(self._checked(board, 1), previous)
+        else:
+            records = self._checked(board, 1)
+        records = self._with_keys(board, records)
+        former = {
+            word
+            for key in (previous.ssh_keys if previous else ())
+            for word in key.split()
+            if word.startswith("AAAA")
+        }
+        ssh_keys = tuple(key for key in records.provisioning.ssh_keys if former.isdisjoint(key.split()))
+        return records._replace(
+            provisioning=replace(
+                records.provisioning, ssh_keys=ssh_keys, new_owner=records.credentials.tokens[0].id
+            )
+        )
+
+    def _with_settings(self, records: BoardRecords, previous: Provisioning) -> BoardRecords:
+        """Return `records` with the card's settings, except for those that options can give."""
+        port = int(str(previous.shoald.get("listen", 4589)).rpartition(":")[2])
+        address = previous.shoald.get("advertise", join_address(broker_host(previous), port))
+        given = records.provisioning
+        return records._replace(
+            provisioning=replace(
+                previous,
+                ssh_keys=given.ssh_keys,
+                time_zone=previous.time_zone
+                if self._file.time_zone == SettingsFile().time_zone
+                else given.time_zone,
+            ),
+            url=f"{'https' if self._file.https else 'http'}://{address}",
+        )
 
     def written(self, records: BoardRecords) -> None:
         """Record in the inventory that a card has been written."""

@@ -11,7 +11,12 @@ from shoal.firmware.blocks import Card, read_record
 from shoal.firmware.provisioning import Credentials, Provisioning
 from shoal_host.arguments.options import ca_dir_option, json_option
 from shoal_host.cards.contents import has_booted, partition_tables
-from shoal_host.cards.next_steps import client_variables, print_next_steps, warn_of_ignored_settings
+from shoal_host.cards.next_steps import (
+    client_variables,
+    print_next_steps,
+    warn_of_ignored_settings,
+    warn_of_remaining_access,
+)
 from shoal_host.cards.provisioner import BoardRecords, Provisioner
 from shoal_host.cards.settings_file import SettingsFile, read_settings
 from shoal_host.cards.targets import examine, open_target
@@ -32,6 +37,11 @@ _FILE = click.Path(exists=True, dir_okay=False, readable=False, path_type=Path)
 @click.option("--node-id", metavar="NAME", help="The board's name; by default the name already on the card.")
 @click.option("--time-zone", metavar="ZONE", help="The board's time zone, such as Europe/Berlin.")
 @click.option("--ssh-key", type=_FILE, help="A file with a public key for logging in as root.")
+@click.option(
+    "--new-credentials",
+    is_flag=True,
+    help="Replace all keys and tokens of a single board, and keep its events. Without FILE, its settings stay too.",
+)
 @ca_dir_option
 @json_option
 def provision(
@@ -41,6 +51,7 @@ def provision(
     node_id: str | None,
     time_zone: str | None,
     ssh_key: Path | None,
+    new_credentials: bool,
     ca_dir: Path,
     as_json: bool,
 ) -> None:
@@ -61,11 +72,13 @@ def provision(
     with open_target(card, disk) as target:
         manifest = read_manifest(card_layout(), card)
         partition_tables(card_layout(), target, card)
-        records = _records(provisioner, target, node_id, has_file=file is not None)
+        records = _records(provisioner, target, node_id, has_file=file is not None, renews=new_credentials)
         for offset, content in records.pieces().items():
             write_verified(target, {offset: content})
     provisioner.written(records)
     warn_of_ignored_settings(manifest.release, [records])
+    if new_credentials and records.provisioning.new_owner:
+        warn_of_remaining_access(manifest.release, records)
     if as_json:
         print_json(
             {
@@ -78,7 +91,9 @@ def provision(
         print_next_steps(provisioner.keys, [records])
 
 
-def _records(provisioner: Provisioner, card: Card, node_id: str | None, *, has_file: bool) -> BoardRecords:
+def _records(
+    provisioner: Provisioner, card: Card, node_id: str | None, *, has_file: bool, renews: bool
+) -> BoardRecords:
     block = card_layout().blocks["provisioning"]
     if not any(card.read(block.offset, block.size)):
         return provisioner.new_cards(provisioner.select([node_id] if node_id else [], 1))[0]
@@ -93,14 +108,17 @@ def _records(provisioner: Provisioner, card: Card, node_id: str | None, *, has_f
                 "or erase the card with `shoal flash`",
                 USAGE,
             )
-        if not has_file and (previous.wifi or previous.static):
+        if not (has_file or renews) and (previous.wifi or previous.static):
             raise Failure("the board would lose its network settings: pass its provisioning file", USAGE)
-        if not has_file and previous.mqtt_password:
+        if not (has_file or renews) and previous.mqtt_password:
             raise Failure("the board would lose its MQTT broker settings: pass its provisioning file", USAGE)
         node_id = previous.node_id
     if node_id is None:
         raise Failure("the settings on this card are damaged: give the board's name with --node-id", DAMAGED)
-    return provisioner.same_card(provisioner.select([node_id], 1)[0], previous, _pending(card))
+    board = provisioner.select([node_id], 1)[0]
+    if renews:
+        return provisioner.new_credentials(board, previous, keeps_settings=not has_file)
+    return provisioner.same_card(board, previous, _pending(card))
 
 
 def _pending(card: Card) -> Credentials:

@@ -2,27 +2,38 @@
 
 from __future__ import annotations
 
+import asyncio
+import base64
 import hashlib
 import os
 import re
 import shutil
+import ssl
 import struct
 import subprocess
 import sys
+from contextlib import asynccontextmanager
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from shoal.firmware.blocks import FIRST_BOOT, CardFile, encode_record, erase, read_record
 from shoal.firmware.environment import encode_environment
 from shoal.firmware.layout import EXTENDED_PARTITION, SECTOR
-from shoal.firmware.provisioning import Credentials, Provisioning
+from shoal.firmware.provisioning import Credentials, Provisioning, store_settings
 from shoal.firmware.release import Extent, ImageManifest
+from shoal.peers.known_peers import KnownPeer, save_peers
+from shoal.security.tokens import TokenFile, token_id
+from shoal.server.shoald import Shoald
 from shoal.system import durable
+from shoal_device.init.settings import move_credentials
 from shoal_host.cards.targets import examine
 from shoal_host.terminal.exits import Failure
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.firmware import LAYOUT, RELEASE
+from tests.support.fixtures.firmware import LAYOUT, RELEASE, board_paths
+from tests.support.fixtures.http_node import HttpNode, configured
+from tests.support.fixtures.tokens import bearer
 from tools.manual import DOCS
 
 WITHOUT_POSIX = """
@@ -117,3 +128,104 @@ def test_the_manual_moves_a_boards_identity_to_a_new_card() -> None:
     subprocess.run(re.findall(r"sudo (dd .*)", section)[0].replace("/dev/sdY", "new.img").split(), check=True)
     assert record("new.img", "provisioning", Provisioning) == record("old.img", "provisioning", Provisioning)
     assert "keeps its events, its identity and its tokens" in run("provision", "new.img", "barn.toml").output
+
+
+RENEW = ("provision", "image", "--new-credentials", "--ca-dir", "new")
+
+
+def boot():
+    paths, card = board_paths(Path("board").absolute()), CardFile(Path("image"))
+    erase(card, LAYOUT.blocks["first-boot"])
+    move_credentials(card, LAYOUT, paths)
+    return paths
+
+
+def admin_in(directory: str) -> str:
+    return Path(directory, "admin-token").read_text().strip()
+
+
+@asynccontextmanager
+async def running_board(ca_dir: str):
+    def prepare():
+        paths = boot()
+        files = {file.name for file in paths.keys.iterdir()}
+        values = store_settings(record("image", "provisioning", Provisioning), paths.store, paths.keys, files)
+        local = {"listen": "127.0.0.1:0", "peer_listen": "127.0.0.1:0", "discovery.methods": ["static"]}
+        tls = ssl.create_default_context(cafile=f"{ca_dir}/https-ca.pem")
+        return configured(paths.store, values | local), tls, bearer(admin_in(ca_dir))
+
+    config, tls, headers = await asyncio.to_thread(prepare)
+    async with (
+        Shoald(config) as shoald,
+        aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls), headers=headers) as session,
+    ):
+        node = HttpNode(shoald.urls[0], session)
+        while (await node.call("GET", "/readyz")).status != 200:  # noqa: ASYNC110 - polls
+            await asyncio.sleep(0.05)
+        yield node
+
+
+@pytest.mark.slow
+async def test_new_credentials_keep_the_events_and_shut_all_former_tokens_out() -> None:
+    await asyncio.to_thread(run, "provision", "image", "barn.toml")
+    async with running_board("shoal-ca") as node:
+        await node.append("hens", "seven")
+        former = (await node.call("POST", "/v1/tokens", {"role": "admin"})).json["token"]
+    await asyncio.to_thread(run, *RENEW)
+    for count in (2, 3):
+        async with running_board("new") as node:
+            assert (await node.call("POST", "/v1/tokens", {"role": "read"})).status == 201
+            assert len((await node.call("GET", "/v1/tokens")).json["tokens"]) == count
+            assert b"seven" in (await node.call("GET", "/v1/events")).body
+            assert (await node.call("GET", "/v1/info", headers=bearer(former))).status == 401
+
+
+def test_new_credentials_replace_every_key_and_keep_the_settings() -> None:
+    key = base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + bytes(32)).decode()
+    Path("key.pub").write_text(f"ssh-ed25519 {key} laptop")
+    Path("barn.toml").write_text('cluster = "farm"\n' + Path("barn.toml").read_text())
+    assert (
+        run("provision", "image", "barn.toml", "--ssh-key", "key.pub", "--time-zone", "Asia/Tokyo").exit_code
+        == 0
+    )
+    paths, before = boot(), record("image", "provisioning", Provisioning)
+    keys = {file: file.read_bytes() for file in paths.keys.iterdir()}
+    TokenFile(paths.store).path.write_text("damaged")
+    assert "name a new directory" in run(*RENEW[:3]).stderr
+    assert run(*RENEW, "--ssh-key", "key.pub").exit_code == 0
+    after = record("image", "provisioning", Provisioning)
+    assert (after.ssh_keys, after.time_zone, after.mqtt_password) == ((), "Asia/Tokyo", "correct horse")
+    assert after.shoald == before.shoald
+    assert run("provision", "image", "barn.toml", "--ca-dir", "new").exit_code == 0
+    boot()
+    assert all(file.read_bytes() != content for file, content in keys.items())
+    assert [token.id for token in TokenFile(paths.store).tokens()] == [token_id(admin_in("new"))]
+
+
+def test_an_update_revokes_the_tokens_that_an_earlier_image_kept() -> None:
+    run("provision", "image", "barn.toml")
+    tokens = TokenFile(boot().store)
+    assert "TOKENS STAY VALID" in run(*RENEW).stderr
+    (new,) = record("image", "credentials", Credentials).tokens
+    tokens.keep(new)
+    erase(CardFile(Path("image")), LAYOUT.blocks["credentials"])
+    boot()
+    assert tokens.tokens() == (new,)
+
+
+def test_new_credentials_are_refused_for_one_of_several_boards() -> None:
+    Path("two.toml").write_text('[[board]]\nnode_id = "a"\n[[board]]\nnode_id = "b"')
+    run("provision", "image", "two.toml", "--node-id", "a")
+    assert "one of several boards" in run(*RENEW).stderr
+    assert not Path("new").exists()
+
+
+def test_a_board_that_got_other_members_keeps_their_authority_and_says_so() -> None:
+    run("provision", "image", "barn.toml")
+    paths = boot()
+    authority = (paths.keys / "ca.pem").read_bytes()
+    save_peers(paths.store, (KnownPeer("shed", ("127.0.0.1:1",)),))
+    run(*RENEW)
+    with pytest.raises(ValueError, match="other members"):
+        boot()
+    assert (paths.keys / "ca.pem").read_bytes() == authority
